@@ -63,7 +63,7 @@ pub struct Telemetry {
     started: Instant,
     /// Milliseconds from `started` to the latest iteration of the main loop, plus one. Zero before the first.
     last_iteration: AtomicU64,
-    inner: Mutex<SharedTelemetry>,
+    inner: Mutex<MutexGuardedStatus>,
     traces: OnceLock<Arc<TraceExporter>>,
     is_shard: bool,
     /// Receives state changes, once a `ProcessStatus` shows this relay.
@@ -71,7 +71,7 @@ pub struct Telemetry {
 }
 
 /// The part of [`Telemetry`] that its mutex protects.
-struct SharedTelemetry {
+struct MutexGuardedStatus {
     status: Status,
     /// When the state was last logged.
     state_logged_at: Option<Instant>,
@@ -93,7 +93,7 @@ impl Telemetry {
             metrics: Metrics::new(version, details, shard),
             started: Instant::now(),
             last_iteration: AtomicU64::new(0),
-            inner: Mutex::new(SharedTelemetry {
+            inner: Mutex::new(MutexGuardedStatus {
                 status,
                 state_logged_at: None,
                 oldest_unconfirmed: None,
@@ -247,7 +247,7 @@ impl Telemetry {
     }
 
     /// Ignores poisoning, because no code that holds the lock can leave the status partly written.
-    fn lock(&self) -> MutexGuard<'_, SharedTelemetry> {
+    fn lock(&self) -> MutexGuard<'_, MutexGuardedStatus> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

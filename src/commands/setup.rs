@@ -353,7 +353,7 @@ impl Setup<'_> {
             state: RecordedRelayState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         };
-        let checkpoint::EpochStart { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
+        let checkpoint::NewEpochValues { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
         writeln!(
             self.out,
             "checkpoint of slot {slot}: created for relay {relay:?}, epoch {epoch}, confirmed up to {lsn}"

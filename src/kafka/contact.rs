@@ -15,7 +15,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{CredentialFiles, Credentials};
 use crate::kafka::login::ConnectionDiagnoser;
-use crate::kafka::mailbox::{Inbox, Mailbox};
+use crate::kafka::mailbox::{Mailbox, MailboxContents};
 use crate::kafka::metadata::ClusterIdentity;
 use crate::kafka::{InvalidKafkaSettings, properties, worker};
 
@@ -73,7 +73,7 @@ fn attempt(
         }
     };
     worker::spawn("kafka-contact", request).map_err(not_created)?;
-    let mut inbox = Inbox::default();
+    let mut inbox = MailboxContents::default();
     let mut error = None::<Diagnosis>;
     let mut disconnect = None;
     let mut failure = None;

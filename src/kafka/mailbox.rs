@@ -20,13 +20,13 @@ const SAME_TIME: Duration = Duration::from_micros(100);
 /// Carries delivery reports, metadata and errors from Kafka's threads to the sink.
 #[derive(Default)]
 pub struct Mailbox {
-    inbox: Mutex<Inbox>,
+    inbox: Mutex<MailboxContents>,
     woken: Notify,
 }
 
 /// Everything that has arrived since the last [`Mailbox::take`].
 #[derive(Default)]
-pub struct Inbox {
+pub struct MailboxContents {
     pub delivered: Vec<DeliveredReport>,
     pub failed: Vec<FailedReport>,
     /// The generations whose producers have closed, after all their reports.
@@ -47,13 +47,13 @@ pub struct Inbox {
 }
 
 impl Mailbox {
-    fn lock(&self) -> MutexGuard<'_, Inbox> {
+    fn lock(&self) -> MutexGuard<'_, MailboxContents> {
         // A panic cannot leave the vectors inconsistent.
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds to the inbox and wakes the loop.
-    pub fn put(&self, add: impl FnOnce(&mut Inbox)) {
+    pub fn put(&self, add: impl FnOnce(&mut MailboxContents)) {
         let mut inbox = self.lock();
         // Reports arrive in hundreds, and one wake-up is enough for all of them.
         let first = !mem::replace(&mut inbox.notified, true);
@@ -94,9 +94,9 @@ impl Mailbox {
     }
 
     /// Replaces `into` by the inbox, and reuses its allocation for deliveries.
-    pub fn take(&self, into: &mut Inbox) {
+    pub fn take(&self, into: &mut MailboxContents) {
         into.delivered.clear();
-        *into = Inbox { delivered: mem::take(&mut into.delivered), ..Inbox::default() };
+        *into = MailboxContents { delivered: mem::take(&mut into.delivered), ..MailboxContents::default() };
         mem::swap(&mut *self.lock(), into);
     }
 
@@ -158,7 +158,7 @@ mod tests {
     #[tokio::test]
     async fn each_report_after_a_take_wakes_the_loop_again() {
         let mailbox = Mailbox::default();
-        let mut inbox = Inbox::default();
+        let mut inbox = MailboxContents::default();
         let at = Instant::now();
         let report = move |ticket| DeliveredReport { generation: 1, ticket, offset: 0, broker: None, at };
         for ticket in [1, 2, 3] {

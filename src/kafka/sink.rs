@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::{Client, Librdkafka};
 use crate::kafka::login::ConnectionDiagnoser;
-use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
+use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxContents};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex};
 use crate::message::router::Record;
@@ -59,7 +59,7 @@ pub struct KafkaSink {
     client: Box<dyn Client>,
     mailbox: Arc<Mailbox>,
     /// The previous inbox, which is kept so that its allocations can be reused.
-    inbox: Inbox,
+    inbox: MailboxContents,
     mode: SinkPhase,
     pending: PendingRecords,
     producers: Producers,
@@ -112,7 +112,7 @@ impl KafkaSink {
         Ok(KafkaSink {
             client,
             mailbox,
-            inbox: Inbox::default(),
+            inbox: MailboxContents::default(),
             mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
             producers,

@@ -9,7 +9,7 @@ pub(super) struct ConnectionParameter {
     pub variable: &'static str,
     /// The names that other programs use, normalized by [`bare`].
     also: &'static [&'static str],
-    pub treatment: KeySupport,
+    pub treatment: ParameterSupport,
 }
 
 impl ConnectionParameter {
@@ -21,7 +21,7 @@ impl ConnectionParameter {
 
 /// How walpost treats a setting of a connection string.
 #[derive(Clone, Copy)]
-pub(super) enum KeySupport {
+pub(super) enum ParameterSupport {
     Used,
     /// The setting is irrelevant to walpost, or walpost sets it itself.
     Ignored,
@@ -29,14 +29,14 @@ pub(super) enum KeySupport {
 }
 
 const fn used(name: &'static str, variable: &'static str, also: &'static [&'static str]) -> ConnectionParameter {
-    ConnectionParameter { name, variable, also, treatment: KeySupport::Used }
+    ConnectionParameter { name, variable, also, treatment: ParameterSupport::Used }
 }
 const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> ConnectionParameter {
-    ConnectionParameter { name, variable, also: &[], treatment: KeySupport::Unsupported(why) }
+    ConnectionParameter { name, variable, also: &[], treatment: ParameterSupport::Unsupported(why) }
 }
 /// Defines a well-known setting that has no effect.
 const fn ignored(name: &'static str, also: &'static [&'static str]) -> ConnectionParameter {
-    ConnectionParameter { name, variable: "", also, treatment: KeySupport::Ignored }
+    ConnectionParameter { name, variable: "", also, treatment: ParameterSupport::Ignored }
 }
 
 const SERVICE: &str = "copy the service's settings into the connection string";
@@ -163,7 +163,7 @@ pub(super) fn find(name: &str) -> Option<&'static ConnectionParameter> {
 
 /// Returns the libpq setting that was probably meant.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
-    let libpq = KEYS.iter().filter(|key| !matches!(key.treatment, KeySupport::Ignored));
+    let libpq = KEYS.iter().filter(|key| !matches!(key.treatment, ParameterSupport::Ignored));
     libpq
         .map(|key| (strsim::damerau_levenshtein(&bare(name), &bare(key.name)), key.name))
         .min()

@@ -14,7 +14,7 @@ use crate::postgres::address::{
     ChannelBinding, ConnectionConfig, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
 use crate::postgres::address_error::AddressError;
-use crate::postgres::keys::{self, KEYS, KeySupport, bare};
+use crate::postgres::keys::{self, KEYS, ParameterSupport, bare};
 use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
 /// The default of `connect_timeout`. libpq waits indefinitely by default, but a relay must be able to report its state.
@@ -38,14 +38,14 @@ impl ConnectionSettings {
         match known.treatment {
             _ if value.contains('\0') => Err(AddressError::Text(known.name)),
             // JDBC and Prisma use these values to accept any certificate, which is also the default.
-            KeySupport::Unsupported(_)
+            ParameterSupport::Unsupported(_)
                 if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" =>
             {
                 Ok(())
             }
-            KeySupport::Unsupported(why) => Err(AddressError::Unsupported { key: known.name, why }),
-            KeySupport::Ignored => Ok(()),
-            KeySupport::Used => {
+            ParameterSupport::Unsupported(why) => Err(AddressError::Unsupported { key: known.name, why }),
+            ParameterSupport::Ignored => Ok(()),
+            ParameterSupport::Used => {
                 self.values.insert(known.name, value);
                 Ok(())
             }
@@ -70,13 +70,15 @@ impl ConnectionSettings {
                 continue;
             }
             match (&known.treatment, environment(known.variable).filter(|value| !value.is_empty())) {
-                (KeySupport::Used, Some(value)) => {
+                (ParameterSupport::Used, Some(value)) => {
                     self.values.insert(known.name, value);
                     self.variables.insert(known.name, known.variable);
                 }
                 // PGSERVICE is ignored if the host is given, because it is then meant for other programs. A security
                 // setting always applies.
-                (KeySupport::Unsupported(why), Some(_)) if known.name != "service" || self.get("host").is_none() => {
+                (ParameterSupport::Unsupported(why), Some(_))
+                    if known.name != "service" || self.get("host").is_none() =>
+                {
                     return Err(AddressError::Unsupported { key: known.variable, why });
                 }
                 _ => {}

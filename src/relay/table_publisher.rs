@@ -25,7 +25,7 @@ use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::checkpoint;
-use crate::store::parked::{self, ParkedDigestsById, ParkedStore};
+use crate::store::parked::{self, ContentDigestsByMessageId, ParkedStore};
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition, reroute};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
@@ -159,7 +159,7 @@ pub struct TablePublisher<'a> {
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: ParkingBuffer,
-    parked_ids: ParkedDigestsById,
+    parked_ids: ContentDigestsByMessageId,
     next_row: StreamPosition,
     pub tally: RowCounts,
 }
@@ -173,7 +173,7 @@ impl<'a> TablePublisher<'a> {
             store: None,
             receipts: None,
             parking: ParkingBuffer::default(),
-            parked_ids: ParkedDigestsById::default(),
+            parked_ids: ContentDigestsByMessageId::default(),
             next_row: StreamPosition::default(),
             tally: RowCounts::default(),
         }

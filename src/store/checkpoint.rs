@@ -54,7 +54,7 @@ impl ReplaceableCheckpoint {
 
 /// The number and the start position of a new epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EpochStart {
+pub struct NewEpochValues {
     /// The greater of the previous epoch plus one and the server's Unix time in seconds.
     pub epoch: i64,
     /// The slot's own `confirmed_flush_lsn`.
@@ -65,7 +65,7 @@ pub struct EpochStart {
 /// Begins an epoch at the slot's current position, and discards any position that the checkpoint held. This happens
 /// when a slot is first used, when the WAL history has changed, and when the operator has accepted a gap. Fails with
 /// [`QueryError::NoSlot`] if the checkpoint is being recovered.
-pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<EpochStart, QueryError> {
+pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<NewEpochValues, QueryError> {
     let timeline = i64::from(new.identity.timeline.unwrap_or(0));
     let state = new.state.as_str();
     // -1 matches no epoch.
@@ -82,10 +82,10 @@ pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<EpochStart
     begun.ok_or_else(|| QueryError::NoSlot { slot: slot.to_owned() })
 }
 
-impl FromRow for EpochStart {
-    fn from_row(row: &tokio_postgres::Row) -> Result<EpochStart, SqlError> {
+impl FromRow for NewEpochValues {
+    fn from_row(row: &tokio_postgres::Row) -> Result<NewEpochValues, SqlError> {
         let (epoch, confirmed_lsn, horizon): (_, _, Option<ParsedText<u64>>) = FromRow::from_row(row)?;
-        Ok(EpochStart { epoch, confirmed_lsn, horizon: horizon.map(|horizon| horizon.0) })
+        Ok(NewEpochValues { epoch, confirmed_lsn, horizon: horizon.map(|horizon| horizon.0) })
     }
 }
 

@@ -89,9 +89,9 @@ pub struct RetryBatchResults {
 
 /// The ids of the parked messages, each with the digests of their contents.
 #[derive(Clone, Debug, Default)]
-pub struct ParkedDigestsById(HashMap<String, Vec<Option<Vec<u8>>>>);
+pub struct ContentDigestsByMessageId(HashMap<String, Vec<Option<Vec<u8>>>>);
 
-impl ParkedDigestsById {
+impl ContentDigestsByMessageId {
     /// The length from which a message id is assumed to be unique. An id that is shorter than a UUID may have been
     /// reused, for example after `TRUNCATE ... RESTART IDENTITY`.
     const UNIQUE_ID_BYTES: usize = 32;
@@ -133,8 +133,8 @@ impl ParkedStore {
         Ok(ParkedQueues::new(heads, messages, bytes))
     }
 
-    pub async fn message_ids(&self, client: &Client) -> Result<ParkedDigestsById, QueryError> {
-        let mut ids = ParkedDigestsById::default();
+    pub async fn message_ids(&self, client: &Client) -> Result<ContentDigestsByMessageId, QueryError> {
+        let mut ids = ContentDigestsByMessageId::default();
         for (id, digest) in read(client).all(statement!(parked, ids), &[&self.slot]).await? {
             ids.0.entry(id).or_default().push(digest);
         }

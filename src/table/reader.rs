@@ -33,14 +33,14 @@ pub struct TableReader {
 /// The open cursor of a [`TableReader`].
 struct Cursor {
     relation: Arc<Relation>,
-    state: CursorState,
+    state: FetchState,
     /// The number of rows that were received from the current fetch.
     taken: usize,
 }
 
 /// Whether a cursor is between fetches, in a fetch, or exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CursorState {
+enum FetchState {
     Idle,
     Fetching,
     Ended,
@@ -126,39 +126,39 @@ impl TableReader {
         }
         let declare = format!("DECLARE {CURSOR} NO SCROLL CURSOR FOR {select}");
         self.connection.simple_query(&declare).await?;
-        self.cursor = Some(Cursor { relation, state: CursorState::Idle, taken: 0 });
+        self.cursor = Some(Cursor { relation, state: FetchState::Idle, taken: 0 });
         Ok(())
     }
 
     /// Returns whether all rows have been read.
     pub fn is_at_end(&self) -> bool {
-        self.cursor.as_ref().is_none_or(|cursor| cursor.state == CursorState::Ended)
+        self.cursor.as_ref().is_none_or(|cursor| cursor.state == FetchState::Ended)
     }
 
     /// Returns whether [`TableReader::fetch`] must be called before [`TableReader::row`].
     pub fn needs_fetch(&self) -> bool {
-        self.cursor.as_ref().is_some_and(|cursor| cursor.state == CursorState::Idle)
+        self.cursor.as_ref().is_some_and(|cursor| cursor.state == FetchState::Idle)
     }
 
     /// Requests the next rows without waiting for them. This is not cancel safe.
     pub async fn fetch(&mut self) -> Result<(), ConnectError> {
-        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Idle) else {
+        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == FetchState::Idle) else {
             return Ok(());
         };
-        (cursor.state, cursor.taken) = (CursorState::Fetching, 0);
+        (cursor.state, cursor.taken) = (FetchState::Fetching, 0);
         let sent = self.connection.send_query(&format!("FETCH FORWARD {FETCH_ROWS} FROM {CURSOR}")).await;
         sent.map_err(|failure| self.reading(failure))
     }
 
     /// Returns the next row of the current fetch, or `None` at its end. This is cancel safe.
     pub async fn row(&mut self) -> Result<Option<TableRow>, ConnectError> {
-        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Fetching) else {
+        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == FetchState::Fetching) else {
             return Ok(None);
         };
         let row = match self.connection.data_row().await {
             Ok(Some(body)) => table_row(body, &cursor.relation),
             Ok(None) => {
-                cursor.state = if cursor.taken < FETCH_ROWS { CursorState::Ended } else { CursorState::Idle };
+                cursor.state = if cursor.taken < FETCH_ROWS { FetchState::Ended } else { FetchState::Idle };
                 return Ok(None);
             }
             Err(failure) => Err(failure),

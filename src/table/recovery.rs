@@ -19,7 +19,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, EpochStart, RecordedRelayState, execute};
+use crate::store::checkpoint::{Checkpoint, NewEpochValues, RecordedRelayState, execute};
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -89,7 +89,7 @@ pub struct RecoveredCheckpoint<'a> {
 
 /// Ends the recovery. Returns `None` and changes nothing if the checkpoint is no longer `recovering`, or if the new
 /// slot was replaced or lost.
-pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Option<EpochStart>, QueryError> {
+pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Option<NewEpochValues>, QueryError> {
     let params: Params<'_> = &[
         &new.record.slot_name,
         &new.record.epoch,

@@ -24,7 +24,7 @@ use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
-use crate::store::checkpoint::{self, EpochStart, NewCheckpoint, RecordedRelayState, ReplaceableCheckpoint};
+use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, RecordedRelayState, ReplaceableCheckpoint};
 use crate::store::{definition, first_rows};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
@@ -235,7 +235,7 @@ impl Recovery<'_> {
     }
 
     /// Writes the new slot's checkpoint.
-    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> CommandResult<EpochStart> {
+    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> CommandResult<NewEpochValues> {
         let database = &plan.database;
         let table = &plan.first.table;
         let publication = &self.config.postgres.publication;

@@ -8,7 +8,7 @@ use super::{FilteredRowsPolicy, Recovery};
 use crate::commands::CommandResult;
 use crate::config::OnPoison;
 use crate::relay::table_publisher::RowCounts;
-use crate::store::checkpoint::EpochStart;
+use crate::store::checkpoint::NewEpochValues;
 use crate::table::recovery::RowsAtRisk;
 use crate::units::counted;
 
@@ -21,7 +21,7 @@ impl Recovery<'_> {
         &self,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
-        new_epoch: Option<EpochStart>,
+        new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> CommandResult {
         let (plan, tally) = rows.unzip();
@@ -91,7 +91,7 @@ impl Recovery<'_> {
         &self,
         plan: &RecoveryPlan,
         tally: &RowCounts,
-        new_epoch: Option<EpochStart>,
+        new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> CommandResult {
         if self.args.json {
@@ -103,7 +103,7 @@ impl Recovery<'_> {
         self.print_notes(plan, tally, out)?;
         let slot = &self.config.postgres.slot;
         let relay = &self.config.name;
-        if let Some(EpochStart { epoch, confirmed_lsn, .. }) = new_epoch {
+        if let Some(NewEpochValues { epoch, confirmed_lsn, .. }) = new_epoch {
             writeln!(
                 out,
                 "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}, in epoch {epoch}"

@@ -11,7 +11,7 @@ use rdkafka::types::RDKafkaApiKey::FindCoordinator;
 
 use super::*;
 use crate::config::{Secret, kafka};
-use crate::kafka::mailbox::Inbox;
+use crate::kafka::mailbox::MailboxContents;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::router::PositionToken;
 
@@ -95,7 +95,7 @@ pub fn answer(mailbox: &Mailbox) -> TailResponse {
 }
 
 fn answers(mailbox: &Mailbox, count: usize) -> Vec<TailResponse> {
-    let mut inbox = Inbox::default();
+    let mut inbox = MailboxContents::default();
     let mut answers = Vec::new();
     let until = Instant::now() + WITHIN;
     while answers.len() < count {

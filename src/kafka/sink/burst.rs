@@ -17,14 +17,14 @@ pub struct BatchLimits {
 
 /// The latest records of a partition, which librdkafka is expected to send in one request.
 #[derive(Clone, Copy, Debug)]
-pub struct ExpectedBatch {
+pub struct OpenBatchEstimate {
     started: Instant,
     bytes: usize,
 }
 
-impl ExpectedBatch {
-    pub fn starting_at(started: Instant) -> ExpectedBatch {
-        ExpectedBatch { started, bytes: 0 }
+impl OpenBatchEstimate {
+    pub fn starting_at(started: Instant) -> OpenBatchEstimate {
+        OpenBatchEstimate { started, bytes: 0 }
     }
 
     /// Whether a record of this size would join the request.
@@ -35,7 +35,7 @@ impl ExpectedBatch {
     /// Counts a record, which starts a new burst if it does not join this one.
     pub fn add(&mut self, bytes: usize, limits: BatchLimits, now: Instant) {
         if !self.accepts(bytes, limits, now) {
-            *self = ExpectedBatch::starting_at(now);
+            *self = OpenBatchEstimate::starting_at(now);
         }
         self.bytes += bytes;
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::burst::ExpectedBatch;
+use super::burst::OpenBatchEstimate;
 use crate::kafka::TopicIndex;
 
 /// The idle time after which a producer must open a partition again. It is much shorter than the time after which a
@@ -56,7 +56,7 @@ pub struct Ownership {
     pub broker: Option<i32>,
     pub since: Instant,
     pub in_flight: usize,
-    pub burst: ExpectedBatch,
+    pub burst: OpenBatchEstimate,
     /// Whether the record in flight is the producer's first in this partition.
     pub is_opening: bool,
 }
@@ -90,7 +90,7 @@ impl PartitionState {
             broker: self.leader,
             since: now,
             in_flight: 0,
-            burst: ExpectedBatch::starting_at(now),
+            burst: OpenBatchEstimate::starting_at(now),
             is_opening: !self.is_open_for(assignment.generation, now),
         }
     }
