@@ -137,8 +137,9 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
              tables"
         ),
         format!(
-            "run ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), and set columns.message_id \
-             to that column; or give this table its own relay and slot"
+            "if the table has such a column under another name, set columns.message_id to it. Otherwise, run ALTER \
+             TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), and set columns.message_id to that \
+             column; or give this table its own relay and slot"
         ),
     ))
 }

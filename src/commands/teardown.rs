@@ -54,9 +54,13 @@ impl TeardownArgs {
             let slots = counted(layout.places.len() as u64, "slot");
             writeln!(console, "This drops the outbox's {slots}:")?;
             for shard in &layout.places {
-                if let Some(slot) = slot::facts(client, &shard.slot).await? {
-                    writeln!(console, "  {}", self.describe_slot(client, &slot, Some(&shard.publication)).await)?;
-                }
+                let line = match slot::facts(client, &shard.slot).await? {
+                    Some(slot) => self.describe_slot(client, &slot, Some(&shard.publication)).await,
+                    None => {
+                        format!("slot {}: already gone; its rows can no longer be recovered afterwards", shard.slot)
+                    }
+                };
+                writeln!(console, "  {line}")?;
             }
             console.confirm(outbox, "tear it down")?;
         }

@@ -10,7 +10,7 @@ use super::{control, session};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::status::Telemetry;
+use crate::status::{ConnectionStatus, Target, Telemetry};
 use crate::store::shard_layout;
 
 /// The pause before each query. Kafka normally responds sooner, so a normal start runs no query.
@@ -22,6 +22,11 @@ pub(super) async fn run(connector: &Connector, config: &Config, telemetry: &Tele
     loop {
         sleep(PAUSE).await;
         let slot = timeout(QUERY_TIMEOUT, read(connector, config)).await.ok().flatten();
+        if slot.is_some() {
+            telemetry.connected(Target::Postgres, ConnectionStatus::connected());
+        } else {
+            telemetry.connected(Target::Postgres, ConnectionStatus { connected: None, error: None });
+        }
         session::show_slot(telemetry, slot.as_ref());
     }
 }

@@ -184,7 +184,7 @@ fn the_workload_reports_exactly_the_committed_rows() {
         let database = format!("db_{}", unique());
         let sql = postgres.create_database(&database);
         table.create(&sql, "outbox_messages");
-        let expected = Workload::new(&postgres.url(&database), table).rows(2_000).run();
+        let expected = WorkloadSettings::new(&postgres.url(&database), table).rows(2_000).run();
         assert_eq!(expected.len(), 2_000);
         let rows = sql.rows(&format!("select {}, payload from outbox_messages", table.id_column()));
         let mut there: Vec<_> = rows.into_iter().map(|row| (row[0].clone(), row[1].clone())).collect();

@@ -28,7 +28,7 @@ use crate::killable::KillSwitch;
 use crate::postgres::{SLOT, ServerInspection};
 use crate::streaming;
 use crate::walsender::{self, WalsenderFaultHandle};
-use crate::window::ObservedInFlightRows;
+use crate::window::InFlightRowsSeenByKafka;
 use crate::world::{PostgresStatus, SharedWorld};
 
 const NAME: &str = "orders";
@@ -62,7 +62,7 @@ pub struct ObservedRelay {
     pub fell_back_for: Vec<(u64, u32)>,
     /// The end of the first transaction on its newest connection that was too large for it to hold.
     pub cannot_confirm: Option<Lsn>,
-    pub window: ObservedInFlightRows,
+    pub window: InFlightRowsSeenByKafka,
     pub delivered_at: Instant,
 }
 
@@ -91,7 +91,7 @@ pub fn new(world: &SharedWorld, kill_switch: &Arc<KillSwitch>) -> (u32, watch::R
         protocol: Protocol::Plain,
         fell_back_for: Vec::new(),
         cannot_confirm: None,
-        window: ObservedInFlightRows::default(),
+        window: InFlightRowsSeenByKafka::default(),
         delivered_at: Instant::now(),
     });
     (state.relays.len() as u32 - 1, stopped)
@@ -382,7 +382,7 @@ impl RelayProcess {
         let relay = &mut state.relays[self.number as usize];
         relay.session = session;
         relay.streams = true;
-        relay.window = ObservedInFlightRows::default();
+        relay.window = InFlightRowsSeenByKafka::default();
         relay.protocol = protocol;
         relay.delivered_at = Instant::now();
         state.postgres.asked_at = None;

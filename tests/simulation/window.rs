@@ -9,12 +9,12 @@ use crate::log::RowId;
 /// The rows that a relay session has in flight, by ticket, as inferred from its traffic to Kafka. The simulation uses
 /// it to check that the relay respects `window.messages`.
 #[derive(Default)]
-pub struct ObservedInFlightRows {
+pub struct InFlightRowsSeenByKafka {
     open: BTreeMap<usize, RowId>,
     newest: usize,
 }
 
-impl ObservedInFlightRows {
+impl InFlightRowsSeenByKafka {
     pub fn fed(&mut self, ticket: usize, row: RowId) {
         self.open.insert(ticket, row);
         self.newest = self.newest.max(ticket);

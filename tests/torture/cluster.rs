@@ -153,7 +153,7 @@ impl TortureCluster {
         }
     }
 
-    pub fn create_topics(&mut self, workload: &Workload, partitions: i32) {
+    pub fn create_topics(&mut self, workload: &WorkloadSettings, partitions: i32) {
         for topic in workload.topics() {
             self.kafka.create_topic(&topic, partitions, &[]);
             self.topics.push(topic);

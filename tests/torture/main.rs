@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use cluster::{STREAM_OUTCOMES, TortureCluster};
 use event_log::EventLog;
-use kit::{IdleOnlyStopwatch, RunningWorkload, Workload, pace, seconds};
+use kit::{IdleOnlyStopwatch, RunningWorkload, WorkloadSettings, pace, seconds};
 use lanes::FaultScheduler;
 use plan::{FaultMix, FaultPlan};
 
@@ -82,7 +82,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     let workloads = [small, large, bulk];
     (0..2).for_each(|index| cluster.start_relay(index));
     kit::wait_for(seconds(60), "a relay that streams", || cluster.leader().is_some());
-    let loads = workloads.each_ref().map(Workload::start);
+    let loads = workloads.each_ref().map(WorkloadSettings::start);
     cluster.begin_measuring();
 
     let mut lanes = FaultScheduler::new();

@@ -71,6 +71,7 @@ impl CleanupThreads {
                 status: status.clone(),
                 modes,
                 warned: None,
+                is_retrying_quietly: false,
                 days_at: Instant::now(),
                 last_pass: Shutdown::when(is_last_pass.clone()),
             };
@@ -101,6 +102,8 @@ struct CleanupWorker {
     modes: Vec<CleanupMode>,
     /// The kind of the last failure, as its exit code, and the time at which it was logged.
     warned: Option<(u8, Instant)>,
+    /// Whether the last failure was not reported, and no pass has succeeded since.
+    is_retrying_quietly: bool,
     /// The time of the next check for missing daily partitions.
     days_at: Instant,
     /// The request for one last pass, after which the worker ends.
@@ -125,7 +128,6 @@ struct InspectedTable {
 impl CleanupWorker {
     async fn run(mut self) {
         let mut jobs = (AfterPublishJob::default(), PruneJob::default());
-        let mut retry_quietly = false;
         loop {
             let is_last_pass = self.last_pass.is_asked();
             let error = match self.session(&mut jobs).await {
@@ -142,8 +144,8 @@ impl CleanupWorker {
             // cases.
             let is_outdated = error.cause() == Some(&HorizonUnavailable::PublicationChanged)
                 || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
-            retry_quietly = !retry_quietly && (is_starting || is_outdated);
-            if (!retry_quietly || is_last_pass) && !self.modes.is_empty() {
+            self.is_retrying_quietly = !self.is_retrying_quietly && (is_starting || is_outdated);
+            if (!self.is_retrying_quietly || is_last_pass) && !self.modes.is_empty() {
                 self.report_failure(&error);
             }
             if is_last_pass {
@@ -238,6 +240,7 @@ impl CleanupWorker {
             if !self.modes.is_empty() {
                 self.status.cleanup.set_failure(name, None);
             }
+            self.is_retrying_quietly = false;
             if self.warned.take().is_some() {
                 tracing::info!("marking or deleting published rows has resumed");
             }

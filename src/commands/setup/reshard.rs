@@ -287,15 +287,14 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
     }
     let mapping = columns::mapping(config, table)?;
     let shard = Shard::new(shard.generation, shard.index, shard.count)?;
-    let key = mapping.column_name(Field::AggregateId);
-    let filter = match key.and_then(|key| table.columns.iter().find(|column| *column.name == **key)) {
-        Some(key) => shard.row_filter(&key.name, key.type_oid, &key.type_name)?,
-        // This call returns an error, because a row filter cannot read a JSON field.
-        None => {
-            let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
-            shard.row_filter(&name.unwrap_or_default(), 0, "a JSON field")?
-        }
+    // With a list of key columns, the rows of one key could belong to different shards.
+    let is_single = mapping.found(Field::AggregateId).is_some_and(|key| key.alternatives().count() == 1);
+    let key = mapping.column_name(Field::AggregateId).filter(|_| is_single).and_then(|name| table.column(name));
+    let Some(key) = key else {
+        let reason = format!("{} cannot be sharded, because its key is not a single whole column", table.sql());
+        return refuse(reason, "store the key in one column and name it in columns.aggregate_id, or use a single slot");
     };
+    let filter = shard.row_filter(&key.name, key.type_oid, &key.type_name)?;
     Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
 }
 

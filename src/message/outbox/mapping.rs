@@ -25,7 +25,7 @@ pub struct Mapping {
     found: [Option<FieldReader>; Field::ALL.len()],
     /// Fields that were found by a common name rather than through a setting or a preset.
     by_name: Vec<Field>,
-    /// Configured columns that these rows lack.
+    /// Configured or previously detected columns that these rows lack.
     lacking: Vec<String>,
     /// Fields that stay unmapped because several columns could hold them.
     ambiguous: Vec<(Field, Vec<String>)>,
@@ -128,6 +128,11 @@ impl Mapping {
                 _ => false,
             };
             let candidates = unclear.iter().find(|(of, _)| *of == field).map(|(_, names)| names.clone());
+            if rows == RelationSource::Wal && configured.is_empty() {
+                let detected = stored.and_then(|stored| stored.fields.get(field.name())?.as_ref());
+                let gone = detected.filter(|detected| FieldReader::column(relation, &detected.column).is_none());
+                mapping.lacking.extend(gone.map(|detected| detected.column.clone()));
+            }
             if rows == RelationSource::Wal && !configured.is_empty() {
                 mapping.lacking.extend_from_slice(configured);
             } else if required || !configured.is_empty() || candidates.is_some() {
@@ -181,9 +186,10 @@ impl Mapping {
                     // With several tables, this error parks all rows of this table in order.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
                 }
-                if config.postgres.first_table.is_some() && mapping.found(Field::MessageId).is_none() {
-                    // Only the main table may fall back on its `id`. If two tables did, their ids would collide, and
-                    // consumers would discard new events as duplicates.
+                // If two tables fell back on their `id`, the ids would collide, and consumers would discard new events
+                // as duplicates. The main table may do so for rows from before its configured column was added.
+                let may_predate = config.postgres.first_table.is_none() && !config.columns.message_id.is_empty();
+                if !config.postgres.others.is_empty() && mapping.found(Field::MessageId).is_none() && !may_predate {
                     return Err(mapping.error(relation, &config.columns, vec![(Field::MessageId, Vec::new())]));
                 }
                 for column in config.headers.columns.values() {
@@ -205,7 +211,7 @@ impl Mapping {
         self.preset
     }
 
-    /// Returns the configured columns that these rows lack because they predate them. Such columns are read as NULL.
+    /// Returns the columns of the mapping that these rows lack. Such columns are read as NULL.
     pub fn lacking(&self) -> &[String] {
         &self.lacking
     }

@@ -46,6 +46,20 @@ pub enum MappingError {
     Conversion { setting: &'static str, table: String, problem: String },
 }
 
+impl MappingError {
+    /// Returns the message on one line, without the section of the configuration file. A status and the error of a
+    /// parked message have no room for that section.
+    pub fn without_template(&self) -> String {
+        match self {
+            MappingError::Missing { table, missing, existing, .. } => {
+                let (problems, existing) = (problems(missing), existing.join(", "));
+                format!("table {table} {problems}. The columns that its publication sends are {existing}")
+            }
+            other => other.to_string(),
+        }
+    }
+}
+
 /// A field for which the table has either no column or several candidates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnresolvedField {

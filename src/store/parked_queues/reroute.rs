@@ -36,8 +36,9 @@ pub fn read(
     // The binding for the table's own OID serves the rows of the stream, which may have other columns.
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
-    let mapping = Mapping::of_stream(&row.relation, config)
-        .map_err(|error| unreadable(format!("the parked row cannot be read as an outbox row: {error}")))?;
+    let mapping = Mapping::of_stream(&row.relation, config).map_err(|error| {
+        unreadable(format!("the parked row cannot be read as an outbox row: {}", error.without_template()))
+    })?;
     let bound = router.bind(&row.relation, &mapping);
     bound.map_err(|error| unreadable(format!("the parked row cannot be routed: {error}")))?;
     Ok((row, mapping))

@@ -7,7 +7,7 @@ use crate::kit::*;
 /// prevents the confirmation.
 fn killed_before_it_could_confirm(
     fixture: &OutboxFixture,
-    workload: &Workload,
+    workload: &WorkloadSettings,
     read_back: &str,
 ) -> (Vec<ExpectedRecord>, f64) {
     let run = || fixture.walpost("run").env("WALPOST_READ_BACK", read_back);

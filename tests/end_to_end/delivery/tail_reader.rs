@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ::walpost::config::{Config, Secret};
-use ::walpost::kafka::mailbox::{Inbox, Mailbox};
+use ::walpost::kafka::mailbox::{Mailbox, MailboxContents};
 use ::walpost::kafka::read_back::{
     PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
 };
@@ -55,7 +55,7 @@ impl ReadBackClient {
 
     #[track_caller]
     fn next(&self) -> TailResponse {
-        let mut inbox = Inbox::default();
+        let mut inbox = MailboxContents::default();
         wait_some(BOUND, "the reader's answer", || {
             self.mailbox.take(&mut inbox);
             inbox.tails.pop()

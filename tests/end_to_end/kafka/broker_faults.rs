@@ -122,6 +122,7 @@ fn a_relay_that_starts_without_kafka_reports_the_retained_wal() {
         fixture.sql().execute("select pg_logical_emit_message(true, 'other', repeat('x', 5000000))");
         wait_for(seconds(40), "the retained WAL to grow", || retained() > Some(5e6));
         assert_eq!(relay.state(), "starting");
+        assert_eq!(relay.status()["postgres"]["connected"], true);
         relay.stop();
     }
 }

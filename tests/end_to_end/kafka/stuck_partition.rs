@@ -54,8 +54,8 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workloads = [(); 2].map(|()| fixture.workload().writers(2).transactions_per_second(30));
     let [_, stuck] = workloads[0].topics();
-    workloads.iter().flat_map(Workload::topics).for_each(|topic| create(kafka, &topic));
-    let loads = workloads.each_ref().map(Workload::start);
+    workloads.iter().flat_map(WorkloadSettings::topics).for_each(|topic| create(kafka, &topic));
+    let loads = workloads.each_ref().map(WorkloadSettings::start);
     let command = fixture.walpost("run").args(REQUEST_TIMEOUT).env("WALPOST_WINDOW_MESSAGES", WINDOW.to_string());
     let relay = command.spawn();
     relay.wait_published(1_000, seconds(40));

@@ -11,7 +11,7 @@ use super::sql::Sql;
 use super::verify::{ExpectedRecord, VerificationReport, Verifier};
 use super::wait::{seconds, wait_count, wait_for};
 use super::walpost::{WalpostCommand, walpost};
-use super::workload::Workload;
+use super::workload::WorkloadSettings;
 
 /// The database, outbox table and topics of one test. It holds only their names and addresses, so the servers may be
 /// restarted.
@@ -49,8 +49,8 @@ impl OutboxFixture {
         Sql::connect(&self.url)
     }
 
-    pub fn workload(&self) -> Workload {
-        Workload::new(&self.url, self.table)
+    pub fn workload(&self) -> WorkloadSettings {
+        WorkloadSettings::new(&self.url, self.table)
     }
 
     /// Runs a relay until everything committed so far is in Kafka.
@@ -77,7 +77,7 @@ impl OutboxFixture {
 impl Kafka {
     /// Waits until the workload's topics contain every committed row.
     #[track_caller]
-    pub fn wait_arrived(&self, workload: &Workload, committed: &[ExpectedRecord], patience: Duration) {
+    pub fn wait_arrived(&self, workload: &WorkloadSettings, committed: &[ExpectedRecord], patience: Duration) {
         let topics = workload.topics();
         let topics = topics.each_ref().map(String::as_str);
         // Counting records is cheaper than reading them, but it counts duplicates too.
@@ -90,13 +90,18 @@ impl Kafka {
 
     /// Compares the committed rows with the records in the workload's topics.
     #[track_caller]
-    pub fn verify(&self, workload: &Workload, expected: &[ExpectedRecord]) -> VerificationReport {
+    pub fn verify(&self, workload: &WorkloadSettings, expected: &[ExpectedRecord]) -> VerificationReport {
         self.verify_shards(1, workload, expected)
     }
 
     /// Like [`Self::verify`], for rows that were divided among `shards` shards.
     #[track_caller]
-    pub fn verify_shards(&self, shards: usize, workload: &Workload, expected: &[ExpectedRecord]) -> VerificationReport {
+    pub fn verify_shards(
+        &self,
+        shards: usize,
+        workload: &WorkloadSettings,
+        expected: &[ExpectedRecord],
+    ) -> VerificationReport {
         let topics = workload.topics();
         let topics = topics.each_ref().map(String::as_str);
         let mut verifier = Verifier::new(expected, |topic: &str| self.partition_count(topic)).shards(shards);

@@ -18,7 +18,7 @@ const BACK_WITHIN: Duration = seconds(90);
 /// The parameters of a generated write load on an outbox table, such as the number of rows, keys and concurrent
 /// writers.
 #[derive(Clone)]
-pub struct Workload {
+pub struct WorkloadSettings {
     url: String,
     table: TablePreset,
     name: String,
@@ -33,11 +33,11 @@ pub struct Workload {
     bulk_rows: u64,
 }
 
-impl Workload {
+impl WorkloadSettings {
     /// Creates a workload with two aggregate types, a hundred keys and four writers. The table `outbox_messages` must
     /// exist.
-    pub fn new(url: &str, table: TablePreset) -> Workload {
-        Workload {
+    pub fn new(url: &str, table: TablePreset) -> WorkloadSettings {
+        WorkloadSettings {
             url: url.to_owned(),
             table,
             name: "outbox_messages".into(),
@@ -173,7 +173,7 @@ impl Drop for RunningWorkload {
 /// One thread of a workload, which inserts outbox rows on its own connection. No other writer uses its keys, so its
 /// commit order is the order of each key.
 struct WorkloadWriter {
-    workload: Workload,
+    workload: WorkloadSettings,
     number: u64,
     random: Random,
     sequence: u64,

@@ -40,7 +40,7 @@ fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
 /// then checks that Postgres can still shut down.
 struct BlockedRelay {
     postgres: Postgres,
-    workload: Workload,
+    workload: WorkloadSettings,
     expected: Vec<ExpectedRecord>,
     relay: Walpost,
 }

@@ -34,7 +34,7 @@ fn recovered(fixture: &OutboxFixture) -> Value {
 }
 
 /// Returns a row with a unique key, and its expected record.
-fn row(workload: &Workload, number: u64) -> (OutboxRow, ExpectedRecord) {
+fn row(workload: &WorkloadSettings, number: u64) -> (OutboxRow, ExpectedRecord) {
     let [aggregate_type, _] = workload.aggregate_types();
     let [topic, _] = workload.topics();
     let message = OutboxRow {
@@ -134,7 +134,7 @@ fn a_slot_dropped_under_load_is_recovered_without_loss() {
 
 /// Asserts that the new slot does not stream the rows that were read from the table.
 #[track_caller]
-fn no_overlap(kafka: &Kafka, workload: &Workload) {
+fn no_overlap(kafka: &Kafka, workload: &WorkloadSettings) {
     let topics = workload.topics();
     let records = kafka.read(&topics.each_ref().map(String::as_str));
     let read: HashSet<String> =

@@ -17,7 +17,7 @@ fn as_role(postgres: &Postgres, role: &str, arguments: &str) -> WalpostCommand {
 }
 
 fn assert_the_relay_s_role_publishes(postgres: &Postgres) {
-    let workload = Workload::new(&postgres.url_as("owner", "app"), TablePreset::Walpost).rows(3);
+    let workload = WorkloadSettings::new(&postgres.url_as("owner", "app"), TablePreset::Walpost).rows(3);
     let expected = workload.run();
     let relay = as_role(postgres, "relay", "run --until-caught-up").succeeds(seconds(60));
     assert!(!relay.stderr.contains("there is no checkpoint"), "{}", relay.stderr);

@@ -249,3 +249,19 @@ fn null_headers_are_empty_and_only_reserved_names_in_a_guessed_column_are_droppe
         assert_eq!(headers, [(true, None), (column == "metadata", None)], "{column}");
     }
 }
+
+#[test]
+fn the_relay_warns_if_a_detected_column_is_renamed() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    fixture.sql().execute(&format!(
+        "alter table outbox_messages rename message_id to renamed;
+         insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{}', 'k', 'e', '1')",
+        fixture.name
+    ));
+    relay.wait_published(1, seconds(40));
+    relay.stop();
+    assert_eq!(relay.log().matches("do not contain message_id").count(), 1, "{}", relay.log());
+}

@@ -208,15 +208,16 @@ fn tables_that_lose_their_message_id_column_do_not_share_ids() {
         "alter table outbox_messages rename message_id to renamed; alter table odd rename message_id to renamed",
     );
     shared.insert(1, "payload");
-    shared.wait_arrived([&[1], &[1], &[]]);
-    wait_for(seconds(40), "the parked row", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+    shared.wait_arrived([&[], &[1], &[]]);
+    wait_for(seconds(40), "the parked rows", || relay.metric("walpost_parked_messages", "") == Some(2.0));
 
     // A retry fails for the same reason, until the settings name the column.
     walpost("parked retry --all").succeeds(seconds(30));
     let parked = || walpost("parked list --json").succeeds(seconds(30)).json()["messages"][0].clone();
     wait_for(seconds(40), "the retry", || parked()["attempts"] == 1);
     assert_eq!(parked()["reason"], "bad_table");
-    assert!(parked()["error"].as_str().is_some_and(|error| error.contains("columns.message_id")), "{}", parked());
+    let error = parked()["error"].as_str().expect("a text").to_owned();
+    assert!(error.contains("columns.message_id") && !error.contains('\n'), "{error}");
     relay.stop();
     let settings = fs::read_to_string(&shared.settings).expect("the settings");
     let names = "message_id = [\"renamed\", \"message_id\"]";
@@ -225,8 +226,10 @@ fn tables_that_lose_their_message_id_column_do_not_share_ids() {
     let relay = walpost("run").spawn();
     walpost("parked retry --all").succeeds(seconds(30));
     shared.wait_arrived([&[1], &[1], &[1]]);
-    let records = shared.kafka.read(&[&format!("{}.odd", shared.name)]);
-    assert_eq!(records[0].header("id"), Some(sql.value("select renamed from odd")));
+    for (topic, table) in [("main", "outbox_messages"), ("odd", "odd")] {
+        let records = shared.kafka.read(&[&format!("{}.{topic}", shared.name)]);
+        assert_eq!(records[0].header("id"), Some(sql.value(&format!("select renamed from {table}"))));
+    }
     relay.stop();
 }
 

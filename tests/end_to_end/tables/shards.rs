@@ -83,8 +83,34 @@ fn resharding_under_load_publishes_each_row_once_and_in_order() {
     }
 }
 
-/// Each shard has its own process, like the pods of a StatefulSet. A process finds its shard by its number in any shard
-/// layout.
+#[test]
+fn a_key_that_is_not_a_single_column_cannot_be_sharded() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    for key in ["event_type,aggregate_id", "payload->>'id'"] {
+        let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+        let walpost = |arguments: &str| fixture.walpost(arguments).env("WALPOST_COLUMNS_AGGREGATE_ID", key);
+        walpost("setup").succeeds(seconds(30));
+        let refused = walpost("setup --shards 2").output(seconds(30));
+        assert!(refused.code == 78 && refused.stderr.contains("not a single whole column"), "{key}: {refused:?}");
+        assert_eq!((slots(&fixture), publications(&fixture)), (vec![fixture.name.clone()], 1));
+    }
+}
+
+#[test]
+fn repeated_resharding_is_not_reported_as_a_failure_of_cleanup() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+    let sql = fixture.sql();
+    for count in [1, 2, 1] {
+        fixture.walpost(&format!("setup --shards {count}")).succeeds(seconds(90));
+        fixture.workload().rows(10).run();
+        wait_for(seconds(60), "the rows to be deleted", || sql.number("select count(*) from outbox_messages") == 0);
+    }
+    relay.stop();
+    assert!(!relay.log().contains("cannot mark or delete"), "{}", relay.log());
+}
+
 /// No relay runs during the merge, so the next one must drain the old shards before it reads the merged slot.
 #[test]
 fn a_relay_that_starts_during_a_merge_drains_the_old_shards() {
@@ -112,6 +138,8 @@ fn a_relay_that_starts_during_a_merge_drains_the_old_shards() {
     }
 }
 
+/// Each shard has its own process, like the pods of a StatefulSet. A process finds its shard by its number in any shard
+/// layout.
 #[test]
 fn numbered_processes_find_their_shards_after_resharding() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));

@@ -171,9 +171,9 @@ impl RowMapper {
         }
         let unreadable = |error: MappingError| Diagnosis {
             reason: format!(
-                "the columns of {name} cannot be read as an outbox: {error}; the first such row is in the transaction \
-                 at {}",
-                position.commit_lsn
+                "the columns of {name} cannot be read as an outbox, starting with the transaction at {}: {}",
+                position.commit_lsn,
+                error.without_template()
             ),
             remedy:
                 "set the column names (columns.*) so that they match the table as it was when the row was written, \
@@ -186,7 +186,8 @@ impl RowMapper {
         if !mapping.lacking().is_empty() {
             let columns = mapping.lacking().join(", ");
             tracing::warn!(
-                "rows of {name} were written before the publication had {columns}: those values are treated as NULL \
+                "rows of {name} do not contain {columns}, so those values are treated as NULL. This is expected for \
+                 rows from before a column was added; if a column was renamed, list both names in its setting \
                  (docs/tables.md)"
             );
         }

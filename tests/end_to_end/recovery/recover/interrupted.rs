@@ -3,7 +3,7 @@
 use super::*;
 
 /// Creates a database in which the rows since the last run are missing from the stream.
-fn lost(postgres: &Postgres, kafka: &Kafka) -> (OutboxFixture, Workload, Vec<ExpectedRecord>) {
+fn lost(postgres: &Postgres, kafka: &Kafka) -> (OutboxFixture, WorkloadSettings, Vec<ExpectedRecord>) {
     let fixture = OutboxFixture::new(postgres, kafka, TablePreset::Walpost);
     fixture.catch_up(seconds(40));
     let workload = fixture.workload().rows(2_000);
@@ -62,7 +62,7 @@ fn kill_and_wait_for_backends(fixture: &OutboxFixture, recover: &Walpost) {
 fn assert_next_recovery_completes(
     fixture: &OutboxFixture,
     kafka: &Kafka,
-    workload: &Workload,
+    workload: &WorkloadSettings,
     expected: &[ExpectedRecord],
 ) {
     let refused = fixture.walpost("run --until-caught-up").output(seconds(60));
