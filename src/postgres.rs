@@ -16,7 +16,7 @@ use tokio_postgres::config::{SslMode, SslNegotiation};
 use crate::config::{self, Secret, SecretSource};
 
 pub mod address;
-mod address_error;
+mod connection_string_error;
 pub mod connect_error;
 pub(crate) mod dial;
 mod dsn;
@@ -31,7 +31,7 @@ pub(crate) mod socket;
 pub mod tls;
 mod token;
 
-pub use address::AddressError;
+pub use address::ConnectionStringError;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
@@ -98,7 +98,7 @@ pub struct Connector {
 
 impl Connector {
     /// Creates a connector, and validates the connection string before anything starts.
-    pub fn new(postgres: &config::Postgres) -> Result<Connector, AddressError> {
+    pub fn new(postgres: &config::Postgres) -> Result<Connector, ConnectionStringError> {
         let mut connector =
             Connector { postgres: Arc::new(postgres.clone()), description: String::new(), place: String::new() };
         let address = connector.address()?;
@@ -123,7 +123,7 @@ impl Connector {
     }
 
     /// Reads and parses the current connection string.
-    pub(crate) fn address(&self) -> Result<ConnectionConfig, AddressError> {
+    pub(crate) fn address(&self) -> Result<ConnectionConfig, ConnectionStringError> {
         let url = read(self.postgres.url.as_ref(), "the Postgres connection string")?;
         let mut address =
             ConnectionConfig::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
@@ -146,9 +146,9 @@ impl Connector {
     }
 }
 
-fn read(source: Option<&SecretSource>, what: &'static str) -> Result<Option<Secret>, AddressError> {
+fn read(source: Option<&SecretSource>, what: &'static str) -> Result<Option<Secret>, ConnectionStringError> {
     let secret = source.map(SecretSource::read).transpose();
-    secret.map_err(|source| AddressError::File { what, source })
+    secret.map_err(|source| ConnectionStringError::File { what, source })
 }
 
 /// An open SQL connection. Dropping it closes the connection gracefully.

@@ -11,7 +11,7 @@ use crate::message::outbox::MappingError;
 use crate::message::router::TemplateError;
 use crate::names::TableNameError;
 use crate::postgres::error::{StreamError, may_pass};
-use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
+use crate::postgres::{ConnectError, ConnectionStringError, ErrorKind, QueryError, SqlError};
 use crate::relay::CatchUpError;
 use crate::relay::table_publisher::PublishError;
 
@@ -126,7 +126,7 @@ macro_rules! conversions {
 
 conversions! { error:
     io::Error => exit::TEMPORARY, context("cannot write the output");
-    AddressError => exit::CONFIGURATION, with_remedy(error.remedy());
+    ConnectionStringError => exit::CONFIGURATION, with_remedy(error.remedy());
     ConnectError => exit_code_for_connection(error.kind()), with_remedy(error.remedy());
     StreamError => exit_code_for_connection(error.kind()), with_remedy(error.remedy());
     SqlError => exit_code_for_sqlstate(error.code().map(|code| code.code()));

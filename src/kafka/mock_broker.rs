@@ -13,11 +13,11 @@ pub struct MockBroker {
 /// The mock broker could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("could not start the mock broker")]
-pub struct MockBrokerError(#[from] KafkaError);
+pub struct MockBrokerStartError(#[from] KafkaError);
 
 impl MockBroker {
     /// Topics are created on first use, as with a broker's default settings.
-    pub fn start() -> Result<MockBroker, MockBrokerError> {
+    pub fn start() -> Result<MockBroker, MockBrokerStartError> {
         Ok(MockBroker { cluster: MockCluster::new(1)? })
     }
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::{Secret, SecretSource, TokenMethod};
-pub use crate::postgres::address_error::AddressError;
+pub use crate::postgres::connection_string_error::ConnectionStringError;
 use crate::postgres::dsn::pairs;
 use crate::postgres::settings::ConnectionSettings;
 use crate::postgres::tls::TlsSettings;
@@ -160,7 +160,7 @@ pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl ConnectionConfig {
     /// Parses `text`. Settings that it omits come from `environment`, and then from libpq's defaults.
-    pub fn parse(text: &str, environment: Environment) -> Result<ConnectionConfig, AddressError> {
+    pub fn parse(text: &str, environment: Environment) -> Result<ConnectionConfig, ConnectionStringError> {
         let mut settings = ConnectionSettings::default();
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
             settings.set(&name, value)?;

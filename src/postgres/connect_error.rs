@@ -1,6 +1,6 @@
 //! The error of a failed connection to Postgres, which lists every server and IP address that was tried.
 
-use crate::postgres::address::{AddressError, PasswordSource};
+use crate::postgres::address::{ConnectionStringError, PasswordSource};
 use crate::postgres::error::{ConnectionFailure, ErrorKind};
 
 /// The target and the failure of one connection attempt.
@@ -15,7 +15,7 @@ pub struct FailedAttempt {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("the Postgres connection string cannot be used")]
-    Address(#[from] AddressError),
+    Address(#[from] ConnectionStringError),
     #[error("cannot connect to Postgres as {user:?} to database {database:?}: {}", list(attempts))]
     Connect {
         user: String,

@@ -5,7 +5,7 @@
 use std::net::Ipv6Addr;
 
 use crate::config::{names_postgres, redact};
-use crate::postgres::address_error::AddressError;
+use crate::postgres::connection_string_error::ConnectionStringError;
 use crate::postgres::keys;
 
 /// The settings of a connection string, in the order in which they were written.
@@ -33,11 +33,11 @@ const OTHER_SCHEMES: &[&str] = &[
 ];
 
 /// Splits a connection string into its settings, in order.
-pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
+pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, ConnectionStringError> {
     let text = text.trim();
     let text = if text.starts_with(is_quote) { text.trim_matches(is_quote) } else { text };
     if holds_placeholder(text) {
-        return Err(AddressError::Placeholder);
+        return Err(ConnectionStringError::Placeholder);
     }
     if text.starts_with('{') {
         return json_pairs(text);
@@ -45,7 +45,7 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     if let Some(url) = SchemeAndRest::find(text) {
         return match url.is_postgres() {
             true => url_pairs(url.rest),
-            false => Err(AddressError::Scheme(url.of_others())),
+            false => Err(ConnectionStringError::Scheme(url.of_others())),
         };
     }
     // This JDBC form refers to a local server.
@@ -75,7 +75,7 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     }
     // These are the base64 encodings of `postgres`, `host=` and `jdbc:postgres`.
     let is_base64 = ["cG9zdGdyZ", "aG9zdD", "amRiYzpwb3N0Z3"].iter().any(|start| text.starts_with(start));
-    Err(if is_base64 { AddressError::Base64 } else { AddressError::Form })
+    Err(if is_base64 { ConnectionStringError::Base64 } else { ConnectionStringError::Form })
 }
 
 /// Returns whether a scheme denotes Postgres, with or without a driver as in `postgresql+psycopg`.
@@ -101,13 +101,13 @@ fn holds_placeholder(text: &str) -> bool {
 }
 
 /// Parses the JSON form that secret managers use: `{"username": ..., "password": ..., "host": ...}`.
-fn json_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
+fn json_pairs(text: &str) -> Result<KeyValuePairs, ConnectionStringError> {
     let members: serde_json::Map<String, serde_json::Value> =
-        serde_json::from_str(text).map_err(|_| AddressError::Form)?;
+        serde_json::from_str(text).map_err(|_| ConnectionStringError::Form)?;
     let pair = |(name, value): (String, serde_json::Value)| match value {
         serde_json::Value::String(text) => Ok((name, text)),
         serde_json::Value::Number(_) | serde_json::Value::Bool(_) => Ok((name, value.to_string())),
-        _ => Err(AddressError::Form),
+        _ => Err(ConnectionStringError::Form),
     };
     members.into_iter().map(pair).collect()
 }
@@ -154,7 +154,7 @@ impl<'a> SchemeAndRest<'a> {
     }
 }
 
-fn url_pairs(rest: &str) -> Result<KeyValuePairs, AddressError> {
+fn url_pairs(rest: &str) -> Result<KeyValuePairs, ConnectionStringError> {
     // A URL cannot contain a line break, so one can only have come from a substituted value.
     let rest: String = rest.trim_start().chars().filter(|c| !matches!(c, '\r' | '\n' | '\t')).collect();
     let rest = rest.as_str();
@@ -196,9 +196,9 @@ fn after(text: &str, at: usize) -> &str {
 }
 
 /// Parses a URL. `place` is the part after the credentials: `host:port/database?key=value`.
-fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressError> {
+fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, ConnectionStringError> {
     let mut pairs = Vec::new();
-    let mut add = |name: &str, value: &str| -> Result<(), AddressError> {
+    let mut add = |name: &str, value: &str| -> Result<(), ConnectionStringError> {
         if !value.is_empty() {
             pairs.push((name.to_owned(), percent_decoded(name, value)?));
         }
@@ -207,7 +207,7 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
     let (user, password) = login.map_or(("", ""), |login| login.split_once(':').unwrap_or((login, "")));
     // These characters show that the text is not a user, but a server, a setting or surrounding text.
     if let Some(found) = redact::first(user.trim(), |c| "/?=&;#\"'< ".contains(c)) {
-        return Err(AddressError::Authority(format!("a user with {found}")));
+        return Err(ConnectionStringError::Authority(format!("a user with {found}")));
     }
     add("user", user.trim())?;
     add("password", password.trim())?;
@@ -229,7 +229,7 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
     }
     let database = database.trim_end_matches(['/', ';', ',', '&', ' ']);
     if let Some(found) = redact::first(database, |c| "@/:;&=,#\"'\\|<>()[]{}".contains(c) || c.is_whitespace()) {
-        return Err(AddressError::Database(found));
+        return Err(ConnectionStringError::Database(found));
     }
     add("dbname", database)?;
     let parameters = parameters.replace("&amp;", "&").replace("\\u0026", "&");
@@ -240,7 +240,7 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
         let parameter = rest.get(..end).unwrap_or_default();
         rest = after(rest, end);
         if !parameter.trim_matches(is_mark).is_empty() {
-            let (name, value) = parameter.split_once('=').ok_or(AddressError::Parameter)?;
+            let (name, value) = parameter.split_once('=').ok_or(ConnectionStringError::Parameter)?;
             let name = percent_decoded("a name", name.trim())?;
             add(&name, if rest.is_empty() { without_end(&name, value) } else { value })?;
         }
@@ -256,11 +256,11 @@ fn without_end<'a>(name: &str, value: &'a str) -> &'a str {
     }
 }
 
-fn host_and_port(server: &str) -> Result<(&str, &str), AddressError> {
+fn host_and_port(server: &str) -> Result<(&str, &str), ConnectionStringError> {
     let is_ip = |text: &str| text.parse::<Ipv6Addr>().is_ok();
-    let no_port = || AddressError::Authority("a port that is not a number".to_owned());
+    let no_port = || ConnectionStringError::Authority("a port that is not a number".to_owned());
     if let Some(literal) = server.strip_prefix('[') {
-        let unclosed = || AddressError::Authority("a `[` without a `]`".to_owned());
+        let unclosed = || ConnectionStringError::Authority("a `[` without a `]`".to_owned());
         let (ip, after) = literal.split_once(']').ok_or_else(unclosed)?;
         return match after.strip_prefix(':') {
             Some(port) if is_port(port) => Ok((ip, port)),
@@ -272,13 +272,13 @@ fn host_and_port(server: &str) -> Result<(&str, &str), AddressError> {
     let host = host.trim();
     let port = port.trim();
     match (is_ip(server), is_ip(host) && is_port(port)) {
-        (true, true) => return Err(AddressError::Brackets),
+        (true, true) => return Err(ConnectionStringError::Brackets),
         (true, false) => return Ok((server, "")),
         (false, true) => return Ok((host, port)),
         (false, false) => {}
     }
     match redact::first(host, |c| !(c.is_alphanumeric() || ".-_%".contains(c))) {
-        Some(found) => Err(AddressError::Authority(format!("a host with {found}"))),
+        Some(found) => Err(ConnectionStringError::Authority(format!("a host with {found}"))),
         None if is_port(port) => Ok((host, port)),
         None => Err(no_port()),
     }
@@ -302,18 +302,18 @@ fn begins_setting(text: &str) -> bool {
 
 /// Parses key=value pairs that are separated by whitespace, as in libpq, or by `;`, `,`, `&` or `|`, as in ADO.NET and
 /// others.
-fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
+fn key_value_pairs(text: &str) -> Result<KeyValuePairs, ConnectionStringError> {
     let separator = separator(text);
     let is_separator = |c: char| separator.map_or(c.is_whitespace(), |separator| c == separator);
     let ends = |rest: &str| rest.trim().is_empty() || rest.split_once('=').is_some_and(|(name, _)| is_name(name));
     let mut pairs = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        let (key, after_key) = rest.split_once('=').ok_or(AddressError::KeyValue)?;
+        let (key, after_key) = rest.split_once('=').ok_or(ConnectionStringError::KeyValue)?;
         let key = key.trim();
         let of_two_words = separator.is_none() && key.contains(char::is_whitespace);
         if !is_name(key) || (of_two_words && keys::known(key).is_none()) {
-            return Err(AddressError::KeyValue);
+            return Err(ConnectionStringError::KeyValue);
         }
         let text = after_key.trim_start();
         let quote = text.chars().next().filter(|quote| match quote {
@@ -337,7 +337,7 @@ fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
                     break at;
                 }
                 Some((_, c)) => value.push(c),
-                None if quote.is_some() => return Err(AddressError::Quote),
+                None if quote.is_some() => return Err(ConnectionStringError::Quote),
                 None => break text.len(),
             }
         };
@@ -348,7 +348,7 @@ fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
                 false => value.trim_end().to_owned(),
             };
             if keys::known(key).is_some_and(|key| !key.is_free_text()) && value.contains([';', '&', '|', '=']) {
-                return Err(AddressError::KeyValue);
+                return Err(ConnectionStringError::KeyValue);
             }
         }
         pairs.push((key.to_owned(), value));
@@ -381,16 +381,16 @@ fn closes(text: &str, is_separator: impl Fn(char) -> bool) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(|c: char| c.is_whitespace() || is_separator(c)))
 }
 
-fn percent_decoded(what: &str, text: &str) -> Result<String, AddressError> {
+fn percent_decoded(what: &str, text: &str) -> Result<String, ConnectionStringError> {
     // The crate keeps a malformed escape as it is, but libpq rejects it.
     let is_escape =
         |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
     if !text.split('%').skip(1).all(is_escape) {
-        return Err(AddressError::Percent);
+        return Err(ConnectionStringError::Percent);
     }
     match percent_encoding::percent_decode_str(text).decode_utf8() {
         // A trailing line break was encoded along with the file that contained the value.
         Ok(text) if !text.contains('\0') => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-        _ => Err(AddressError::Text(keys::known(what).map_or("a part", |key| key.name))),
+        _ => Err(ConnectionStringError::Text(keys::known(what).map_or("a part", |key| key.name))),
     }
 }

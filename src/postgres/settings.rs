@@ -13,7 +13,7 @@ use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::postgres::address::{
     ChannelBinding, ConnectionConfig, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
-use crate::postgres::address_error::AddressError;
+use crate::postgres::connection_string_error::ConnectionStringError;
 use crate::postgres::keys::{self, KEYS, ParameterSupport, bare};
 use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
@@ -32,18 +32,18 @@ pub(super) struct ConnectionSettings {
 }
 
 impl ConnectionSettings {
-    pub(super) fn set(&mut self, name: &str, value: String) -> Result<(), AddressError> {
-        let known = keys::find(name).ok_or_else(|| AddressError::unknown(name, self.last.as_deref()))?;
+    pub(super) fn set(&mut self, name: &str, value: String) -> Result<(), ConnectionStringError> {
+        let known = keys::find(name).ok_or_else(|| ConnectionStringError::unknown(name, self.last.as_deref()))?;
         self.last = Some(name.to_owned());
         match known.treatment {
-            _ if value.contains('\0') => Err(AddressError::Text(known.name)),
+            _ if value.contains('\0') => Err(ConnectionStringError::Text(known.name)),
             // JDBC and Prisma use these values to accept any certificate, which is also the default.
             ParameterSupport::Unsupported(_)
                 if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" =>
             {
                 Ok(())
             }
-            ParameterSupport::Unsupported(why) => Err(AddressError::Unsupported { key: known.name, why }),
+            ParameterSupport::Unsupported(why) => Err(ConnectionStringError::Unsupported { key: known.name, why }),
             ParameterSupport::Ignored => Ok(()),
             ParameterSupport::Used => {
                 self.values.insert(known.name, value);
@@ -64,7 +64,7 @@ impl ConnectionSettings {
         self.values.insert("sslmode", mode);
     }
 
-    pub(super) fn fill(&mut self, environment: Environment) -> Result<(), AddressError> {
+    pub(super) fn fill(&mut self, environment: Environment) -> Result<(), ConnectionStringError> {
         for known in KEYS.iter().filter(|known| !known.variable.is_empty()) {
             if self.values.contains_key(known.name) {
                 continue;
@@ -79,7 +79,7 @@ impl ConnectionSettings {
                 (ParameterSupport::Unsupported(why), Some(_))
                     if known.name != "service" || self.get("host").is_none() =>
                 {
-                    return Err(AddressError::Unsupported { key: known.variable, why });
+                    return Err(ConnectionStringError::Unsupported { key: known.variable, why });
                 }
                 _ => {}
             }
@@ -106,10 +106,10 @@ impl ConnectionSettings {
     }
 
     /// Builds the error for a value of `key` that is not allowed.
-    fn wrong(&self, key: &'static str, allowed: &'static str) -> AddressError {
+    fn wrong(&self, key: &'static str, allowed: &'static str) -> ConnectionStringError {
         match self.variables.get(key) {
-            Some(variable) => AddressError::Value { key: variable, place: "the environment", allowed },
-            None => AddressError::Value { key, place: "the Postgres connection string", allowed },
+            Some(variable) => ConnectionStringError::Value { key: variable, place: "the environment", allowed },
+            None => ConnectionStringError::Value { key, place: "the Postgres connection string", allowed },
         }
     }
 
@@ -121,13 +121,13 @@ impl ConnectionSettings {
         allowed: &'static str,
         choices: &[(&str, T)],
         default: T,
-    ) -> Result<T, AddressError> {
+    ) -> Result<T, ConnectionStringError> {
         let Some(value) = self.get(key) else { return Ok(default) };
         let found = choices.iter().find(|(name, _)| bare(name) == bare(value.trim()));
         found.map(|(_, choice)| *choice).ok_or_else(|| self.wrong(key, allowed))
     }
 
-    fn number(&self, key: &'static str) -> Result<Option<u64>, AddressError> {
+    fn number(&self, key: &'static str) -> Result<Option<u64>, ConnectionStringError> {
         let Some(value) = self.get(key) else { return Ok(None) };
         // libpq treats a negative timeout as none, and Go programs append the unit.
         let number = value.trim().trim_end_matches('s').trim_end_matches(".0").parse::<i64>();
@@ -135,15 +135,15 @@ impl ConnectionSettings {
         Ok(Some(number.max(0) as u64))
     }
 
-    pub(super) fn address(self, environment: Environment) -> Result<ConnectionConfig, AddressError> {
+    pub(super) fn address(self, environment: Environment) -> Result<ConnectionConfig, ConnectionStringError> {
         let home = environment("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
         let user = match self.get("user") {
             // With `user%3Apassword@host`, the password would be shown wherever the user is.
             Some(user) if user.contains(':') && !self.is_written("password") => {
-                return Err(AddressError::UserWithPassword);
+                return Err(ConnectionStringError::UserWithPassword);
             }
             Some(user) => user.to_owned(),
-            None => os_user(environment).ok_or(AddressError::User)?,
+            None => os_user(environment).ok_or(ConnectionStringError::User)?,
         };
         let connect_timeout = match self.number("connect_timeout")? {
             None => Some(CONNECT_TIMEOUT),
@@ -186,7 +186,10 @@ impl ConnectionSettings {
             false,
         )?;
         if self.get("gssencmode").is_some_and(|mode| bare(mode) == "require") {
-            return Err(AddressError::Unsupported { key: "gssencmode", why: "walpost encrypts with TLS: use sslmode" });
+            return Err(ConnectionStringError::Unsupported {
+                key: "gssencmode",
+                why: "walpost encrypts with TLS: use sslmode",
+            });
         }
         Ok(ConnectionConfig {
             servers: self.servers()?,
@@ -213,17 +216,17 @@ impl ConnectionSettings {
         (!parts.is_empty()).then(|| parts.join(" "))
     }
 
-    fn servers(&self) -> Result<Vec<Server>, AddressError> {
+    fn servers(&self) -> Result<Vec<Server>, ConnectionStringError> {
         let list = |key| self.get(key).map(|value| value.split(',').map(str::trim).collect::<Vec<_>>());
         let hosts = list("host");
         let ips = list("hostaddr");
         let ports = list("port").unwrap_or_default();
         let count = hosts.as_ref().or(ips.as_ref()).map_or(1, Vec::len);
         if let Some(ips) = ips.as_ref().filter(|ips| ips.len() != count) {
-            return Err(AddressError::Count { key: "hostaddr", found: ips.len(), hosts: count });
+            return Err(ConnectionStringError::Count { key: "hostaddr", found: ips.len(), hosts: count });
         }
         if ports.len() > 1 && ports.len() != count {
-            return Err(AddressError::Count { key: "port", found: ports.len(), hosts: count });
+            return Err(ConnectionStringError::Count { key: "port", found: ports.len(), hosts: count });
         }
         let server = |index: usize| {
             let (host, own_port) =
@@ -246,7 +249,7 @@ impl ConnectionSettings {
         (0..count).map(server).collect()
     }
 
-    fn keepalive(&self) -> Result<Keepalive, AddressError> {
+    fn keepalive(&self) -> Result<Keepalive, ConnectionStringError> {
         let enabled = match self.get("keepalives").map(truth) {
             Some(None) => self.number("keepalives")? != Some(0),
             Some(Some(enabled)) => enabled,
@@ -265,7 +268,7 @@ impl ConnectionSettings {
         Ok(keepalive)
     }
 
-    fn tls(&self) -> Result<TlsSettings, AddressError> {
+    fn tls(&self) -> Result<TlsSettings, ConnectionStringError> {
         let system = self.get("sslrootcert") == Some("system");
         let mode = self.choice(
             "sslmode",
@@ -287,13 +290,13 @@ impl ConnectionSettings {
         )?;
         if system && mode != SslMode::VerifyFull {
             let why = "it requires sslmode=verify-full, because anyone can obtain a certificate from a public CA";
-            return Err(AddressError::Unsupported { key: "sslrootcert=system", why });
+            return Err(ConnectionStringError::Unsupported { key: "sslrootcert=system", why });
         }
         let direct =
             self.choice("sslnegotiation", "postgres or direct", &[("postgres", false), ("direct", true)], false)?;
         if direct && mode < SslMode::Require {
             let why = "it needs sslmode=require or stronger, because it cannot fall back to an unencrypted connection";
-            return Err(AddressError::Unsupported { key: "sslnegotiation=direct", why });
+            return Err(ConnectionStringError::Unsupported { key: "sslnegotiation=direct", why });
         }
         let versions = [
             ("TLSv1", SslVersion::TLS1),
@@ -329,7 +332,7 @@ impl ConnectionSettings {
 
 /// Parses a host with an optional port, as in Npgsql's `Host=h:5432`. An invalid host is never quoted, because it may
 /// be the end of a password.
-fn host(text: &str) -> Result<(Host, Option<u16>), AddressError> {
+fn host(text: &str) -> Result<(Host, Option<u16>), ConnectionStringError> {
     let is_name = |name: &str| {
         name.parse::<IpAddr>().is_ok()
             || name.split_once('%').is_some_and(|(ip, _)| ip.parse::<std::net::Ipv6Addr>().is_ok())
@@ -346,11 +349,11 @@ fn host(text: &str) -> Result<(Host, Option<u16>), AddressError> {
         _ if text.is_empty() => Ok((Host::Default, None)),
         _ if text.starts_with(['/', '@']) && !text.contains([';', '=', ':']) => match text.starts_with('/') {
             true => Ok((Host::Unix(text.into()), None)),
-            false => Err(AddressError::Host),
+            false => Err(ConnectionStringError::Host),
         },
-        Some(None) => Err(AddressError::Host),
+        Some(None) => Err(ConnectionStringError::Host),
         port if is_name(name) => Ok((Host::Tcp(name.to_owned()), port.flatten())),
-        _ => Err(AddressError::Host),
+        _ => Err(ConnectionStringError::Host),
     }
 }
 

@@ -2,17 +2,17 @@
 
 use crate::config::{Secret, TokenMethod};
 use crate::diagnosis::Diagnosis;
-use crate::postgres::address::{AddressError, ConnectionConfig, Host, Server};
+use crate::postgres::address::{ConnectionConfig, ConnectionStringError, Host, Server};
 use crate::postgres::error::ConnectionFailure;
 use crate::postgres::tls::SslMode;
 use crate::token::{Audience, TokenProvider};
 
 /// Upgrades the default, `sslmode=prefer`, to `require`, and rejects any connection string that would connect without
 /// TLS.
-pub(super) fn require_tls(address: &mut ConnectionConfig) -> Result<(), AddressError> {
+pub(super) fn require_tls(address: &mut ConnectionConfig) -> Result<(), ConnectionStringError> {
     let is_tcp = |server: &Server| matches!(server.host, Host::Tcp(_)) || server.hostaddr.is_some();
     if address.tls.mode < SslMode::Prefer || !address.servers.iter().all(is_tcp) {
-        return Err(AddressError::TokenWithoutTls);
+        return Err(ConnectionStringError::TokenWithoutTls);
     }
     if address.tls.mode == SslMode::Prefer {
         address.tls.mode = SslMode::Require;

@@ -10,7 +10,7 @@ use crate::log::{OutboxRow, RowId, RowKind, SimulatedWal};
 
 /// The relay process, producer and epoch that wrote a record to Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProducerIdentity {
+pub struct StoredRecordOrigin {
     pub process: u32,
     pub producer: u32,
     /// The epoch in the record's token.
@@ -22,7 +22,7 @@ pub struct ProducerIdentity {
 /// One copy of a row in Kafka. A row with duplicates has several.
 #[derive(Debug)]
 struct StoredCopy {
-    by: ProducerIdentity,
+    by: StoredRecordOrigin,
     /// Whether the process received the acknowledgement and still remembers it.
     told: bool,
 }
@@ -107,7 +107,7 @@ impl DeliveryLedger {
         &mut self,
         log: &mut SimulatedWal,
         row: RowId,
-        by: ProducerIdentity,
+        by: StoredRecordOrigin,
         excused: bool,
     ) -> Result<(), String> {
         let OutboxRow { kind, lost_in, .. } = log.rows[row];

@@ -91,7 +91,7 @@ impl FaultInProgress {
 }
 
 /// Injects the planned faults. It queues each fault until its component is free, and then executes the fault's steps.
-pub struct FaultScheduler {
+pub struct FaultPlanExecutor {
     lanes: Vec<FaultInProgress>,
     /// The faults that wait for their component, in the order of the plan.
     waiting: VecDeque<Fault>,
@@ -99,11 +99,11 @@ pub struct FaultScheduler {
     pub injected: Vec<Fault>,
 }
 
-impl FaultScheduler {
-    pub fn new() -> FaultScheduler {
+impl FaultPlanExecutor {
+    pub fn new() -> FaultPlanExecutor {
         let lane =
             |component| FaultInProgress { component, steps: VecDeque::new(), since: None, look_at: Instant::now() };
-        FaultScheduler {
+        FaultPlanExecutor {
             lanes: COMPONENTS.into_iter().map(lane).collect(),
             waiting: VecDeque::new(),
             injected: Vec::new(),

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use cluster::{STREAM_OUTCOMES, TortureCluster};
 use event_log::EventLog;
 use kit::{IdleOnlyStopwatch, RunningWorkload, WorkloadSettings, pace, seconds};
-use lanes::FaultScheduler;
+use lanes::FaultPlanExecutor;
 use plan::{FaultMix, FaultPlan};
 
 /// The seed and the duration that `make test` uses.
@@ -85,7 +85,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     let loads = workloads.each_ref().map(WorkloadSettings::start);
     cluster.begin_measuring();
 
-    let mut lanes = FaultScheduler::new();
+    let mut lanes = FaultPlanExecutor::new();
     let began = Instant::now();
     let mut next_at = began;
     let mut plan = FaultPlan::new(seed, mix).peekable();
@@ -153,7 +153,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     assert!(fault_duration < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
 }
 
-fn run_iteration(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) {
+fn run_iteration(cluster: &mut TortureCluster, lanes: &mut FaultPlanExecutor) {
     let began = Instant::now();
     lanes.advance(cluster);
     cluster.look();
@@ -161,7 +161,7 @@ fn run_iteration(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) {
 }
 
 /// Returns the time until the relays have confirmed every row that is committed now, or `None` after a timeout.
-fn catch_up(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) -> Option<Duration> {
+fn catch_up(cluster: &mut TortureCluster, lanes: &mut FaultPlanExecutor) -> Option<Duration> {
     let began = Instant::now();
     let sql = cluster.fixture.sql();
     let written = sql.value("select pg_current_wal_insert_lsn()");

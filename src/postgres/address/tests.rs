@@ -1,7 +1,7 @@
 use super::*;
 use crate::postgres::tls::SslMode;
 
-fn parse(text: &str, variables: &[(&str, &str)]) -> Result<ConnectionConfig, AddressError> {
+fn parse(text: &str, variables: &[(&str, &str)]) -> Result<ConnectionConfig, ConnectionStringError> {
     let environment = |name: &str| {
         variables
             .iter()

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::producer::ProduceRequest;
 use super::{KafkaEvent, keep_newest};
-use crate::ledger::ProducerIdentity;
+use crate::ledger::StoredRecordOrigin;
 use crate::log::{RowId, RowKind, topic_name};
 use crate::plan::{Fault, SeedPlan};
 use crate::world::WorldState;
@@ -231,7 +231,7 @@ impl WorldState {
             let producer = request.producer as u32;
             let epoch = record.epoch;
             let streamed = record.streamed;
-            let by = ProducerIdentity { process, producer, epoch, streamed };
+            let by = StoredRecordOrigin { process, producer, epoch, streamed };
             if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !record.streamed)
             {
                 self.violated(text);

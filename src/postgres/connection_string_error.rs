@@ -6,7 +6,7 @@ use crate::postgres::keys;
 
 /// The reasons why a connection string cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum AddressError {
+pub enum ConnectionStringError {
     #[error("the Postgres connection string is neither a postgres:// URL nor a list of key=value pairs")]
     Form,
     #[error("the Postgres connection string begins with {}", scheme(.0))]
@@ -55,10 +55,10 @@ pub enum AddressError {
     File { what: &'static str, source: SecretFileError },
 }
 
-impl AddressError {
+impl ConnectionStringError {
     /// Builds the error for an unknown key. `before` is the preceding key.
-    pub(super) fn unknown(key: &str, before: Option<&str>) -> AddressError {
-        AddressError::UnknownKey(match (keys::nearest(key), before) {
+    pub(super) fn unknown(key: &str, before: Option<&str>) -> ConnectionStringError {
+        ConnectionStringError::UnknownKey(match (keys::nearest(key), before) {
             (Some(near), _) => format!("{key:?} (did you mean {near}?)"),
             (None, Some(before)) => format!("{}, after {before}", redact::name(key, [])),
             (None, None) => format!("{}, the first one", redact::name(key, [])),
@@ -66,59 +66,65 @@ impl AddressError {
     }
 
     /// Blames an unusual character if the text has one, because it is the more likely cause.
-    pub(super) fn or_odd_character(self, text: &str) -> AddressError {
+    pub(super) fn or_odd_character(self, text: &str) -> ConnectionStringError {
         let is_odd = |c: char| c.is_control() || !(c.is_ascii() || c.is_alphanumeric());
-        redact::first(text.trim(), is_odd).map_or(self, AddressError::Character)
+        redact::first(text.trim(), is_odd).map_or(self, ConnectionStringError::Character)
     }
 
     /// Returns the remedy in one sentence.
     pub fn remedy(&self) -> String {
         match self {
-            AddressError::Scheme(Some("file")) => {
+            ConnectionStringError::Scheme(Some("file")) => {
                 "set WALPOST_DATABASE_URL_FILE or postgres.url_file to the path of the file".into()
             }
-            AddressError::Form | AddressError::Scheme(_) => {
+            ConnectionStringError::Form | ConnectionStringError::Scheme(_) => {
                 "write postgres://user@host:5432/database, or host=... user=... dbname=...".into()
             }
-            AddressError::Base64 => "decode it: base64 --decode".into(),
-            AddressError::Character(_) => {
+            ConnectionStringError::Base64 => "decode it: base64 --decode".into(),
+            ConnectionStringError::Character(_) => {
                 "retype it; such characters often come from copying text out of a document or a chat".into()
             }
-            AddressError::Placeholder => "write the value directly, or check why the program that starts walpost did \
+            ConnectionStringError::Placeholder => {
+                "write the value directly, or check why the program that starts walpost did \
                                           not expand the variable"
-                .into(),
-            AddressError::KeyValue | AddressError::Quote => {
+                    .into()
+            }
+            ConnectionStringError::KeyValue | ConnectionStringError::Quote => {
                 "put a value with spaces in single quotes, and write \\' and \\\\ inside them".into()
             }
-            AddressError::Parameter => "write settings as in ?sslmode=require&connect_timeout=10".into(),
-            AddressError::Percent | AddressError::Authority(_) | AddressError::Text(_) => {
+            ConnectionStringError::Parameter => "write settings as in ?sslmode=require&connect_timeout=10".into(),
+            ConnectionStringError::Percent | ConnectionStringError::Authority(_) | ConnectionStringError::Text(_) => {
                 "in a URL, write the characters @ : / ? # % of the user and password as %40 %3A %2F %3F %23 %25, or \
                  provide the password with WALPOST_POSTGRES_PASSWORD_FILE"
                     .into()
             }
-            AddressError::Brackets => "write [address]:port, such as [::1]:5432".into(),
-            AddressError::Host => "write a name such as db.example.com, 10.0.0.1, [::1] or /var/run/postgresql".into(),
-            AddressError::Database(_) => {
+            ConnectionStringError::Brackets => "write [address]:port, such as [::1]:5432".into(),
+            ConnectionStringError::Host => {
+                "write a name such as db.example.com, 10.0.0.1, [::1] or /var/run/postgresql".into()
+            }
+            ConnectionStringError::Database(_) => {
                 "write postgres://user:password@host:5432/database?sslmode=require, and % @ : \
                                           / ? # ; & = in a name as %25 %40 %3A %2F %3F %23 %3B %26 %3D"
                     .into()
             }
-            AddressError::UserWithPassword => {
+            ConnectionStringError::UserWithPassword => {
                 "write postgres://user:password@host, with a literal `:` and not as %3A, or user=... password=..."
                     .into()
             }
-            AddressError::UnknownKey(_) => {
+            ConnectionStringError::UnknownKey(_) => {
                 "correct its spelling, or remove it if it is meant for another program; in a URL, write a `;`, `&` or \
                  `=` of the password as %3B, %26 or %3D"
                     .into()
             }
-            AddressError::Unsupported { .. } | AddressError::Value { .. } => "change or remove it".into(),
-            AddressError::Count { .. } => "give one value, or one for each host".into(),
-            AddressError::User => "add user=... to the connection string, or set PGUSER".into(),
-            AddressError::TokenWithoutTls => {
+            ConnectionStringError::Unsupported { .. } | ConnectionStringError::Value { .. } => {
+                "change or remove it".into()
+            }
+            ConnectionStringError::Count { .. } => "give one value, or one for each host".into(),
+            ConnectionStringError::User => "add user=... to the connection string, or set PGUSER".into(),
+            ConnectionStringError::TokenWithoutTls => {
                 "set sslmode=verify-full, and connect to a host name rather than a Unix socket".into()
             }
-            AddressError::File { .. } => "check the path and that walpost's user may read the file".into(),
+            ConnectionStringError::File { .. } => "check the path and that walpost's user may read the file".into(),
         }
     }
 }
