@@ -38,7 +38,7 @@ pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
 use address::{ChannelBinding, ConnectionConfig, PasswordSource};
-use dial::{LoginContext, SessionHandshake};
+use dial::{LoginParameters, SessionHandshake};
 use socket::Socket;
 
 /// The settings of every session. They fix the text formats of values, as Postgres' own logical replication does. They
@@ -206,7 +206,7 @@ struct SqlSessionHandshake<'a> {
 impl SessionHandshake for SqlSessionHandshake<'_> {
     type Session = SqlSession;
 
-    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<SqlSession, ConnectionFailure> {
+    async fn begin(&self, socket: Socket, entry: &LoginParameters<'_>) -> Result<SqlSession, ConnectionFailure> {
         let address = entry.address;
         let mut config = tokio_postgres::Config::new();
         config

@@ -142,7 +142,7 @@ conversions! { error:
     ColumnsError => exit::CONFIGURATION, context("the settings do not match the table");
     MappingError => exit::CONFIGURATION, context("the table's columns cannot be mapped to messages");
     TemplateError => exit::CONFIGURATION, context("route.topic is invalid");
-    crate::store::shards::InvalidShardingError => exit::CONFIGURATION;
+    crate::store::shards::ShardingRequestError => exit::CONFIGURATION;
     InvalidKafkaSettings => exit::CONFIGURATION;
     CatchUpError => exit_code_for_relay(&error);
     PublishError => exit_code_for_publishing(&error), with_remedy(publishing_remedy(&error));

@@ -31,7 +31,7 @@ mod view;
 
 use compare::{MarkComparison, MarkComparisonReport};
 use print::Printer;
-use records::RecordComparison;
+use records::RecordComparer;
 use view::{Previewer, RowPosition};
 
 /// The name of this command's connection in `pg_stat_replication`.
@@ -125,7 +125,7 @@ impl TailArgs {
             } else {
                 None
             },
-            records: self.records.then(|| RecordComparison::new(config)),
+            records: self.records.then(|| RecordComparer::new(config)),
             printer: Printer::start()?,
         };
         let end = tail.follow(&control, &slot, self, &mut shutdown).await?;
@@ -204,7 +204,7 @@ struct TailSession {
     /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
     comparison: Option<MarkComparison>,
-    records: Option<RecordComparison>,
+    records: Option<RecordComparer>,
     printer: Printer,
 }
 

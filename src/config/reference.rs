@@ -49,9 +49,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
   because they are SQL syntax.
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
   enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
-- If a password begins or ends with a space, or contains a `#` between two spaces, add a second pair of quotes inside
-  those that TOML or the shell removes. For the password `a # b`, write `password = "'a # b'"` in the file, or
-  `WALPOST_POSTGRES_PASSWORD="'a # b'"` in a shell.
+- walpost trims spaces from the ends of a password. It also rejects a password that contains a `#` between two spaces,
+  because that looks like a comment. To keep these characters, quote the password twice, as in `password = "'a # b'"`.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.

@@ -392,9 +392,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. The window holds unacknowledged rows, and acknowledged rows that follow an unacknowledged one. walpost \
-         pauses reading when the unacknowledged rows add up to half of this limit, or when the whole window reaches \
-         the limit. If a process relays several shards, this limit and window.messages are divided among them",
+         bytes. When the window reaches this limit, walpost pauses reading. It also pauses if the unacknowledged rows \
+         in the window add up to half of this limit, because resending them can need a second copy. If a process \
+         relays several shards, this limit and window.messages are divided among them",
     )
     .default("32MiB"),
     Setting::new(

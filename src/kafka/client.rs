@@ -11,7 +11,7 @@ use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
 use crate::kafka::metadata_worker;
 use crate::kafka::producer::Producer;
-use crate::kafka::properties::ProducerKind;
+use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::read_back::{TailReader, TailRequest};
 use crate::kafka::worker::WorkerHandle;
 use crate::message::router::Record;
@@ -19,7 +19,7 @@ use crate::message::router::Record;
 /// Creates producers, and requests metadata and the ends of partitions.
 pub trait Client: Send {
     /// Creates a producer whose reports carry `generation`. Only the first call may block, to validate the settings.
-    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn RecordProducer>>;
+    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>>;
 
     fn request(&self, request: MetadataRequest);
 
@@ -72,7 +72,7 @@ impl Librdkafka {
 }
 
 impl Client for Librdkafka {
-    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         let background = self.has_producer.replace(true);
         Ok(Box::new(Producer::start(&self.config, kind, generation, &self.mailbox, background)?))
     }

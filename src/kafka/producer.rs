@@ -16,7 +16,7 @@ use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::delivery_poller::PolledProducer;
 use crate::kafka::mailbox::Mailbox;
-use crate::kafka::properties::{self, ProducerKind};
+use crate::kafka::properties::{self, ProducerFailureMode};
 use crate::kafka::topic_handles::TopicHandles;
 use crate::kafka::worker;
 use crate::message::router::Record;
@@ -40,7 +40,7 @@ struct RunningProducer {
 impl Producer {
     pub fn start(
         config: &Config,
-        kind: ProducerKind,
+        kind: ProducerFailureMode,
         generation: u32,
         mailbox: &Arc<Mailbox>,
         background: bool,

@@ -32,7 +32,7 @@ const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
 /// The two configurations of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProducerKind {
+pub enum ProducerFailureMode {
     /// The normal producer. A failed batch stops everything behind it, so that a retry never reorders records.
     /// All producers of the pool but the first are additional.
     Gapless { batch_size: usize, is_additional: bool },
@@ -67,7 +67,8 @@ pub fn parse(config: &Config) -> Result<(), InvalidKafkaSettings> {
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
 pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
-    let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config), is_additional: false });
+    let mut client =
+        producer(config, ProducerFailureMode::Gapless { batch_size: batch_size(config), is_additional: false });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
         // With this mechanism, the client would request a token immediately.
@@ -104,12 +105,12 @@ fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
+pub(super) fn producer(config: &Config, kind: ProducerFailureMode) -> ClientConfig {
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
     let is_event_hubs = config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs);
-    let is_additional = matches!(kind, ProducerKind::Gapless { is_additional: true, .. });
+    let is_additional = matches!(kind, ProducerFailureMode::Gapless { is_additional: true, .. });
     let mut defaults = ClientConfig::new();
     defaults
         .set("linger.ms", LINGER.as_millis().to_string())
@@ -137,10 +138,10 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
         // Otherwise a producer recreates a deleted topic, with the broker's defaults.
         .set("allow.auto.create.topics", "false");
     match kind {
-        ProducerKind::Gapless { batch_size, .. } => {
+        ProducerFailureMode::Gapless { batch_size, .. } => {
             client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string())
         }
-        ProducerKind::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
+        ProducerFailureMode::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
     };
     client
 }
@@ -229,11 +230,11 @@ mod tests {
 
     #[test]
     fn each_property_is_set_under_its_one_name() {
-        let clients = [producer(&config(&[]), ProducerKind::Isolating), admin(&config(&[])), tail(&config(&[]))];
+        let clients = [producer(&config(&[]), ProducerFailureMode::Isolating), admin(&config(&[])), tail(&config(&[]))];
         for client in &clients {
             assert!(client.config_map().into_keys().all(|name| kafka::canonical(name) == Some(name)));
         }
-        let one = producer(&config(&[("max.in.flight", "1")]), ProducerKind::Isolating);
+        let one = producer(&config(&[("max.in.flight", "1")]), ProducerFailureMode::Isolating);
         assert_eq!(one.get(IN_FLIGHT), Some("1"));
     }
 
@@ -242,7 +243,7 @@ mod tests {
         let at = |brokers: &str, properties: &[(&str, &str)]| {
             let mut config = config(properties);
             config.kafka.brokers = Some(brokers.to_owned());
-            producer(&config, ProducerKind::Isolating)
+            producer(&config, ProducerFailureMode::Isolating)
         };
         let event_hubs = "Shop.ServiceBus.Windows.Net:9093";
         assert_eq!(at(event_hubs, &[]).get("message.max.bytes"), Some("1000000"));
@@ -259,7 +260,7 @@ mod tests {
         for (config, linger_ms, requests) in [(config(&[]), "1", [5, 3]), (configured, "0.5", [4, 4])] {
             assert_eq!((linger(&config).as_secs_f64() * 1000.0).to_string(), linger_ms);
             for (is_additional, requests) in [false, true].into_iter().zip(requests) {
-                let client = producer(&config, ProducerKind::Gapless { batch_size: 1, is_additional });
+                let client = producer(&config, ProducerFailureMode::Gapless { batch_size: 1, is_additional });
                 assert_eq!(requests_in_flight(&config, is_additional), requests);
                 assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
                 assert_eq!(client.get("linger.ms"), Some(linger_ms));

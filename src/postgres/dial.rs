@@ -29,12 +29,12 @@ pub(crate) trait SessionHandshake: Sync {
     fn begin(
         &self,
         socket: Socket,
-        entry: &LoginContext,
+        entry: &LoginParameters,
     ) -> impl Future<Output = Result<Self::Session, ConnectionFailure>> + Send;
 }
 
 /// The settings and the password for logging in to one server.
-pub(crate) struct LoginContext<'a> {
+pub(crate) struct LoginParameters<'a> {
     pub address: &'a ConnectionConfig,
     pub password: Option<Secret>,
     pub session_attrs: SessionAttrs,
@@ -42,7 +42,7 @@ pub(crate) struct LoginContext<'a> {
     pub target: String,
 }
 
-impl LoginContext<'_> {
+impl LoginParameters<'_> {
     /// Checks that the server is of the kind that `target_session_attrs` requires. From PostgreSQL 14 on, a server
     /// reports its kind in two parameters. A server that does not is accepted.
     pub(crate) fn check_attrs(&self, parameter: impl Fn(&str) -> Option<String>) -> Result<(), ConnectionFailure> {
@@ -123,7 +123,7 @@ async fn search<L: SessionHandshake>(
                 _ => password(address, server),
             };
             for endpoint in shuffled(&endpoints, address.shuffle) {
-                let entry = LoginContext {
+                let entry = LoginParameters {
                     address,
                     password: password.clone(),
                     session_attrs: *session_attrs,
@@ -395,7 +395,7 @@ mod tests {
     fn target_session_attrs_go_by_what_the_server_reports() {
         let address = ConnectionConfig::parse("host=h user=u", &|_| None).unwrap();
         let accepts = |session_attrs, standby: &str, read_only: &str| {
-            let entry = LoginContext { address: &address, password: None, session_attrs, target: String::new() };
+            let entry = LoginParameters { address: &address, password: None, session_attrs, target: String::new() };
             let parameter = |name: &str| match name {
                 "in_hot_standby" => (!standby.is_empty()).then(|| standby.to_owned()),
                 _ => (!read_only.is_empty()).then(|| read_only.to_owned()),

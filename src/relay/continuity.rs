@@ -42,14 +42,14 @@ const APPLICATION_NAME: &str = "walpost topic check";
 pub struct TopicFinding {
     /// The name of the check in `walpost doctor`.
     pub check: &'static str,
-    pub severity: Severity,
+    pub severity: MismatchSeverity,
     /// The description of the finding. Its remedy is empty if the records match.
     pub diagnosis: Diagnosis,
 }
 
 /// How much walpost's records differ from the existing records of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Severity {
+pub enum MismatchSeverity {
     Match,
     /// The topic could not be read.
     Unchecked,
@@ -76,7 +76,7 @@ pub async fn check_topic(config: &Arc<Config>, record: Record) -> Vec<TopicFindi
             };
             vec![TopicFinding {
                 check: "kafka.existing",
-                severity: Severity::Unchecked,
+                severity: MismatchSeverity::Unchecked,
                 diagnosis: Diagnosis::new(reason, remedy),
             }]
         }
@@ -94,7 +94,7 @@ pub async fn check_tables(client: &Client, config: &Config) -> Vec<TopicFinding>
     let mut findings = Vec::new();
     for record in records.into_values() {
         findings.extend(check_topic(&config, record).await);
-        if findings.last().is_some_and(|finding| finding.severity == Severity::Unchecked) {
+        if findings.last().is_some_and(|finding| finding.severity == MismatchSeverity::Unchecked) {
             break;
         }
     }
@@ -142,15 +142,15 @@ pub fn decide(config: &Config, findings: Vec<TopicFinding>, mut warn: impl FnMut
     let mut decision = None;
     for TopicFinding { severity, diagnosis, .. } in findings {
         match severity {
-            Severity::Match => {}
-            Severity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+            MismatchSeverity::Match => {}
+            MismatchSeverity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
                 let remedy = format!(
                     "{}. To publish anyway, let the consumers catch up and set route.on_moved_keys = \"continue\"",
                     diagnosis.remedy
                 );
                 decision.get_or_insert(Diagnosis { remedy, ..diagnosis });
             }
-            Severity::Unchecked | Severity::Differs | Severity::KeysMove => warn(diagnosis),
+            MismatchSeverity::Unchecked | MismatchSeverity::Differs | MismatchSeverity::KeysMove => warn(diagnosis),
         }
     }
     decision

@@ -49,7 +49,7 @@ pub enum ControlConnectionRequest {
     CheckPublication,
     /// Check for parked messages to retry or discard.
     FindResolved,
-    /// Count the parked messages. The response is [`ControlEvent::ParkedSize`].
+    /// Count the parked messages. The response is [`ControlConnectionEvent::ParkedSize`].
     CountParked,
     /// Store the outcome of a round of retries.
     Settle(RetryBatchResults),
@@ -61,7 +61,7 @@ pub enum ControlConnectionRequest {
 
 /// A result or an observation that the control connection reports to the main loop.
 #[derive(Debug)]
-pub enum ControlEvent {
+pub enum ControlConnectionEvent {
     /// This position is committed and may be confirmed.
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
@@ -130,7 +130,7 @@ pub struct ControlContext {
 /// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.
 pub struct ControlConnection {
     requests: mpsc::UnboundedSender<ControlConnectionRequest>,
-    events: mpsc::UnboundedReceiver<ControlEvent>,
+    events: mpsc::UnboundedReceiver<ControlConnectionEvent>,
     task: JoinHandle<()>,
 }
 
@@ -142,7 +142,10 @@ impl ControlConnection {
 
     /// Starts the task with another worker, which the simulation uses.
     pub fn over<F>(
-        worker: impl FnOnce(mpsc::UnboundedReceiver<ControlConnectionRequest>, mpsc::UnboundedSender<ControlEvent>) -> F,
+        worker: impl FnOnce(
+            mpsc::UnboundedReceiver<ControlConnectionRequest>,
+            mpsc::UnboundedSender<ControlConnectionEvent>,
+        ) -> F,
     ) -> ControlConnection
     where
         F: Future<Output = ()> + Send + 'static,
@@ -152,14 +155,14 @@ impl ControlConnection {
         ControlConnection { requests, events, task: tokio::spawn(worker(received, sender)) }
     }
 
-    /// Sends a request, whose result arrives as a [`ControlEvent`].
+    /// Sends a request, whose result arrives as a [`ControlConnectionEvent`].
     pub fn request(&self, request: ControlConnectionRequest) {
         // A failure can be ignored, because the session ends if the task has ended.
         let _ = self.requests.send(request);
     }
 
     /// Returns the next event, or waits forever if the task has ended. This is cancel-safe.
-    pub async fn event(&mut self) -> ControlEvent {
+    pub async fn event(&mut self) -> ControlConnectionEvent {
         match self.events.recv().await {
             Some(event) => event,
             None => std::future::pending().await,
@@ -169,7 +172,7 @@ impl ControlConnection {
     /// Reserves the slot until the returned connection is dropped. Returns None if that does not succeed in time.
     pub(super) async fn reserve_slot(mut self) -> Option<ControlConnection> {
         self.request(ControlConnectionRequest::ReserveSlot);
-        let reserved = async { while !matches!(self.event().await, ControlEvent::SlotReserved) {} };
+        let reserved = async { while !matches!(self.event().await, ControlConnectionEvent::SlotReserved) {} };
         timeout(RESERVE_WITHIN, reserved).await.ok().map(|()| self)
     }
 

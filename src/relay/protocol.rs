@@ -7,7 +7,7 @@ use crate::units::Lsn;
 
 /// The protocol of one replication connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+pub enum PgoutputMode {
     /// Version 1, because `postgres.streaming` is off.
     Plain,
     /// Version 2, in which the server sends large transactions before they end.
@@ -17,19 +17,19 @@ pub enum Protocol {
     Fallback { until: Lsn },
 }
 
-impl Protocol {
+impl PgoutputMode {
     pub(super) fn decoder(self, config: &Config) -> Decoder {
         let decoder = Decoder::with_messages(config.messages.prefix.as_deref());
-        if self == Protocol::Streaming { decoder.streaming(config.window.bytes / 4) } else { decoder }
+        if self == PgoutputMode::Streaming { decoder.streaming(config.window.bytes / 4) } else { decoder }
     }
 }
 
 /// A change of the protocol, which requires a new replication connection.
 #[derive(Clone, Debug)]
 pub enum ProtocolSwitchRequest {
-    /// The relay changes to [`Protocol::Fallback`].
+    /// The relay changes to [`PgoutputMode::Fallback`].
     FallBack { until: Lsn, cause: FallbackCause },
-    /// The relay returns to [`Protocol::Streaming`].
+    /// The relay returns to [`PgoutputMode::Streaming`].
     Resume,
 }
 

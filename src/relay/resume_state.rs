@@ -9,9 +9,9 @@ use crate::catalog::history::{self, ResumeFacts, ResumeVerdict, StreamProgress};
 use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::history_check::HistoryCheck;
-use crate::relay::protocol::{self, Protocol};
+use crate::relay::protocol::{self, PgoutputMode};
 use crate::relay::session::SessionCarryover;
-use crate::store::checkpoint::{Checkpoint, RecordedRelayState as RecordState};
+use crate::store::checkpoint::{Checkpoint, SlotHandoverMarker as RecordState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.
@@ -35,7 +35,7 @@ pub struct ResumeState {
     quiet_until: Option<Instant>,
     /// Whether the last session ended so that parked messages could be retried or discarded.
     makes_room: bool,
-    /// See [`Protocol::Fallback`].
+    /// See [`PgoutputMode::Fallback`].
     fallback_until: Option<Lsn>,
 }
 
@@ -178,11 +178,11 @@ impl ResumeState {
     }
 
     /// Returns the protocol for the next replication connection.
-    pub fn protocol(&self, config: &Config) -> Protocol {
+    pub fn protocol(&self, config: &Config) -> PgoutputMode {
         match self.fallback_until {
-            _ if !config.postgres.streaming => Protocol::Plain,
-            Some(until) => Protocol::Fallback { until },
-            None => Protocol::Streaming,
+            _ if !config.postgres.streaming => PgoutputMode::Plain,
+            Some(until) => PgoutputMode::Fallback { until },
+            None => PgoutputMode::Streaming,
         }
     }
 

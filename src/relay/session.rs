@@ -14,10 +14,10 @@ use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpoint_tracker::CheckpointTracker;
-use crate::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
+use crate::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest};
 use crate::relay::history_check::HistoryCheck;
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
+use crate::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
 use crate::relay::read_gate::ReadPauseReasons;
@@ -54,7 +54,7 @@ pub struct Session<'a, S = Socket> {
     telemetry: &'a Telemetry,
     shutdown: &'a mut Shutdown,
     stream: Stream<S>,
-    protocol: Protocol,
+    protocol: PgoutputMode,
     control: ControlConnection,
     gate: ReadPauseReasons,
     history: HistoryCheck,
@@ -272,38 +272,40 @@ impl<'a, S: Transport> Session<'a, S> {
         }
     }
 
-    async fn on_control(&mut self, event: ControlEvent) -> Result<Option<SessionEnd>, SessionError> {
+    async fn on_control(&mut self, event: ControlConnectionEvent) -> Result<Option<SessionEnd>, SessionError> {
         let publisher = &mut self.publisher;
         let now = Instant::now();
         match event {
-            ControlEvent::Checkpointed(lsn) => {
+            ControlConnectionEvent::Checkpointed(lsn) => {
                 self.checkpoint_tracker.on_committed(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
             }
-            ControlEvent::PublicationChanged(diagnosis) => return Ok(Some(SessionEnd::PublicationChanged(diagnosis))),
-            ControlEvent::PublicationUnchanged => self.gate.checking_until = None,
-            ControlEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
-            ControlEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
-            ControlEvent::Parked { added, flushed } => {
+            ControlConnectionEvent::PublicationChanged(diagnosis) => {
+                return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
+            }
+            ControlConnectionEvent::PublicationUnchanged => self.gate.checking_until = None,
+            ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            ControlConnectionEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
+            ControlConnectionEvent::Parked { added, flushed } => {
                 self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
             }
-            ControlEvent::ParkedSize(size) => {
+            ControlConnectionEvent::ParkedSize(size) => {
                 // Deletions whose response was lost have freed space, and a poll may find nothing.
                 self.room_again |= publisher.on_parked_size(size);
             }
             // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
             // begins with these messages.
-            ControlEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
+            ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
                 self.room_again = true
             }
-            ControlEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
-            ControlEvent::Settled { gone, empty } => {
+            ControlConnectionEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
+            ControlConnectionEvent::Settled { gone, empty } => {
                 // The relay can reach the parking limits during a round.
                 self.room_again |= publisher.parking().full && gone.messages > 0;
                 publisher.on_retries_settled(gone, &empty, now);
             }
-            ControlEvent::Slot(slot) => {
+            ControlConnectionEvent::Slot(slot) => {
                 show_slot(self.telemetry, slot.as_deref());
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
                 self.resume_streaming_if_due(slot.as_deref(), now);
@@ -313,15 +315,15 @@ impl<'a, S: Transport> Session<'a, S> {
                     return Err(SessionError::WalsenderGone);
                 }
             }
-            ControlEvent::Closes(at) => self.closes_at = Some(at),
-            ControlEvent::Synchronous(standbys) => {
+            ControlConnectionEvent::Closes(at) => self.closes_at = Some(at),
+            ControlConnectionEvent::Synchronous(standbys) => {
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;
                 }
             }
-            ControlEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
-            ControlEvent::Connected | ControlEvent::SlotReserved => {}
-            ControlEvent::Disconnected(error) => {
+            ControlConnectionEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
+            ControlConnectionEvent::Connected | ControlConnectionEvent::SlotReserved => {}
+            ControlConnectionEvent::Disconnected(error) => {
                 tracing::warn!(
                     error,
                     "the control connection to Postgres is lost; checkpoints are delayed, but rows are still published"

@@ -25,7 +25,7 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::control::{
     self, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
 };
-use crate::relay::protocol::Protocol;
+use crate::relay::protocol::PgoutputMode;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{KnownTables, SessionCarryover, SessionStart};
@@ -223,7 +223,7 @@ impl SessionStarter {
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
         replication.ask_for_messages(self.config.messages.prefix.is_some());
         let protocol = self.resume_state.protocol(&self.config);
-        replication.ask_for_streaming(protocol == Protocol::Streaming);
+        replication.ask_for_streaming(protocol == PgoutputMode::Streaming);
         let streamed = replication.identify_system().await?;
         let judged = inspection.identity;
         if (streamed.system_identifier, Some(streamed.timeline)) != (judged.system_identifier, judged.timeline) {
@@ -361,7 +361,7 @@ impl SessionStarter {
         &mut self,
         control: SqlSession,
         stream: Stream,
-        protocol: Protocol,
+        protocol: PgoutputMode,
         plan: StartPlan,
         kafka_cluster: Option<&str>,
     ) -> Result<SessionStart, StartBlocked> {

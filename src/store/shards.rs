@@ -20,7 +20,7 @@ const NAME_BYTES: usize = 63;
 
 /// The reasons why an outbox cannot be sharded as requested.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidShardingError {
+pub enum ShardingRequestError {
     #[error("{count} shards are not possible: an outbox has 1 to {MOST_SHARDS}, and each one decodes the whole WAL")]
     Count { count: u32 },
     #[error("there is no shard {index} of {count}: shards are numbered from 0 to {}", count.saturating_sub(1))]
@@ -53,12 +53,12 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if `count` is not between 1 and [`MOST_SHARDS`], or if the index is out of range.
-    pub fn new(generation: u32, index: u32, count: u32) -> Result<Shard, InvalidShardingError> {
+    pub fn new(generation: u32, index: u32, count: u32) -> Result<Shard, ShardingRequestError> {
         if !(1..=MOST_SHARDS).contains(&count) {
-            return Err(InvalidShardingError::Count { count });
+            return Err(ShardingRequestError::Count { count });
         }
         if index >= count {
-            return Err(InvalidShardingError::Index { index, count });
+            return Err(ShardingRequestError::Index { index, count });
         }
         Ok(Shard { index, count, generation })
     }
@@ -68,7 +68,7 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if the count is out of range.
-    pub fn all(generation: u32, count: u32) -> Result<Vec<Shard>, InvalidShardingError> {
+    pub fn all(generation: u32, count: u32) -> Result<Vec<Shard>, ShardingRequestError> {
         let first = Shard::new(generation, 0, count)?;
         Ok((0..count).map(|index| Shard { index, ..first }).collect())
     }
@@ -83,7 +83,7 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if Postgres would truncate the name, which could give two shards the same one.
-    pub fn slot(self, slot: &str) -> Result<String, InvalidShardingError> {
+    pub fn slot(self, slot: &str) -> Result<String, ShardingRequestError> {
         self.name("slot", slot)
     }
 
@@ -92,13 +92,13 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if Postgres would truncate the name.
-    pub fn publication(self, publication: &str) -> Result<String, InvalidShardingError> {
+    pub fn publication(self, publication: &str) -> Result<String, ShardingRequestError> {
         self.name("publication", publication)
     }
 
-    fn name(self, what: &'static str, base: &str) -> Result<String, InvalidShardingError> {
+    fn name(self, what: &'static str, base: &str) -> Result<String, ShardingRequestError> {
         let name = format!("{base}_{}_{}", self.generation, self.index);
-        if name.len() > NAME_BYTES { Err(InvalidShardingError::Name { what, name }) } else { Ok(name) }
+        if name.len() > NAME_BYTES { Err(ShardingRequestError::Name { what, name }) } else { Ok(name) }
     }
 
     /// Returns the SQL condition for this shard's rows. For any row, it is true for exactly one shard of a generation,
@@ -107,9 +107,9 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if no built-in immutable function hashes this type, because a row filter allows no other functions.
-    pub fn row_filter(self, column: &str, type_oid: u32, type_name: &str) -> Result<String, InvalidShardingError> {
+    pub fn row_filter(self, column: &str, type_oid: u32, type_name: &str) -> Result<String, ShardingRequestError> {
         let Some(hash) = hash(&quote_ident(column), type_oid) else {
-            return Err(InvalidShardingError::KeyType { column: column.to_owned(), type_name: type_name.to_owned() });
+            return Err(ShardingRequestError::KeyType { column: column.to_owned(), type_name: type_name.to_owned() });
         };
         let Shard { index, count, .. } = self;
         // A mask removes the sign, because abs() fails for the smallest integer and the remainder of a negative number
@@ -195,8 +195,8 @@ mod tests {
     #[test]
     fn a_shard_index_outside_the_layout_is_refused() {
         for count in [0, MOST_SHARDS + 1, u32::MAX] {
-            assert_eq!(Shard::new(1, 0, count), Err(InvalidShardingError::Count { count }));
-            assert_eq!(Shard::all(1, count), Err(InvalidShardingError::Count { count }));
+            assert_eq!(Shard::new(1, 0, count), Err(ShardingRequestError::Count { count }));
+            assert_eq!(Shard::all(1, count), Err(ShardingRequestError::Count { count }));
         }
         let error = Shard::new(1, 2, 2).unwrap_err().to_string();
         assert_eq!(error, "there is no shard 2 of 2: shards are numbered from 0 to 1");

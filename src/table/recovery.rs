@@ -19,7 +19,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, NewEpochValues, RecordedRelayState, execute};
+use crate::store::checkpoint::{Checkpoint, NewEpochValues, SlotHandoverMarker, execute};
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -275,7 +275,7 @@ impl RowSelection<'_> {
 
 /// Returns whether the checkpoint shows a recovery that is running or was interrupted.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
-    record.is_some_and(|record| record.state == RecordedRelayState::Recovering)
+    record.is_some_and(|record| record.state == SlotHandoverMarker::Recovering)
 }
 
 #[cfg(test)]

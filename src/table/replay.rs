@@ -67,7 +67,8 @@ pub enum ReplayFilterError {
     )]
     NoIntegerId(String),
     #[error(
-        "{table} has no column for {name}; set columns.{name}, or select the rows by another criterion",
+        "rows of {table} cannot be selected by {name}, because no column is mapped to it or its setting uses a filter; \
+         set columns.{name} to a column or a JSON field, or select the rows by another criterion",
         name = .field.name()
     )]
     NoColumn { table: String, field: Field },

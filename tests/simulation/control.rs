@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::history;
 use walpost::catalog::slot::SlotFacts;
-use walpost::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
+use walpost::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest};
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryBatchResults;
 use walpost::store::parked_queues::ParkedMessage;
@@ -57,7 +57,7 @@ struct ControlWorker {
     epoch: i64,
     server: watch::Receiver<PostgresStatus>,
     requests: UnboundedReceiver<ControlConnectionRequest>,
-    events: UnboundedSender<ControlEvent>,
+    events: UnboundedSender<ControlConnectionEvent>,
     /// The checkpoint position that was requested but is not committed yet.
     wanted: Option<Lsn>,
     /// All other pending requests. They are retried after a reconnect.
@@ -91,9 +91,9 @@ impl ControlWorker {
                 return;
             }
             if *self.server.borrow() == PostgresStatus::Stopping {
-                self.send_event(ControlEvent::ServerStopping("terminating connection".to_owned()));
+                self.send_event(ControlConnectionEvent::ServerStopping("terminating connection".to_owned()));
             }
-            self.send_event(ControlEvent::Disconnected("the connection was lost".to_owned()));
+            self.send_event(ControlConnectionEvent::Disconnected("the connection was lost".to_owned()));
             self.world.pass(RECONNECT_AFTER).await;
             // Each failed connection attempt reports its cause.
             loop {
@@ -101,23 +101,23 @@ impl ControlWorker {
                 match server {
                     PostgresStatus::Up => break,
                     PostgresStatus::Stopping => {
-                        self.send_event(ControlEvent::ServerStopping(
+                        self.send_event(ControlConnectionEvent::ServerStopping(
                             "the database system is shutting down".to_owned(),
                         ));
                     }
                     PostgresStatus::Down => {
-                        self.send_event(ControlEvent::Disconnected("connection refused".to_owned()))
+                        self.send_event(ControlConnectionEvent::Disconnected("connection refused".to_owned()))
                     }
                 }
                 if self.server.changed().await.is_err() {
                     return;
                 }
             }
-            self.send_event(ControlEvent::Connected);
+            self.send_event(ControlConnectionEvent::Connected);
         }
     }
 
-    fn send_event(&self, event: ControlEvent) {
+    fn send_event(&self, event: ControlConnectionEvent) {
         let _ = self.events.send(event);
     }
 
@@ -128,7 +128,7 @@ impl ControlWorker {
         match self.is_same_server().await {
             Ok(true) => {}
             Ok(false) => {
-                self.send_event(ControlEvent::CheckpointLost("another server".to_owned()));
+                self.send_event(ControlConnectionEvent::CheckpointLost("another server".to_owned()));
                 return ControlConnectionEnd::Finished;
             }
             Err(over) => return over,
@@ -172,7 +172,10 @@ impl ControlWorker {
                 self.received_lsn = self.received_lsn.max(lsn);
                 let state = self.world.lock();
                 if state.streaming.is_some() {
-                    self.send_event(ControlEvent::Slot(Some(Box::new(SlotFacts { active: true, ..state.slot() }))));
+                    self.send_event(ControlConnectionEvent::Slot(Some(Box::new(SlotFacts {
+                        active: true,
+                        ..state.slot()
+                    }))));
                 }
                 return;
             }
@@ -205,7 +208,7 @@ impl ControlWorker {
                 }
                 PendingControlRequest::ReserveSlot => {
                     self.commit(|_| ()).await?;
-                    self.send_event(ControlEvent::SlotReserved);
+                    self.send_event(ControlConnectionEvent::SlotReserved);
                     return Err(ControlConnectionEnd::Finished);
                 }
                 PendingControlRequest::Park(new_messages) => {
@@ -214,15 +217,15 @@ impl ControlWorker {
                     let holder = self.holder.clone();
                     let parked = self.commit(move |state| state.park(&new_messages, epoch, &holder)).await?;
                     let Some((added, flushed)) = parked else {
-                        self.send_event(ControlEvent::CheckpointLost("too late".to_owned()));
+                        self.send_event(ControlConnectionEvent::CheckpointLost("too late".to_owned()));
                         return Err(ControlConnectionEnd::Finished);
                     };
                     self.uncertain = before || added.messages < count;
-                    ControlEvent::Parked { added, flushed }
+                    ControlConnectionEvent::Parked { added, flushed }
                 }
                 PendingControlRequest::CheckPublication => {
                     self.commit(|_| ()).await?;
-                    ControlEvent::PublicationUnchanged
+                    ControlConnectionEvent::PublicationUnchanged
                 }
                 PendingControlRequest::FindResolved => {
                     let found = self.commit(|state| state.parked.work()).await?;
@@ -231,13 +234,13 @@ impl ControlWorker {
                             found.iter().map(|work| (work.message_id.clone(), work.resolution)).collect();
                         self.world.lock().note(|| format!("resolved parked messages: {what:?}"));
                     }
-                    ControlEvent::Resolved(found)
+                    ControlConnectionEvent::Resolved(found)
                 }
                 PendingControlRequest::Settle(outcome) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = self.commit(move |state| state.settle(&outcome)).await?;
                     self.uncertain = before;
-                    ControlEvent::Settled { gone, empty }
+                    ControlConnectionEvent::Settled { gone, empty }
                 }
             };
             self.todo.pop_front();
@@ -246,7 +249,7 @@ impl ControlWorker {
         if self.uncertain {
             let size = self.commit(|state| state.parked.size()).await?;
             self.uncertain = false;
-            self.send_event(ControlEvent::ParkedSize(size));
+            self.send_event(ControlConnectionEvent::ParkedSize(size));
         }
         Ok(())
     }
@@ -259,20 +262,20 @@ impl ControlWorker {
             self.recorded = lsn;
         }
         self.send_event(match recorded {
-            CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
+            CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { .. } => {
-                ControlEvent::PublicationChanged(walpost::diagnosis::Diagnosis {
+                ControlConnectionEvent::PublicationChanged(walpost::diagnosis::Diagnosis {
                     reason: "the publication changed while rows were streamed".to_owned(),
                     remedy: "check for missing rows".to_owned(),
                 })
             }
             CheckpointOutcome::Behind { recorded } => {
-                ControlEvent::CheckpointLost(format!("another relay has recorded {recorded}"))
+                ControlConnectionEvent::CheckpointLost(format!("another relay has recorded {recorded}"))
             }
             CheckpointOutcome::Superseded { epoch, .. } => {
-                ControlEvent::CheckpointLost(format!("the checkpoint has epoch {epoch}"))
+                ControlConnectionEvent::CheckpointLost(format!("the checkpoint has epoch {epoch}"))
             }
-            CheckpointOutcome::Gone => ControlEvent::CheckpointLost("the slot has no checkpoint".to_owned()),
+            CheckpointOutcome::Gone => ControlConnectionEvent::CheckpointLost("the slot has no checkpoint".to_owned()),
         });
         Ok(())
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::slot::{SlotFacts, WalStatus};
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, RecordedRelayState, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, ReplaceableCheckpoint, SlotHandoverMarker};
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
@@ -96,7 +96,7 @@ impl SimulatedPostgres {
 
 /// The facts that a relay reads from Postgres before it starts a session: the server's identity, the slot, the
 /// checkpoint and the publication's fingerprint.
-pub struct ServerInspection {
+pub struct FactsReadAtSessionStart {
     pub identity: DatabaseIdentity,
     pub slot: SlotFacts,
     pub record: Option<Checkpoint>,
@@ -115,10 +115,10 @@ impl WorldState {
         }
     }
 
-    pub fn look(&mut self, number: u32) -> ServerInspection {
+    pub fn look(&mut self, number: u32) -> FactsReadAtSessionStart {
         self.postgres.unaware.remove(&number);
         let postgres = &self.postgres;
-        ServerInspection {
+        FactsReadAtSessionStart {
             identity: self.identity(),
             slot: self.slot(),
             record: postgres.record.clone(),
@@ -165,7 +165,7 @@ impl WorldState {
             confirmed_lsn: self.postgres.confirmed,
             horizon: None,
             pending: None,
-            state: RecordedRelayState::Streaming,
+            state: SlotHandoverMarker::Streaming,
             age_seconds: 0.0,
             was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
@@ -192,8 +192,8 @@ impl WorldState {
             self.violated(format!("{holder} signs off while requests of the slot's last holder may still arrive"));
         }
         let (state, holder) = match on {
-            true => (RecordedRelayState::Streaming, Some(holder.to_owned())),
-            false => (RecordedRelayState::SignedOff, None),
+            true => (SlotHandoverMarker::Streaming, Some(holder.to_owned())),
+            false => (SlotHandoverMarker::SignedOff, None),
         };
         self.postgres.write(self.log.end, Checkpoint { state, holder, ..record });
         self.append_checkpoint_wal();

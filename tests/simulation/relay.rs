@@ -12,20 +12,20 @@ use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
-use walpost::relay::protocol::{Protocol, ProtocolSwitchRequest};
+use walpost::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
     DrainResult, KnownTables, Session, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart,
 };
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::{RecordedRelayState, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{ReplaceableCheckpoint, SlotHandoverMarker};
 use walpost::units::Lsn;
 
 use crate::control::{self, statement};
 use crate::kafka::client::SimulatedKafkaClient;
 use crate::killable::KillSwitch;
-use crate::postgres::{SLOT, ServerInspection};
+use crate::postgres::{FactsReadAtSessionStart, SLOT};
 use crate::streaming;
 use crate::walsender::{self, WalsenderFaultHandle};
 use crate::window::InFlightRowsSeenByKafka;
@@ -57,7 +57,7 @@ pub struct ObservedRelay {
     pub session: u64,
     pub streams: bool,
     /// The protocol of its newest session.
-    pub protocol: Protocol,
+    pub protocol: PgoutputMode,
     /// The epochs and ids of the transactions for which it has fallen back since the slot last moved backwards.
     pub fell_back_for: Vec<(u64, u32)>,
     /// The end of the first transaction on its newest connection that was too large for it to hold.
@@ -88,7 +88,7 @@ pub fn new(world: &SharedWorld, kill_switch: &Arc<KillSwitch>) -> (u32, watch::R
         must_wait_until: None,
         session: 0,
         streams: false,
-        protocol: Protocol::Plain,
+        protocol: PgoutputMode::Plain,
         fell_back_for: Vec::new(),
         cannot_confirm: None,
         window: InFlightRowsSeenByKafka::default(),
@@ -333,7 +333,7 @@ impl RelayProcess {
             return Err(StartBlocked::Standby);
         }
         let protocol = self.resume_state.protocol(&self.config);
-        let socket = walsender::start(&self.world, self.number, from, protocol == Protocol::Streaming);
+        let socket = walsender::start(&self.world, self.number, from, protocol == PgoutputMode::Streaming);
         timeout(TAKE_OVER_WITHIN, self.take_over(socket, from, protocol)).await.unwrap_or(Err(StartBlocked::Transient))
     }
 
@@ -341,7 +341,7 @@ impl RelayProcess {
         &mut self,
         socket: DuplexStream,
         from: Lsn,
-        protocol: Protocol,
+        protocol: PgoutputMode,
     ) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.maybe_fail()?;
         let again = self.look().await?;
@@ -366,7 +366,7 @@ impl RelayProcess {
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
         if record.is_some_and(|record| {
-            record.state == RecordedRelayState::Streaming && record.holder.as_ref() != Some(&holder)
+            record.state == SlotHandoverMarker::Streaming && record.holder.as_ref() != Some(&holder)
         }) {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
@@ -421,12 +421,12 @@ impl RelayProcess {
         Ok(())
     }
 
-    async fn look(&self) -> Result<ServerInspection, StartBlocked> {
+    async fn look(&self) -> Result<FactsReadAtSessionStart, StartBlocked> {
         let number = self.number;
         statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Transient)
     }
 
-    fn judge(&mut self, inspection: &ServerInspection) -> ResumeVerdict {
+    fn judge(&mut self, inspection: &FactsReadAtSessionStart) -> ResumeVerdict {
         self.resume_state.judge(ResumeFacts {
             relay: NAME,
             slot_name: SLOT,
@@ -439,7 +439,7 @@ impl RelayProcess {
         })
     }
 
-    fn accept(&self, verdict: &ResumeVerdict, inspection: &ServerInspection) -> Result<Lsn, StartBlocked> {
+    fn accept(&self, verdict: &ResumeVerdict, inspection: &FactsReadAtSessionStart) -> Result<Lsn, StartBlocked> {
         let mut state = self.world.lock();
         match verdict {
             ResumeVerdict::Resume { start_lsn } => Ok(*start_lsn),

@@ -8,7 +8,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
 use walpost::injected_bug::{Bug, inject};
-use walpost::relay::protocol::Protocol;
+use walpost::relay::protocol::PgoutputMode;
 use walpost::relay::session::DrainResult;
 use walpost::status::State as RelayState;
 
@@ -283,7 +283,7 @@ impl WorldState {
         if stands {
             return relay.window.is_empty() || status.in_flight.messages.is_some();
         }
-        if matches!(relay.protocol, Protocol::Fallback { until } if until < self.restart_lsn()) {
+        if matches!(relay.protocol, PgoutputMode::Fallback { until } if until < self.restart_lsn()) {
             return false;
         }
         let lag = self.log.end.bytes_since(self.postgres.confirmed);

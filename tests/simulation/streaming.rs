@@ -31,13 +31,13 @@ const ROLLED_BACK_ID: &str = "rolled-back";
 #[derive(Clone)]
 pub struct StreamingPlan {
     seed: u64,
-    /// The percentage of streamed transactions that contain an [`UncommittedChange`].
+    /// The percentage of streamed transactions that contain an [`RolledBackChangeKind`].
     hazards: u32,
 }
 
 /// A change in a streamed block that is never committed.
 #[derive(Clone, Copy, PartialEq)]
-enum UncommittedChange {
+enum RolledBackChangeKind {
     /// A row that is rolled back to a savepoint. The server does not always report the rollback.
     SubtransactionRow,
     /// A logical message that is rolled back to a savepoint.
@@ -57,12 +57,12 @@ impl StreamingPlan {
     }
 
     /// Returns None if the transaction is not streamed, and otherwise its hazard.
-    fn transaction(&self, xid: u32) -> Option<Option<UncommittedChange>> {
+    fn transaction(&self, xid: u32) -> Option<Option<RolledBackChangeKind>> {
         let mut rng = self.rng(xid.into());
         let all = [
-            UncommittedChange::SubtransactionRow,
-            UncommittedChange::LogicalMessage,
-            UncommittedChange::UnconvertibleRow,
+            RolledBackChangeKind::SubtransactionRow,
+            RolledBackChangeKind::LogicalMessage,
+            RolledBackChangeKind::UnconvertibleRow,
         ];
         let (percent, hazards) = if xid > ABORTED_XIDS { (20, &all[..]) } else { (45, &all[..2]) };
         rng.percent(percent).then(|| rng.percent(self.hazards).then(|| *rng.pick(hazards)))
@@ -214,14 +214,14 @@ impl OpenTransactionSender {
             }
         }
         match hazard {
-            Some(UncommittedChange::SubtransactionRow) => send(&in_block(SUBTRANSACTION_XIDS + xid, rolled_back)),
-            Some(UncommittedChange::LogicalMessage) => {
+            Some(RolledBackChangeKind::SubtransactionRow) => send(&in_block(SUBTRANSACTION_XIDS + xid, rolled_back)),
+            Some(RolledBackChangeKind::LogicalMessage) => {
                 let content = serde_json::json!({
                     "message_id": ROLLED_BACK_ID, "aggregate_type": "t0", "aggregate_id": "k0", "payload": 1
                 });
                 send(&in_block(xid, encode::logical(true, 0, PREFIX, content.to_string().as_bytes())));
             }
-            Some(UncommittedChange::UnconvertibleRow) => {
+            Some(RolledBackChangeKind::UnconvertibleRow) => {
                 self.has_failed = true;
                 return out.extend(message(b'E', b"SERROR\0VERROR\0C22P05\0Mcharacter has no equivalent\0\0"));
             }

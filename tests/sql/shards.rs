@@ -6,7 +6,7 @@ use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::SetupArgs;
 use walpost::names::quote_ident;
 use walpost::store::shard_layout::{self, RequiredShardAction, ShardSlot, ShardState};
-use walpost::store::shards::{InvalidShardingError, Shard, reopened};
+use walpost::store::shards::{Shard, ShardingRequestError, reopened};
 use walpost::table::recovery;
 use walpost::units::Lsn;
 
@@ -133,7 +133,7 @@ async fn a_user_defined_key_type_is_refused_by_walpost_and_by_the_server() {
     let shard = Shard::new(1, 0, 2).unwrap();
     let refused = shard.row_filter(&column.name, column.type_oid, &column.type_name).unwrap_err();
     assert!(
-        matches!(&refused, InvalidShardingError::KeyType { type_name, .. } if type_name.contains("key_name")),
+        matches!(&refused, ShardingRequestError::KeyType { type_name, .. } if type_name.contains("key_name")),
         "{refused:?}"
     );
     if database.version >= COLUMN_LISTS {

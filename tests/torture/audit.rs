@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use crate::kit::{ConsumedRecord, ExpectedRecord, Kafka, RecordOccurrence, VerificationReport, Verifier};
+use crate::kit::{ConsumedRecord, ExpectedRecord, Kafka, RecordClassification, VerificationReport, Verifier};
 
 /// Duplicates that arrive within this interval of each other form one burst, such as the rows that a restarted relay
 /// resends.
@@ -27,7 +27,7 @@ pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> Del
     let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic));
     let mut duplicates = Vec::new();
     kafka.scan(topics, |seen| {
-        if verifier.see(&seen) == RecordOccurrence::Repeated {
+        if verifier.see(&seen) == RecordClassification::Repeated {
             duplicates.push(seen.timestamp);
         }
     });

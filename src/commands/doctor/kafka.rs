@@ -105,7 +105,7 @@ pub fn same_cluster(slot: &str, postgres: &ServerCheckResults, kafka: &ServerChe
 }
 
 /// The requests that the topic checks make. Tests provide their own implementation.
-trait TopicCheckRequests {
+trait TopicCheckKafkaCalls {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
     /// Returns recent records, or an empty sample if the topic cannot be read.
     fn sample(&self, config: &Config, topic: &str) -> TopicSample;
@@ -113,7 +113,7 @@ trait TopicCheckRequests {
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
 }
 
-impl TopicCheckRequests for AdminClient {
+impl TopicCheckKafkaCalls for AdminClient {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem> {
         AdminClient::describe(self, topic)
     }
@@ -131,7 +131,7 @@ impl TopicCheckRequests for AdminClient {
     }
 }
 
-fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckRequests) -> Vec<CheckResult> {
+fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafkaCalls) -> Vec<CheckResult> {
     let template = config.route.topic.as_str();
     let prefix = template.split_once('{').map_or(template, |(before, _)| before);
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
@@ -260,7 +260,7 @@ mod tests {
         creates: Result<(), TopicProblem>,
     }
 
-    impl TopicCheckRequests for ScriptedTopicRequests {
+    impl TopicCheckKafkaCalls for ScriptedTopicRequests {
         fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
             Ok(self.info)
         }

@@ -4,7 +4,7 @@ use super::CheckResult;
 use crate::commands::connect;
 use crate::config::{Config, OnMovedKeys};
 use crate::kafka::sample::TopicSample;
-use crate::relay::continuity::{self, Severity, TopicFinding, compare};
+use crate::relay::continuity::{self, MismatchSeverity, TopicFinding, compare};
 use crate::store::definition;
 
 const WHY: &str = "consumers may notice that the producer has changed";
@@ -31,11 +31,13 @@ pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> boo
 /// A check fails only if the finding would also stop the relay.
 fn result(config: &Config, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
     match severity {
-        Severity::Match => CheckResult::ok(check, diagnosis.reason),
-        Severity::Unchecked => CheckResult::skip(check, diagnosis.reason),
-        Severity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+        MismatchSeverity::Match => CheckResult::ok(check, diagnosis.reason),
+        MismatchSeverity::Unchecked => CheckResult::skip(check, diagnosis.reason),
+        MismatchSeverity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
             CheckResult::fail(check, diagnosis.reason, WHY, diagnosis.remedy)
         }
-        Severity::Differs | Severity::KeysMove => CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy),
+        MismatchSeverity::Differs | MismatchSeverity::KeysMove => {
+            CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy)
+        }
     }
 }

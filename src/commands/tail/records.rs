@@ -33,7 +33,7 @@ const HEADERS_MAX: usize = 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Collects the expected records of recent rows, to compare them with the old relay's records.
-pub(super) struct RecordComparison {
+pub(super) struct RecordComparer {
     config: Config,
     rows: VecDeque<ExpectedRecord>,
     bytes: usize,
@@ -71,9 +71,9 @@ fn size(record: &Record) -> usize {
     record.value.as_ref().map_or(0, Bytes::len)
 }
 
-impl RecordComparison {
-    pub fn new(config: &Config) -> RecordComparison {
-        RecordComparison { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
+impl RecordComparer {
+    pub fn new(config: &Config) -> RecordComparer {
+        RecordComparer { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
     }
 
     pub fn add(&mut self, preview: &RowPreview) {

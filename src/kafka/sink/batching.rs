@@ -38,11 +38,11 @@ pub struct BacklogBatching {
     last_row: Instant,
     /// The topics that hold records, with the number of bytes that each may still add.
     holding: BTreeMap<TopicIndex, usize>,
-    round: TopicReleaseRound,
+    round: RoundOverAllTopics,
 }
 
 /// One pass over all topics, and the rows that were read during it.
-struct TopicReleaseRound {
+struct RoundOverAllTopics {
     started: Instant,
     rows: usize,
     bytes: usize,
@@ -50,9 +50,9 @@ struct TopicReleaseRound {
     next: TopicIndex,
 }
 
-impl TopicReleaseRound {
-    fn new(now: Instant) -> TopicReleaseRound {
-        TopicReleaseRound { started: now, rows: 0, bytes: 0, next: TopicIndex(0) }
+impl RoundOverAllTopics {
+    fn new(now: Instant) -> RoundOverAllTopics {
+        RoundOverAllTopics { started: now, rows: 0, bytes: 0, next: TopicIndex(0) }
     }
 }
 
@@ -67,7 +67,7 @@ impl BacklogBatching {
             behind: false,
             last_row: now,
             holding: BTreeMap::new(),
-            round: TopicReleaseRound::new(now),
+            round: RoundOverAllTopics::new(now),
         }
     }
 
@@ -128,17 +128,17 @@ impl BacklogBatching {
     pub fn take_due(&mut self, topics: usize, idle: bool, now: Instant) -> Vec<TopicIndex> {
         self.behind &= !idle || now - self.last_row < QUIET;
         if !self.behind {
-            self.round = TopicReleaseRound::new(now);
+            self.round = RoundOverAllTopics::new(now);
             return std::mem::take(&mut self.holding).into_keys().collect();
         }
-        let TopicReleaseRound { started, rows, bytes, next } = self.round;
+        let RoundOverAllTopics { started, rows, bytes, next } = self.round;
         let read = (rows as f64 / self.window_messages as f64).max(bytes as f64 / self.window_bytes as f64);
         let progress = (read / ROUND_SHARE).max((now - started).div_duration_f64(ROUND_TIME));
         self.round.next = TopicIndex((progress * topics as f64) as u32).max(next);
         let due: Vec<TopicIndex> = self.holding.range(next..self.round.next).map(|(topic, _)| *topic).collect();
         due.iter().for_each(|topic| self.release(*topic));
         if progress >= 1.0 {
-            self.round = TopicReleaseRound::new(now);
+            self.round = RoundOverAllTopics::new(now);
         }
         due
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// The settings by which a producer forms its batches.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BatchLimits {
+pub struct LingerAndBatchSize {
     pub linger: Duration,
     pub bytes: usize,
 }
@@ -28,12 +28,12 @@ impl OpenBatchEstimate {
     }
 
     /// Whether a record of this size would join the request.
-    pub fn accepts(self, bytes: usize, limits: BatchLimits, now: Instant) -> bool {
+    pub fn accepts(self, bytes: usize, limits: LingerAndBatchSize, now: Instant) -> bool {
         now <= self.started + limits.linger && self.bytes + bytes <= limits.bytes
     }
 
     /// Counts a record, which starts a new burst if it does not join this one.
-    pub fn add(&mut self, bytes: usize, limits: BatchLimits, now: Instant) {
+    pub fn add(&mut self, bytes: usize, limits: LingerAndBatchSize, now: Instant) {
         if !self.accepts(bytes, limits, now) {
             *self = OpenBatchEstimate::starting_at(now);
         }

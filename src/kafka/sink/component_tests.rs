@@ -11,7 +11,7 @@ use super::topics::TopicUnavailable;
 use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
-use crate::kafka::properties::ProducerKind;
+use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::read_back::{PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
 use crate::message::router::{Header, PositionToken};
@@ -21,13 +21,13 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Calls {
-    producers: RefCell<Vec<ProducerKind>>,
+    producers: RefCell<Vec<ProducerFailureMode>>,
     metadata: RefCell<Vec<MetadataRequest>>,
     tails: RefCell<Vec<TailRequest>>,
 }
 
 impl Client for Calls {
-    fn producer(&self, kind: ProducerKind, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(&self, kind: ProducerFailureMode, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.producers.borrow_mut().push(kind);
         Ok(Box::new(AcceptingProducer))
     }
@@ -164,7 +164,7 @@ fn producers_send_nothing_beside_an_oversize_record() {
     }
     assert_eq!(
         client.producers.take(),
-        [ProducerKind::Gapless { batch_size: 100, is_additional: false }, ProducerKind::Isolating]
+        [ProducerFailureMode::Gapless { batch_size: 100, is_additional: false }, ProducerFailureMode::Isolating]
     );
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::burst::BatchLimits;
+use super::burst::LingerAndBatchSize;
 use super::connection_load::{ConnectionPartitions, PartitionId};
 use super::partitions::{PartitionState, PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
@@ -33,7 +33,7 @@ const PIPELINED_RECORDS: usize = 2;
 pub struct ProducerPool {
     members: Vec<PoolMember>,
     partitions: PartitionStates,
-    limits: BatchLimits,
+    limits: LingerAndBatchSize,
     /// How often the set of active members has changed.
     resizes: u32,
 }
@@ -122,7 +122,13 @@ impl PoolMember {
 
 impl ProducerPool {
     /// Adds the first producer to an empty pool. It accepts records immediately.
-    pub fn open(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, limits: BatchLimits) {
+    pub fn open(
+        &mut self,
+        producer: Box<dyn RecordProducer>,
+        generation: u32,
+        requests: usize,
+        limits: LingerAndBatchSize,
+    ) {
         self.limits = limits;
         self.members.push(PoolMember::new(producer, generation, requests, MemberState::Active, Instant::now()));
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
-use super::burst::BatchLimits;
+use super::burst::LingerAndBatchSize;
 use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
 use super::pool::{AckEffects, Destination, NotSent, ProducerPool};
@@ -20,7 +20,7 @@ use super::pool_sizer::PoolSizer;
 use crate::config::Config;
 use crate::kafka::client::{Client, RecordProducer};
 use crate::kafka::mailbox::DeliveredReport;
-use crate::kafka::properties::{self, ProducerKind};
+use crate::kafka::properties::{self, ProducerFailureMode};
 use crate::message::router::Record;
 
 /// The number of deliveries after which isolation ends and batching resumes.
@@ -35,7 +35,7 @@ pub struct Producers {
     first_requests: usize,
     additional_requests: usize,
     /// The kind of the pool's producers, or `None` while the pool is closed.
-    kind: Option<ProducerKind>,
+    kind: Option<ProducerFailureMode>,
     /// The producer for oversize records, with its generation.
     oversize: Option<(Box<dyn RecordProducer>, u32)>,
     /// The ticket and the generation of the oversize record that is in flight.
@@ -85,18 +85,22 @@ impl Producers {
         self.close();
         self.sizer.fall_back(1, Instant::now());
         let kind = if self.isolated_left > 0 {
-            ProducerKind::Isolating
+            ProducerFailureMode::Isolating
         } else {
-            ProducerKind::Gapless { batch_size, is_additional: false }
+            ProducerFailureMode::Gapless { batch_size, is_additional: false }
         };
         let (producer, generation) = self.create(kind, client)?;
-        let limits = BatchLimits { linger: self.linger, bytes: batch_size };
+        let limits = LingerAndBatchSize { linger: self.linger, bytes: batch_size };
         self.pool.open(producer, generation, self.first_requests, limits);
         self.kind = Some(kind);
         Ok(())
     }
 
-    fn create(&mut self, kind: ProducerKind, client: &dyn Client) -> KafkaResult<(Box<dyn RecordProducer>, u32)> {
+    fn create(
+        &mut self,
+        kind: ProducerFailureMode,
+        client: &dyn Client,
+    ) -> KafkaResult<(Box<dyn RecordProducer>, u32)> {
         self.last_generation = self.last_generation.wrapping_add(1);
         Ok((client.producer(kind, self.last_generation)?, self.last_generation))
     }
@@ -112,7 +116,7 @@ impl Producers {
 
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
     pub fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
-        let Some(ProducerKind::Gapless { batch_size, .. }) = self.kind else { return };
+        let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
         if self.pool.has_failed_start() {
             self.sizer.fall_back(self.pool.active_count(), now);
         }
@@ -120,7 +124,7 @@ impl Producers {
         #[cfg(feature = "simulation")]
         let size = self.scripted_size.as_mut().map_or(size, |scripted| scripted(now));
         if self.pool.wants_producer(size, now) {
-            match self.create(ProducerKind::Gapless { batch_size, is_additional: true }, client) {
+            match self.create(ProducerFailureMode::Gapless { batch_size, is_additional: true }, client) {
                 Ok((producer, generation)) => self.pool.add(producer, generation, self.additional_requests, now),
                 Err(error) => {
                     tracing::warn!(%error, "could not create an additional Kafka producer");
@@ -187,7 +191,7 @@ impl Producers {
         partition: u32,
         client: &dyn Client,
     ) -> KafkaResult<SendResult> {
-        let oversize = self.oversize.take().map_or_else(|| self.create(ProducerKind::Isolating, client), Ok)?;
+        let oversize = self.oversize.take().map_or_else(|| self.create(ProducerFailureMode::Isolating, client), Ok)?;
         let (producer, generation) = self.oversize.insert(oversize);
         let sent = producer.send(ticket, record, partition);
         self.oversize_in_flight = sent.is_ok().then_some((ticket, *generation));
@@ -221,14 +225,14 @@ impl Producers {
     /// Whether the producer stays usable after a poison record. An isolating producer does, so that many poison records
     /// do not cost a restart each.
     pub fn survives_poison(&self) -> bool {
-        self.kind == Some(ProducerKind::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
+        self.kind == Some(ProducerFailureMode::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
     }
 
     pub fn was_alone_in_batch(&self, record: &Record) -> bool {
         match self.kind {
             _ if injected_bug!(BlamesTheBatch) => true,
-            Some(ProducerKind::Gapless { batch_size, .. }) => wire_size(record) >= batch_size,
-            Some(ProducerKind::Isolating) => true,
+            Some(ProducerFailureMode::Gapless { batch_size, .. }) => wire_size(record) >= batch_size,
+            Some(ProducerFailureMode::Isolating) => true,
             None => false,
         }
     }

@@ -7,7 +7,7 @@ use postgres_protocol::authentication::sasl::{self, ScramSha256};
 use postgres_protocol::message::frontend;
 
 use crate::postgres::address::ChannelBinding;
-use crate::postgres::dial::LoginContext;
+use crate::postgres::dial::LoginParameters;
 use crate::postgres::error::{AuthError, ConnectionFailure, ServerError};
 use crate::postgres::replication::connection::MessageSocket;
 use crate::postgres::replication::protocol::{ProtocolError, RawBackendMessage, take_text};
@@ -18,7 +18,7 @@ const DURING: &str = "authenticating";
 /// Performs the login, from the startup message to ReadyForQuery.
 pub(crate) async fn log_in(
     wire: &mut MessageSocket,
-    entry: &LoginContext<'_>,
+    entry: &LoginParameters<'_>,
     application_name: &str,
 ) -> Result<(), ConnectionFailure> {
     let options = session_options(entry.address);
@@ -44,7 +44,7 @@ pub(crate) async fn log_in(
     }
 }
 
-async fn authenticate(wire: &mut MessageSocket, entry: &LoginContext<'_>) -> Result<(), ConnectionFailure> {
+async fn authenticate(wire: &mut MessageSocket, entry: &LoginParameters<'_>) -> Result<(), ConnectionFailure> {
     let must_bind = entry.address.channel_binding == ChannelBinding::Require;
     let unbound = || match must_bind {
         true => Err(AuthError::ChannelBinding("the server asks for no SCRAM authentication")),

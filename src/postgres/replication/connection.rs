@@ -10,7 +10,7 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::dial::{self, LoginContext, SessionHandshake};
+use crate::postgres::dial::{self, LoginParameters, SessionHandshake};
 use crate::postgres::error::{ConnectionFailure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
@@ -206,7 +206,7 @@ struct ReplicationLogin<'a> {
 impl SessionHandshake for ReplicationLogin<'_> {
     type Session = Connection;
 
-    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Connection, ConnectionFailure> {
+    async fn begin(&self, socket: Socket, entry: &LoginParameters<'_>) -> Result<Connection, ConnectionFailure> {
         let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
         log_in(&mut wire, entry, self.application_name).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::{Severity, TopicFinding};
+use super::{MismatchSeverity, TopicFinding};
 use crate::config::{Config, Converter, Partitioner};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::reader::ConsumedRecord;
@@ -51,8 +51,9 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
     if !theirs.is_empty() {
         findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(config, sample))));
         // A matching partitioner is not reported if the key encoding differs, because the keys can still move.
-        let is_relevant =
-            |placement: &TopicFinding| follows_key && (findings.is_empty() || placement.severity != Severity::Match);
+        let is_relevant = |placement: &TopicFinding| {
+            follows_key && (findings.is_empty() || placement.severity != MismatchSeverity::Match)
+        };
         let placement = placement(config, topic, sample).filter(is_relevant);
         findings.extend(placement);
         findings.extend(value_encoding(topic, &theirs, own));
@@ -63,9 +64,9 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
 
 /// Returns the severity of a proven difference in keys. Keys cannot move in a topic with one partition, and they have
 /// already moved in a topic that walpost has written to.
-fn proof(config: &Config, sample: &TopicSample) -> Severity {
+fn proof(config: &Config, sample: &TopicSample) -> MismatchSeverity {
     let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
-    if can_move { Severity::KeysMove } else { Severity::Differs }
+    if can_move { MismatchSeverity::KeysMove } else { MismatchSeverity::Differs }
 }
 
 /// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
@@ -85,10 +86,14 @@ pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<T
         return None;
     }
     if right == keys.len() {
-        return finding(Severity::Match, format!("{topic}: {all} are in the partitions that {name} selects"), "");
+        return finding(
+            MismatchSeverity::Match,
+            format!("{topic}: {all} are in the partitions that {name} selects"),
+            "",
+        );
     }
     let seen = format!("{topic}: only {right} of {all} are in the partitions that {name} selects");
-    let proven = if keys.len() < KEYS_MIN { Severity::Differs } else { proof(config, sample) };
+    let proven = if keys.len() < KEYS_MIN { MismatchSeverity::Differs } else { proof(config, sample) };
     if let Some((_, other)) = PARTITIONERS.iter().find(|(partitioner, _)| fitting(*partitioner) == keys.len()) {
         let remedy = format!("set route.partitioner = \"{other}\"");
         return finding(proven, format!("{seen}, but all of them match {other}, so {OVERTAKES}"), &remedy);
@@ -102,14 +107,18 @@ pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<T
             "{seen}; the other keys are in the partitions that it selected when the topic had {}",
             counted(count.into(), "partition")
         );
-        return finding(Severity::Differs, reason, "no action is needed if the consumers have read those records");
+        return finding(
+            MismatchSeverity::Differs,
+            reason,
+            "no action is needed if the consumers have read those records",
+        );
     }
     // A producer that spreads one key over several partitions has kept no order that could be lost.
     let is_stable = keys.iter().map(|(_, key)| key).collect::<HashSet<_>>().len() == keys.len();
     let remedy = "walpost supports murmur2, crc32 and fnv1a, but none of them matches; make the application write the \
                   partition into a column, and name that column in columns.partition";
     finding(
-        if is_stable && right * 4 < keys.len() * 3 { proven } else { Severity::Differs },
+        if is_stable && right * 4 < keys.len() * 3 { proven } else { MismatchSeverity::Differs },
         format!("{seen}, so {OVERTAKES}"),
         remedy,
     )
@@ -139,7 +148,7 @@ impl KeyForm<'_> {
     }
 }
 
-fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severity) -> Option<TopicFinding> {
+fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: MismatchSeverity) -> Option<TopicFinding> {
     let finding = |severity, reason, remedy: &str| {
         Some(TopicFinding { check: "kafka.key", severity, diagnosis: Diagnosis::new(reason, remedy) })
     };
@@ -148,7 +157,11 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
             "{topic}: the existing records have no key, but walpost's records have a key, such as {}",
             QuotedBytes(own)
         );
-        return finding(Severity::Differs, reason, "no action is needed unless a consumer depends on the missing key");
+        return finding(
+            MismatchSeverity::Differs,
+            reason,
+            "no action is needed unless a consumer depends on the missing key",
+        );
     };
     let shown = |key: &[u8]| match str::from_utf8(key) {
         Ok(text) if text.len() < 200 && !text.contains(char::is_control) => text.to_owned(),
@@ -163,7 +176,7 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
         let shape = |key: &[u8]| is_uuid(plain_key(key).as_ref().map_or(key, |(_, text)| text.as_bytes()));
         let remedy = "check that columns.aggregate_id names the column that the earlier producer used";
         return if keys.iter().all(|(_, key)| shape(key) != shape(own)) {
-            finding(Severity::Differs, seen, remedy)
+            finding(MismatchSeverity::Differs, seen, remedy)
         } else {
             None
         };
@@ -185,7 +198,7 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
     // A few plain keys may be test messages, but nobody writes JSON with a schema by hand.
     let is_proof = keys.len() >= KEYS_MIN || matches!(theirs, KeyForm::Json | KeyForm::JsonWithSchema(_));
     finding(
-        if is_proof { proven } else { Severity::Differs },
+        if is_proof { proven } else { MismatchSeverity::Differs },
         format!("{seen}, which is a different encoding, so {OVERTAKES}"),
         remedy,
     )
@@ -202,7 +215,11 @@ fn value_encoding(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Opti
     let mut forms = theirs.iter().filter_map(|record| record.value.as_deref().map(form));
     let (name, remedy) = forms.next().filter(|first| *first != ours && forms.all(|other| other == *first))?;
     let reason = format!("{topic}: the existing values are {name}, but walpost's values are {}", ours.0);
-    Some(TopicFinding { check: "kafka.value", severity: Severity::Differs, diagnosis: Diagnosis::new(reason, remedy) })
+    Some(TopicFinding {
+        check: "kafka.value",
+        severity: MismatchSeverity::Differs,
+        diagnosis: Diagnosis::new(reason, remedy),
+    })
 }
 
 /// Finds the headers that every existing record has and walpost's lacks.
@@ -216,7 +233,11 @@ fn header_names(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option
     let remedy = "rename walpost's own headers with headers.id and headers.event_type, and add others with \
                   headers.columns or headers.fixed";
     let diagnosis = Diagnosis::new(reason, remedy);
-    (!missing.is_empty()).then_some(TopicFinding { check: "kafka.headers", severity: Severity::Differs, diagnosis })
+    (!missing.is_empty()).then_some(TopicFinding {
+        check: "kafka.headers",
+        severity: MismatchSeverity::Differs,
+        diagnosis,
+    })
 }
 
 #[cfg(test)]
@@ -253,17 +274,18 @@ mod tests {
     }
 
     /// The severity and the remedy of each difference from a record with this key.
-    fn differences(sample: &TopicSample, key: &'static str) -> Vec<(Severity, String)> {
+    fn differences(sample: &TopicSample, key: &'static str) -> Vec<(MismatchSeverity, String)> {
         let partition_hash = hash(Partitioner::Murmur2, key.as_bytes());
         let key = Some(key.into());
         let value = Some("{}".into());
         let own = Record { topic: "t".into(), key, value, headers: Vec::new(), partition_hash, timestamp: None };
-        let found = findings(&Config::default(), sample, &own).into_iter().filter(|it| it.severity != Severity::Match);
+        let found =
+            findings(&Config::default(), sample, &own).into_iter().filter(|it| it.severity != MismatchSeverity::Match);
         found.map(|finding| (finding.severity, finding.diagnosis.remedy)).collect()
     }
 
     #[track_caller]
-    fn assert_one(sample: &TopicSample, key: &'static str, severity: Severity, remedy: &str) {
+    fn assert_one(sample: &TopicSample, key: &'static str, severity: MismatchSeverity, remedy: &str) {
         let found = differences(sample, key);
         assert!(found.len() == 1 && found[0].0 == severity && found[0].1.contains(remedy), "{found:?}");
     }
@@ -271,30 +293,30 @@ mod tests {
     #[test]
     fn only_enough_stable_keys_in_other_partitions_prove_a_move() {
         assert_eq!(differences(&written(40, "KEY", by(Partitioner::Murmur2, 6)), "a"), []);
-        assert_one(&written(40, "KEY", by(Partitioner::Crc32, 6)), "a", Severity::KeysMove, "\"crc32\"");
-        assert_one(&written(4, "KEY", by(Partitioner::Crc32, 6)), "a", Severity::Differs, "\"crc32\"");
-        assert_one(&written(40, "KEY", |_, number| number % 6), "a", Severity::KeysMove, "columns.partition");
-        assert_one(&written(40, "same", |_, number| number % 6), "a", Severity::Differs, "columns.partition");
-        assert_one(&written(40, "KEY", by(Partitioner::Murmur2, 4)), "a", Severity::Differs, "no action");
-        assert_one(&written(40, "KEY", |_, _| 0), "a", Severity::KeysMove, "columns.partition");
+        assert_one(&written(40, "KEY", by(Partitioner::Crc32, 6)), "a", MismatchSeverity::KeysMove, "\"crc32\"");
+        assert_one(&written(4, "KEY", by(Partitioner::Crc32, 6)), "a", MismatchSeverity::Differs, "\"crc32\"");
+        assert_one(&written(40, "KEY", |_, number| number % 6), "a", MismatchSeverity::KeysMove, "columns.partition");
+        assert_one(&written(40, "same", |_, number| number % 6), "a", MismatchSeverity::Differs, "columns.partition");
+        assert_one(&written(40, "KEY", by(Partitioner::Murmur2, 4)), "a", MismatchSeverity::Differs, "no action");
+        assert_one(&written(40, "KEY", |_, _| 0), "a", MismatchSeverity::KeysMove, "columns.partition");
     }
 
     #[test]
     fn another_encoding_of_the_key_names_its_converter() {
         let of = |form: &str| written(40, form, by(Partitioner::Murmur2, 6));
-        assert_one(&of("\"KEY\""), "a", Severity::KeysMove, "connect.key = \"json\"");
-        assert_one(&of(SCHEMA_KEY), "a", Severity::KeysMove, "connect.key = \"json_with_schema\"");
-        assert_one(&of("KEY"), "\"a\"", Severity::KeysMove, "connect.key = \"string\"");
-        assert_one(&of("\0KEY"), "a", Severity::KeysMove, "bytea");
-        assert_one(&of(&SCHEMA_KEY.replace("false", "true")), SCHEMA_KEY, Severity::KeysMove, "schemas differ");
+        assert_one(&of("\"KEY\""), "a", MismatchSeverity::KeysMove, "connect.key = \"json\"");
+        assert_one(&of(SCHEMA_KEY), "a", MismatchSeverity::KeysMove, "connect.key = \"json_with_schema\"");
+        assert_one(&of("KEY"), "\"a\"", MismatchSeverity::KeysMove, "connect.key = \"string\"");
+        assert_one(&of("\0KEY"), "a", MismatchSeverity::KeysMove, "bytea");
+        assert_one(&of(&SCHEMA_KEY.replace("false", "true")), SCHEMA_KEY, MismatchSeverity::KeysMove, "schemas differ");
         assert_eq!(differences(&of(SCHEMA_KEY), SCHEMA_KEY), []);
-        assert_one(&TopicSample { partitions: 1, ..of("\"KEY\"") }, "a", Severity::Differs, "\"json\"");
+        assert_one(&TopicSample { partitions: 1, ..of("\"KEY\"") }, "a", MismatchSeverity::Differs, "\"json\"");
     }
 
     #[test]
     fn a_topic_that_walpost_has_written_to_gives_only_a_warning() {
         let mut sample = written(40, "KEY", by(Partitioner::Crc32, 6));
         sample.records[0].headers.push(("origin".to_owned(), Some(b"backfill".to_vec())));
-        assert_one(&sample, "a", Severity::Differs, "\"crc32\"");
+        assert_one(&sample, "a", MismatchSeverity::Differs, "\"crc32\"");
     }
 }

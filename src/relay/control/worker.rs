@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    APPLICATION_NAME, ControlConnectionRequest, ControlContext, ControlEvent, OptionalCheckpointWriter, StatusWriter,
-    TableWatch,
+    APPLICATION_NAME, ControlConnectionEvent, ControlConnectionRequest, ControlContext, OptionalCheckpointWriter,
+    StatusWriter, TableWatch,
 };
 use crate::catalog::fingerprint::difference;
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
@@ -49,7 +49,7 @@ pub(super) struct ControlWorker {
     tables: TableWatch,
     status: StatusWriter,
     requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
-    events: mpsc::UnboundedSender<ControlEvent>,
+    events: mpsc::UnboundedSender<ControlConnectionEvent>,
     /// A checkpoint that was requested but is not committed yet.
     wanted: Option<Lsn>,
     /// The other requests. They remain queued across reconnects until they have been executed.
@@ -80,7 +80,7 @@ impl ControlWorker {
         connector: Connector,
         duties: ControlContext,
         requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
-        events: mpsc::UnboundedSender<ControlEvent>,
+        events: mpsc::UnboundedSender<ControlConnectionEvent>,
     ) -> ControlWorker {
         let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
         ControlWorker {
@@ -111,7 +111,7 @@ impl ControlWorker {
             let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
             let terminated = kind == ErrorKind::ShuttingDown;
             if !terminated {
-                self.emit(ControlEvent::Disconnected(text));
+                self.emit(ControlConnectionEvent::Disconnected(text));
             }
             if began.elapsed() > STEADY_AFTER {
                 delays = reconnect_delays();
@@ -128,15 +128,19 @@ impl ControlWorker {
                 // If the connection string lists several hosts, the standbys still respond while the primary is down.
                 let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
                 let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
-                let event = if stopping { ControlEvent::ServerStopping } else { ControlEvent::Disconnected };
+                let event = if stopping {
+                    ControlConnectionEvent::ServerStopping
+                } else {
+                    ControlConnectionEvent::Disconnected
+                };
                 self.emit(event(error.text()));
                 sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             };
-            self.emit(ControlEvent::Connected);
+            self.emit(ControlConnectionEvent::Connected);
         }
     }
 
-    fn emit(&self, event: ControlEvent) {
+    fn emit(&self, event: ControlConnectionEvent) {
         let _ = self.events.send(event);
     }
 
@@ -182,7 +186,7 @@ impl ControlWorker {
         if history::is_streamed_wal(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
-        self.emit(ControlEvent::CheckpointLost(
+        self.emit(ControlConnectionEvent::CheckpointLost(
             "the connection string now leads to a different server, or the server has lost part of its WAL".to_owned(),
         ));
         Err(ConnectionEnd::Finished)
@@ -204,7 +208,7 @@ impl ControlWorker {
     /// Reads the synchronous standbys. This must precede any commit, because if the relay counts as a synchronous
     /// standby, the commit and its confirmation would wait for each other.
     async fn poll_standbys(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
+        self.emit(ControlConnectionEvent::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
     }
 
@@ -229,7 +233,7 @@ impl ControlWorker {
                 }
                 (ControlConnectionRequest::ReserveSlot, _) => {
                     within(leader::reserve_slot(session, &self.slot)).await?;
-                    self.emit(ControlEvent::SlotReserved);
+                    self.emit(ControlConnectionEvent::SlotReserved);
                     // The session must stay open and idle until the relay drops its end, which aborts this task.
                     std::future::pending().await
                 }
@@ -237,20 +241,20 @@ impl ControlWorker {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (added, flushed) = match within(store.park(session, messages)).await {
                         Err(error @ QueryError::Superseded(_)) => {
-                            self.emit(ControlEvent::CheckpointLost(error.text()));
+                            self.emit(ControlConnectionEvent::CheckpointLost(error.text()));
                             return Err(ConnectionEnd::Finished);
                         }
                         parked => parked?,
                     };
                     // A late statement of the previous session may have parked the others after this one counted.
                     self.uncertain = before || added.messages < messages.len() as u64;
-                    ControlEvent::Parked { added, flushed }
+                    ControlConnectionEvent::Parked { added, flushed }
                 }
                 (ControlConnectionRequest::CheckPublication, _) => {
-                    self.changed(session).await?.unwrap_or(ControlEvent::PublicationUnchanged)
+                    self.changed(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
                 (ControlConnectionRequest::FindResolved, Some(store)) => {
-                    ControlEvent::Resolved(within(store.resolved(session)).await?)
+                    ControlConnectionEvent::Resolved(within(store.resolved(session)).await?)
                 }
                 (ControlConnectionRequest::Settle(outcome), Some(store)) => {
                     // The receipts of these messages may still be queued.
@@ -258,7 +262,7 @@ impl ControlWorker {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = within(store.settle(session, outcome, self.receipts.as_ref())).await?;
                     self.uncertain = before;
-                    ControlEvent::Settled { gone, empty }
+                    ControlConnectionEvent::Settled { gone, empty }
                 }
                 // Without a store, nothing about parking is requested.
                 _ => {
@@ -273,7 +277,7 @@ impl ControlWorker {
         if let (true, Some(store)) = (self.uncertain, &self.store) {
             let size = within(parked::size(session, &store.slot)).await?;
             self.uncertain = false;
-            self.emit(ControlEvent::ParkedSize(size));
+            self.emit(ControlConnectionEvent::ParkedSize(size));
         }
         Ok(())
     }
@@ -312,7 +316,7 @@ impl ControlWorker {
                 self.event_for(session, answer, lsn).await
             }
             OptionalCheckpointWriter::Disabled { .. } => {
-                self.changed(session).await?.unwrap_or(ControlEvent::Checkpointed(lsn))
+                self.changed(session).await?.unwrap_or(ControlConnectionEvent::Checkpointed(lsn))
             }
         };
         self.wanted = None;
@@ -321,9 +325,9 @@ impl ControlWorker {
     }
 
     /// Converts the result of a checkpoint statement to an event for the main loop.
-    async fn event_for(&self, session: &SqlSession, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
+    async fn event_for(&self, session: &SqlSession, answer: CheckpointOutcome, lsn: Lsn) -> ControlConnectionEvent {
         match answer {
-            CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
+            CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
                     tracing::warn!(
@@ -333,18 +337,18 @@ impl ControlWorker {
                 }
                 publication_changed(&recorded, &now)
             }
-            CheckpointOutcome::Behind { recorded } => {
-                ControlEvent::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
-            }
-            CheckpointOutcome::Superseded { epoch, state } => {
-                ControlEvent::CheckpointLost(format!("the checkpoint now has epoch {epoch} and state {state:?}"))
-            }
-            CheckpointOutcome::Gone => ControlEvent::CheckpointLost("this slot has no checkpoint".to_owned()),
+            CheckpointOutcome::Behind { recorded } => ControlConnectionEvent::CheckpointLost(format!(
+                "another relay has recorded {recorded}, which is past {lsn}"
+            )),
+            CheckpointOutcome::Superseded { epoch, state } => ControlConnectionEvent::CheckpointLost(format!(
+                "the checkpoint now has epoch {epoch} and state {state:?}"
+            )),
+            CheckpointOutcome::Gone => ControlConnectionEvent::CheckpointLost("this slot has no checkpoint".to_owned()),
         }
     }
 
     /// Returns an event if the checkpoint now belongs to another process, or if the publication no longer matches it.
-    async fn changed(&self, session: &SqlSession) -> Result<Option<ControlEvent>, ConnectionEnd> {
+    async fn changed(&self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         match &self.checkpointing {
             OptionalCheckpointWriter::Enabled(recorder) => {
                 match self.unless_tables_were_dropped(session, || recorder.look(session)).await? {
@@ -369,11 +373,11 @@ impl ControlWorker {
         if facts.as_ref().is_some_and(|slot| slot.divisions)
             && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
         {
-            self.emit(ControlEvent::Closes(at));
+            self.emit(ControlConnectionEvent::Closes(at));
         }
-        self.emit(ControlEvent::Slot(facts.map(Box::new)));
+        self.emit(ControlConnectionEvent::Slot(facts.map(Box::new)));
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
-        self.emit(ControlEvent::Rows(rows));
+        self.emit(ControlConnectionEvent::Rows(rows));
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
             within(self.status.poll(session, &self.slot)).await?;
         }
@@ -386,8 +390,8 @@ fn reconnect_delays() -> ExponentialBackoff {
     builder.without_max_times().build()
 }
 
-fn publication_changed(recorded: &str, now: &str) -> ControlEvent {
-    ControlEvent::PublicationChanged(Diagnosis {
+fn publication_changed(recorded: &str, now: &str) -> ControlConnectionEvent {
+    ControlConnectionEvent::PublicationChanged(Diagnosis {
         reason: format!("the publication was changed while rows were being read: {}", difference(recorded, now)),
         remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
     })

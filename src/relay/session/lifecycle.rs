@@ -14,7 +14,7 @@ use crate::relay::ack::DeliveredRows;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
 use crate::relay::history_check::HistoryCheck;
-use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
+use crate::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
@@ -37,7 +37,7 @@ pub struct SessionContext<'a> {
 pub struct SessionStart<S = Socket> {
     pub stream: Stream<S>,
     /// The protocol with which `stream` was started.
-    pub protocol: Protocol,
+    pub protocol: PgoutputMode,
     pub control: ControlConnection,
     pub epoch: u64,
     pub confirmed: Lsn,
@@ -133,7 +133,7 @@ pub struct SessionCarryover {
     pub progressed: bool,
     /// Whether the session ended with [`SessionEnd::RoomAgain`].
     pub makes_room: bool,
-    /// Set if the session has fallen back to protocol version 1: see [`Protocol::Fallback`].
+    /// Set if the session has fallen back to protocol version 1: see [`PgoutputMode::Fallback`].
     pub fallback_until: Option<Lsn>,
     /// The connection that keeps standbys from taking the slot while the relay switches the protocol.
     pub reservation: Option<ControlConnection>,

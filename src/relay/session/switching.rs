@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::Session;
 use crate::catalog::slot::SlotFacts;
 use crate::postgres::replication::stream::Transport;
-use crate::relay::protocol::{self, FallbackCause, Protocol, ProtocolSwitchRequest};
+use crate::relay::protocol::{self, FallbackCause, PgoutputMode, ProtocolSwitchRequest};
 
 /// A switch waits this long for records in flight. The next session reads any that are still undelivered again.
 const DELIVER_WITHIN: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ impl<S: Transport> Session<'_, S> {
 
     /// Begins the return to streaming if the fallback is over and the relay has caught up.
     pub(super) fn resume_streaming_if_due(&mut self, slot: Option<&SlotFacts>, now: Instant) {
-        let Protocol::Fallback { until } = self.protocol else { return };
+        let PgoutputMode::Fallback { until } = self.protocol else { return };
         let delay = self.publisher.tracker().oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
         let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN) && self.may_read();
         if is_caught_up && self.gate.next_row.is_none() && !self.gate.is_ending() && protocol::is_past(slot, until) {

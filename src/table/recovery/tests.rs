@@ -17,7 +17,7 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(757),
         pending: None,
-        state: RecordedRelayState::Streaming,
+        state: SlotHandoverMarker::Streaming,
         age_seconds: 0.0,
         holder: None,
     };

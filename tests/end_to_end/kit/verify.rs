@@ -63,7 +63,7 @@ pub fn verify(
 /// How the verifier classifies a record from Kafka: as the first copy of a committed row, as a duplicate, or as
 /// matching no row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordOccurrence {
+pub enum RecordClassification {
     First,
     Repeated,
     Invented,
@@ -109,13 +109,13 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
         Verifier { shards, ..self }
     }
 
-    pub fn see(&mut self, record: &ConsumedRecord) -> RecordOccurrence {
+    pub fn see(&mut self, record: &ConsumedRecord) -> RecordClassification {
         let report = &mut self.report;
         report.seen += 1;
         let id = record.header("id").unwrap_or_default();
         let Some(&row) = self.by_id.get(id.as_str()) else {
             report.invented.push(place(record));
-            return RecordOccurrence::Invented;
+            return RecordClassification::Invented;
         };
         let count = *self.partition_counts.entry(&row.topic).or_insert_with(|| (self.partitions)(&row.topic));
         let faults = faults(row, record, count);
@@ -126,14 +126,14 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
         report.from_table += usize::from(origin.is_some());
         if !self.arrived.insert(&row.id) {
             report.repeated.push(place(record));
-            return RecordOccurrence::Repeated;
+            return RecordClassification::Repeated;
         }
         if origin.is_some() {
             self.partly.insert(row.transaction);
         }
         // Recovered rows may follow newer rows of their key. No other record may arrive late.
         if origin.as_deref() == Some("recover") {
-            return RecordOccurrence::First;
+            return RecordClassification::First;
         }
         let latest = self.latest.entry((&row.topic, &row.key)).or_default();
         if row.sequence < *latest {
@@ -143,7 +143,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
         if let Some(token) = record.header("token").as_deref().and_then(PositionToken::parse) {
             self.positions.entry(row.transaction).or_default().push((token.commit_lsn, token.ordinal));
         }
-        RecordOccurrence::First
+        RecordClassification::First
     }
 
     pub fn finish(mut self) -> VerificationReport {

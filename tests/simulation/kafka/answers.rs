@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
-use walpost::kafka::properties::ProducerKind;
+use walpost::kafka::properties::ProducerFailureMode;
 
 use super::broker::ProduceResponse;
 use super::producer::{ProduceRequest, QueuedRecord};
@@ -136,8 +136,10 @@ impl WorldState {
             self.kafka.producers[number].bad_topics.insert(request.topic);
         }
         match self.kafka.producers[number].kind {
-            ProducerKind::Gapless { .. } => self.dies(number, "a rejected batch left a gap in its sequence numbers"),
-            ProducerKind::Isolating => self.kafka.producers[number].bumping = true,
+            ProducerFailureMode::Gapless { .. } => {
+                self.dies(number, "a rejected batch left a gap in its sequence numbers")
+            }
+            ProducerFailureMode::Isolating => self.kafka.producers[number].bumping = true,
         }
     }
 

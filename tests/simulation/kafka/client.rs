@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, TopicHealthReport, TopicInfo};
-use walpost::kafka::properties::ProducerKind;
+use walpost::kafka::properties::ProducerFailureMode;
 use walpost::kafka::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
 use walpost::message::router::{PositionToken, Record};
@@ -52,7 +52,7 @@ impl SimulatedKafkaClient {
 }
 
 impl Client for SimulatedKafkaClient {
-    fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
+    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
         let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
         self.world.kafka_work.notify_one();
         Ok(Box::new(ProducerHandle { world: self.world.clone(), number }))

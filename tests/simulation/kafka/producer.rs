@@ -9,7 +9,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 use walpost::diagnosis::Diagnosis;
 use walpost::kafka::mailbox::{FailedReport, Mailbox};
-use walpost::kafka::properties::ProducerKind;
+use walpost::kafka::properties::ProducerFailureMode;
 use walpost::message::router::Record;
 
 use super::KafkaEvent;
@@ -28,7 +28,7 @@ pub struct Producer {
     /// The session of its process that last sent a record to it.
     pub session: u64,
     pub generation: u32,
-    pub kind: ProducerKind,
+    pub kind: ProducerFailureMode,
     pub mailbox: Arc<Mailbox>,
     pub identified: bool,
     pub epoch: u16,
@@ -130,7 +130,13 @@ pub struct ProduceRequest {
 }
 
 impl WorldState {
-    pub fn new_producer(&mut self, process: u32, kind: ProducerKind, generation: u32, mailbox: Arc<Mailbox>) -> usize {
+    pub fn new_producer(
+        &mut self,
+        process: u32,
+        kind: ProducerFailureMode,
+        generation: u32,
+        mailbox: Arc<Mailbox>,
+    ) -> usize {
         let number = self.kafka.producers.len();
         let now = Instant::now();
         let link = || BrokerConnection { up: false, connecting: false, in_flight: 0, arrives_at: now, answers_at: now };
@@ -240,8 +246,8 @@ impl WorldState {
     /// Returns the next request to a partition, if the limits allow another one.
     fn next_batch(&mut self, number: usize, topic: usize, partition: usize, broker: usize) -> Option<ProduceRequest> {
         let wanted = match self.kafka.producers[number].kind {
-            ProducerKind::Gapless { batch_size, .. } => batch_size,
-            ProducerKind::Isolating => 1_000_000,
+            ProducerFailureMode::Gapless { batch_size, .. } => batch_size,
+            ProducerFailureMode::Isolating => 1_000_000,
         };
         // A batch is often sent before it is full.
         let most = if self.rng.percent(50) { self.rng.within(1..=6) as usize } else { 10_000 };

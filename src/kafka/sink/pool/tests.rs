@@ -5,7 +5,7 @@ use super::*;
 
 const TOPIC: TopicIndex = TopicIndex(0);
 const REQUESTS: usize = 3;
-const LIMITS: BatchLimits = BatchLimits { linger: Duration::from_millis(1), bytes: 10_000 };
+const LIMITS: LingerAndBatchSize = LingerAndBatchSize { linger: Duration::from_millis(1), bytes: 10_000 };
 
 struct Fixture {
     pool: ProducerPool,
