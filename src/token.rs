@@ -27,13 +27,13 @@ const REFUSED_RENEWAL_MIN: Duration = Duration::from_secs(5);
 
 /// An access token and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
+pub struct AccessToken {
     pub value: Secret,
     /// `None` if the expiry is unknown.
     pub expires_at: Option<SystemTime>,
 }
 
-impl Token {
+impl AccessToken {
     /// Returns the remaining lifetime, or `None` if the token has expired.
     fn time_left(&self) -> Option<Duration> {
         self.expires_at.map_or(Some(Duration::MAX), |at| at.duration_since(SystemTime::now()).ok())
@@ -58,7 +58,7 @@ pub struct TokenProvider {
 /// The cached token of a [`TokenProvider`], and the result of its last request.
 #[derive(Default)]
 struct TokenCache {
-    token: Option<Token>,
+    token: Option<AccessToken>,
     /// The failure of the last request.
     failure: Option<Diagnosis>,
     failures: u32,
@@ -87,16 +87,16 @@ impl TokenProvider {
 
     /// Returns an unexpired token, and blocks if it must be renewed. If the renewal fails, the previous token is used
     /// for as long as it is valid.
-    pub fn token(&self) -> Result<Token, Diagnosis> {
+    pub fn token(&self) -> Result<AccessToken, Diagnosis> {
         self.token_after(Duration::MAX)
     }
 
     /// Like [`TokenProvider::token`], but renews the token early because the server has rejected it.
-    pub fn token_after_refusal(&self) -> Result<Token, Diagnosis> {
+    pub fn token_after_refusal(&self) -> Result<AccessToken, Diagnosis> {
         self.token_after(REFUSED_RENEWAL_MIN)
     }
 
-    fn token_after(&self, age_max: Duration) -> Result<Token, Diagnosis> {
+    fn token_after(&self, age_max: Duration) -> Result<AccessToken, Diagnosis> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // The monotonic clock stops while the host is suspended, so the expiry is also checked.
         let has_expired = state.failure.is_none() && state.token.as_ref().is_some_and(|it| it.time_left().is_none());
@@ -143,7 +143,7 @@ impl TokenProvider {
         state.requested = Some((Instant::now(), used_for));
     }
 
-    fn request(&self) -> Result<Token, Diagnosis> {
+    fn request(&self) -> Result<AccessToken, Diagnosis> {
         let token = match &self.method {
             TokenMethod::File(path) => external::from_file(path)?,
             TokenMethod::Command(words) => external::from_command(words)?,

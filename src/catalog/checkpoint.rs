@@ -27,7 +27,7 @@ pub struct Checkpoint {
     pub horizon: Option<u64>,
     /// A transaction id that becomes the horizon once `confirmed_lsn` reaches the LSN.
     pub pending: Option<(u64, Lsn)>,
-    pub state: SlotHandoverMarker,
+    pub state: LastHolderState,
     /// The time since the row was written, according to the server's clock.
     pub age_seconds: f64,
     /// The process that set the state.
@@ -42,14 +42,14 @@ impl Checkpoint {
     /// because `setup --adopt` clears it.
     pub fn is_unused(&self) -> bool {
         self.was_refused
-            || self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != SlotHandoverMarker::Streaming
+            || self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != LastHolderState::Streaming
     }
 }
 
 /// The state that the slot's last holder wrote to the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum SlotHandoverMarker {
+pub enum LastHolderState {
     /// A relay is streaming, or it crashed while streaming.
     #[default]
     Streaming,
@@ -59,12 +59,12 @@ pub enum SlotHandoverMarker {
     Recovering,
 }
 
-impl SlotHandoverMarker {
+impl LastHolderState {
     pub fn as_str(self) -> &'static str {
         match self {
-            SlotHandoverMarker::Streaming => "streaming",
-            SlotHandoverMarker::SignedOff => "signed_off",
-            SlotHandoverMarker::Recovering => "recovering",
+            LastHolderState::Streaming => "streaming",
+            LastHolderState::SignedOff => "signed_off",
+            LastHolderState::Recovering => "recovering",
         }
     }
 }

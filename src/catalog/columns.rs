@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::row_moves::{moving_columns, moving_columns_of};
-use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedColumn, PublicationFacts, TableFacts};
+use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
@@ -80,7 +80,7 @@ pub fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
 
 /// Returns whether a mapped column is generated. Postgres sends such a column only if the publication lists it.
 pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
-    table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedColumn::No)
+    table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedKind::No)
 }
 
 /// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
@@ -111,9 +111,9 @@ pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapp
 /// Returns the mapped generated columns that this Postgres version cannot publish.
 pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
     let is_sent = |generated| match generated {
-        GeneratedColumn::No => true,
-        GeneratedColumn::Stored => version >= GENERATED_COLUMNS,
-        GeneratedColumn::Virtual => false,
+        GeneratedKind::No => true,
+        GeneratedKind::Stored => version >= GENERATED_COLUMNS,
+        GeneratedKind::Virtual => false,
     };
     let columns = table.columns.iter().filter(|column| mapped.contains(&column.name) && !is_sent(column.generated));
     columns.map(|column| quote_ident(&column.name)).collect()

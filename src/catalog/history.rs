@@ -9,7 +9,7 @@
 //!    ahead of the confirmed LSN.
 
 use super::DatabaseIdentity;
-use super::checkpoint::{Checkpoint, SlotHandoverMarker};
+use super::checkpoint::{Checkpoint, LastHolderState};
 use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference, younger};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
@@ -109,7 +109,7 @@ pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
     if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
         return ResumeVerdict::Refused(diagnosis);
     }
-    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == SlotHandoverMarker::Recovering) {
+    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == LastHolderState::Recovering) {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");

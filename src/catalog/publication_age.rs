@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::checkpoint::{Checkpoint, SlotHandoverMarker};
+use super::checkpoint::{Checkpoint, LastHolderState};
 pub use super::fingerprint::ObjectNewerThanSlot;
 use super::{COLUMN_LISTS, Inspection, fingerprint};
 use crate::config::Config;
@@ -71,7 +71,7 @@ pub async fn implied_checkpoint(
         confirmed_lsn,
         // No row that the slot can still send was written by an older transaction.
         horizon: catalog_xmin.and_then(|id| u64::try_from(id).ok()),
-        state: SlotHandoverMarker::SignedOff,
+        state: LastHolderState::SignedOff,
         ..Default::default()
     }))
 }

@@ -99,14 +99,14 @@ pub struct ColumnFacts {
     /// Whether the column has a default other than NULL.
     pub has_default: bool,
     pub identity: bool,
-    pub generated: GeneratedColumn,
+    pub generated: GeneratedKind,
     /// Whether the column is part of the primary key.
     pub key: bool,
 }
 
 /// Whether and how a column is generated, from `pg_attribute.attgenerated`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-pub enum GeneratedColumn {
+pub enum GeneratedKind {
     #[default]
     #[serde(rename = "")]
     No,

@@ -138,10 +138,10 @@ pub enum Command {
     /// reads the rows that are not marked as published from the table, and publishes them in approximate commit order,
     /// with the header `origin`. It then lets a new slot continue from exactly the point at which the table was read.
     ///
-    /// If walpost has already run, the command works only if no backfill has completed before. It keeps the slot, and
-    /// publishes only the unmarked rows that are not known to be in Kafka, such as those from before the slot or from
-    /// an accepted gap. They then arrive after newer messages with the same keys. If the command is interrupted, run it
-    /// again, and it starts over.
+    /// If walpost has already run, the command works only if no backfill of the table has completed. It keeps the slot,
+    /// and publishes only the unmarked rows that are not known to be in Kafka, such as those from before the slot or
+    /// from an accepted gap. They then arrive after newer messages with the same keys. If the command is interrupted,
+    /// run it again.
     Backfill(recover::BackfillArgs),
     /// Return the outbox to a polling relay
     ///

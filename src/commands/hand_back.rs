@@ -23,7 +23,7 @@ use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
-use crate::store::checkpoint::{self, SlotHandoverMarker};
+use crate::store::checkpoint::{self, LastHolderState};
 use crate::store::receipts::{self, BATCH_ROWS};
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::{definition, parked};
@@ -66,7 +66,7 @@ impl HandBackArgs {
         // An earlier run may have been interrupted after the last mark.
         let is_marked = database.checkpoint.map_or(database.slot.is_none(), |checkpoint| {
             let is_ours = checkpoint.holder.is_some_and(|holder| holder.starts_with(APPLICATION_NAME));
-            is_ours && checkpoint.state == SlotHandoverMarker::Recovering
+            is_ours && checkpoint.state == LastHolderState::Recovering
         });
         if !is_marked {
             self.publish_and_mark(&session, config, &relayed, console).await?;

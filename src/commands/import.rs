@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::cli::ParsedArguments;
 use super::{CommandError, CommandResult, config, connect, exit};
 use crate::catalog;
-use crate::config::import::{CatalogTable, ConnectorAndWorkerOptions, ImportError, TableSource};
+use crate::config::import::{CatalogTable, ConnectorAndWorkerOptions, ImportError, TableNameSource};
 use crate::config::{Environment, environment};
 use crate::names::TableName;
 
@@ -33,11 +33,12 @@ impl ImportArgs {
             .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
         let table =
             cli.settings.values.get("postgres.table").map(|table| TableName::parse(table.expose())).transpose()?;
-        let mut result = files.translate(table.as_ref().map_or(TableSource::Unknown, TableSource::Named), environment);
+        let mut result =
+            files.translate(table.as_ref().map_or(TableNameSource::Unknown, TableNameSource::Named), environment);
         if result == Err(ImportError::NeedsCatalog)
             && let Some(tables) = read_catalog(cli, environment).await?
         {
-            result = files.translate(TableSource::Catalog(&tables), environment);
+            result = files.translate(TableNameSource::Catalog(&tables), environment);
         }
         let (reason, remedy) = match result {
             Ok(text) => return Ok(out.write_all(text.as_bytes())?),

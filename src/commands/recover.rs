@@ -11,7 +11,7 @@ use super::slot_admin::check_topics;
 use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::KafkaSink;
-use crate::message::router::PublishingCommand;
+use crate::message::router::TableReadingCommand;
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
@@ -208,9 +208,9 @@ impl Recovery<'_> {
         requeue: Option<&Config>,
     ) -> CommandResult<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.args.backfill {
-            PublishingCommand::Backfill
+            TableReadingCommand::Backfill
         } else {
-            PublishingCommand::Recover
+            TableReadingCommand::Recover
         });
         let store = ParkedStore {
             slot: self.config.postgres.slot.clone(),

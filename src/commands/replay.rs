@@ -18,7 +18,7 @@ use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
-use crate::message::router::{PublishingCommand, Router, check_topic_name};
+use crate::message::router::{Router, TableReadingCommand, check_topic_name};
 use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
@@ -180,7 +180,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let mut sink = KafkaSink::start(config.clone())?;
     connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
     let mut source = ValidatedTable::new(&config, &relation)?;
-    let mut publisher = TablePublisher::new(PublishingCommand::Replay);
+    let mut publisher = TablePublisher::new(TableReadingCommand::Replay);
     publisher.to = args.to.as_deref().map(Arc::from);
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
     if to_own_topics {

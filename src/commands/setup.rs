@@ -13,7 +13,7 @@ use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
 use crate::store::backlog::SlotCreationSnapshot;
-use crate::store::checkpoint::{self, Checkpoint, NewCheckpoint, ReplaceableCheckpoint, SlotHandoverMarker};
+use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::definition;
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::table::cleanup::CleanupMode;
@@ -350,7 +350,7 @@ impl Setup<'_> {
             table_oid: database.usable_table()?.oid,
             kafka_cluster_id: None,
             fingerprint: &database.fingerprint,
-            state: SlotHandoverMarker::SignedOff,
+            state: LastHolderState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         };
         let checkpoint::NewEpochValues { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;

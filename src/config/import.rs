@@ -29,7 +29,7 @@ use options::ConnectorOptions;
 use output::ImportOutput;
 
 pub use file::FileError;
-pub use tables::{CatalogTable, TableSource};
+pub use tables::{CatalogTable, TableNameSource};
 
 /// The configuration of a connector, and that of its worker if it is known.
 pub struct ConnectorAndWorkerOptions {
@@ -57,7 +57,7 @@ impl ConnectorAndWorkerOptions {
     }
 
     /// Returns the text of a `walpost.toml`.
-    pub fn translate(&self, tables: TableSource<'_>, environment: &Environment) -> Result<String, ImportError> {
+    pub fn translate(&self, tables: TableNameSource<'_>, environment: &Environment) -> Result<String, ImportError> {
         let options = self.connector.clone();
         let worker = self.worker.clone();
         let mut import = ConnectorTranslator { options, worker, environment, out: ImportOutput::default() };

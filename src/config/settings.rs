@@ -342,8 +342,8 @@ pub static SETTINGS: &[Setting] = &[
         ]),
         "The set of default header names. With `debezium`, the headers for the message id and the event type are named \
          id and eventType. With `plain`, they are named message_id and event_type. With `cloudevents`, they are named \
-         ce_id and ce_type, as in the binary content mode of CloudEvents. The next five settings each rename one \
-         header. This page shows their defaults for the profile `debezium`",
+         ce_id and ce_type, as in the binary content mode of CloudEvents. The next five settings each name one header, \
+         or disable it if they are empty. This page shows their defaults for the profile `debezium`",
     )
     .default("debezium"),
     header!(
@@ -392,9 +392,10 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. When the window reaches this limit, walpost pauses reading. It also pauses if the unacknowledged rows \
-         in the window add up to half of this limit, because resending them can need a second copy. If a process \
-         relays several shards, this limit and window.messages are divided among them",
+         bytes. At this limit, walpost pauses reading. The window can also contain newer rows that Kafka has already \
+         acknowledged. The unacknowledged rows may use only half of the limit, because resending a row can need a \
+         second copy of it in memory. If a process relays several shards, this limit and window.messages are divided \
+         among them, but each shard gets at least 1MiB",
     )
     .default("32MiB"),
     Setting::new(

@@ -48,7 +48,7 @@ pub use topic::{BadTopicName, check as check_topic_name};
 
 /// The command that publishes a row from the table. It is the value of the header `headers.origin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum PublishingCommand {
+pub enum TableReadingCommand {
     /// `walpost recover` publishes rows that the slot can no longer send.
     Recover,
     /// `walpost backfill` publishes rows that predate the slot.
@@ -57,12 +57,12 @@ pub enum PublishingCommand {
     Replay,
 }
 
-impl PublishingCommand {
+impl TableReadingCommand {
     pub fn as_str(self) -> &'static str {
         match self {
-            PublishingCommand::Recover => "recover",
-            PublishingCommand::Backfill => "backfill",
-            PublishingCommand::Replay => "replay",
+            TableReadingCommand::Recover => "recover",
+            TableReadingCommand::Backfill => "backfill",
+            TableReadingCommand::Replay => "replay",
         }
     }
 }
@@ -71,7 +71,7 @@ impl PublishingCommand {
 #[derive(Clone, Copy, Debug)]
 enum RecordProvenance {
     Wal(PositionToken),
-    Table(PublishingCommand),
+    Table(TableReadingCommand),
 }
 
 /// The result of routing a valid message.
@@ -276,7 +276,7 @@ impl Router {
         &mut self,
         message: &OutboxMessage,
         row: &Row,
-        origin: PublishingCommand,
+        origin: TableReadingCommand,
     ) -> Result<PublishOrSkip, PoisonError> {
         self.of(&row.relation).record(message, row, RecordProvenance::Table(origin))
     }
@@ -375,7 +375,7 @@ impl Router {
         &mut self,
         row: &Row,
         message: Option<&OutboxMessage>,
-        origin: PublishingCommand,
+        origin: TableReadingCommand,
     ) -> Record {
         self.of(&row.relation).bare(row, message, RecordProvenance::Table(origin))
     }

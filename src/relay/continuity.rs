@@ -17,7 +17,7 @@ use crate::config::{Config, OnMovedKeys};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sample::{self, SampleError, SampleSize};
 use crate::message::outbox::Mapping;
-use crate::message::router::{PublishOrSkip, PublishingCommand, Record, Router};
+use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, Connector};
@@ -127,7 +127,7 @@ async fn first_record_of_each_topic(
     while let Some(read) = reader.row().await.ok()? {
         let routed = mapping
             .message(&read.row)
-            .and_then(|message| router.route_from_table(&message, &read.row, PublishingCommand::Backfill));
+            .and_then(|message| router.route_from_table(&message, &read.row, TableReadingCommand::Backfill));
         if let Ok(PublishOrSkip::Publish(record)) = routed
             && records.len() < TOPICS_MAX
         {

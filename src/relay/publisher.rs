@@ -14,7 +14,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
 use crate::message::outbox::Mapping;
-use crate::message::router::{PublishOrSkip, PublishingCommand, Record, Router};
+use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
@@ -45,7 +45,7 @@ pub(super) enum RowSource {
         epoch: u64,
     },
     /// The rows are read from the table, which has no commit order. Their records carry an origin instead of a token.
-    Table(PublishingCommand),
+    Table(TableReadingCommand),
 }
 
 /// Counts the outcomes of rows, in the metrics for the stream and in the command's report for a table.

@@ -11,7 +11,7 @@ use crate::relay::ack::DeliveredRows;
 use crate::relay::history_check::HistoryCheck;
 use crate::relay::protocol::{self, PgoutputMode};
 use crate::relay::session::SessionCarryover;
-use crate::store::checkpoint::{Checkpoint, SlotHandoverMarker as RecordState};
+use crate::store::checkpoint::{Checkpoint, LastHolderState as RecordState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::outbox::{Field, Mapping, is_ahead};
-use crate::message::router::{PublishOrSkip, PublishingCommand, Router};
+use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
@@ -151,7 +151,7 @@ enum TableRowRouting {
 
 /// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
 pub struct TablePublisher<'a> {
-    origin: PublishingCommand,
+    origin: TableReadingCommand,
     /// If this is set, every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
@@ -165,7 +165,7 @@ pub struct TablePublisher<'a> {
 }
 
 impl<'a> TablePublisher<'a> {
-    pub fn new(origin: PublishingCommand) -> TablePublisher<'a> {
+    pub fn new(origin: TableReadingCommand) -> TablePublisher<'a> {
         TablePublisher {
             origin,
             to: None,

@@ -6,7 +6,7 @@
 //! off`.
 
 use crate::catalog::DatabaseIdentity;
-pub use crate::catalog::checkpoint::{Checkpoint, SCHEMA_VERSION, SlotHandoverMarker, read, schema_version};
+pub use crate::catalog::checkpoint::{Checkpoint, LastHolderState, SCHEMA_VERSION, read, schema_version};
 use crate::catalog::fingerprint::{self, ObjectNewerThanSlot};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
@@ -23,7 +23,7 @@ pub struct NewCheckpoint<'a> {
     pub kafka_cluster_id: Option<&'a str>,
     /// The fingerprint at the time when the publication was checked.
     pub fingerprint: &'a str,
-    pub state: SlotHandoverMarker,
+    pub state: LastHolderState,
     pub replaces: ReplaceableCheckpoint,
 }
 
@@ -159,7 +159,7 @@ impl CheckpointWriter {
         Ok(match row {
             Some((_, true, ..)) => CheckpointOutcome::Done,
             Some((now, _, Some::<String>(recorded), Some(epoch), Some::<String>(state), Some(position))) => {
-                if self.epoch != epoch || state == SlotHandoverMarker::Recovering.as_str() {
+                if self.epoch != epoch || state == LastHolderState::Recovering.as_str() {
                     CheckpointOutcome::Superseded { epoch, state }
                 } else if recorded != now {
                     CheckpointOutcome::FingerprintChanged { recorded, now }

@@ -16,7 +16,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{self, SlotHandoverMarker};
+use crate::store::checkpoint::{self, LastHolderState};
 use crate::store::first_rows;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::shard_layout::{self, ShardState};
@@ -264,7 +264,7 @@ impl InspectedOutbox {
             let Some(checkpoint) = checkpoint::read(client, &slot).await? else {
                 return Ok(Err(HorizonUnavailable::NoCheckpoint(slot)));
             };
-            if checkpoint.state == SlotHandoverMarker::Recovering {
+            if checkpoint.state == LastHolderState::Recovering {
                 return Ok(Err(HorizonUnavailable::Recovering(slot)));
             }
             let origin = (&checkpoint.system_identifier, checkpoint.database_oid, checkpoint.table_oid);

@@ -14,12 +14,12 @@ use serde::Deserialize;
 use tokio_postgres::Client;
 
 use crate::catalog::slot::SlotHolder;
-use crate::catalog::{self, DatabaseIdentity, GENERATED_COLUMNS, GeneratedColumn, PublicationFacts, TableFacts};
+use crate::catalog::{self, DatabaseIdentity, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
 use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, NewEpochValues, SlotHandoverMarker, execute};
+use crate::store::checkpoint::{Checkpoint, LastHolderState, NewEpochValues, execute};
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -135,7 +135,7 @@ pub struct StreamedColumn {
     pub name: String,
     /// For a domain, its base type.
     pub type_oid: u32,
-    pub generated: GeneratedColumn,
+    pub generated: GeneratedKind,
     /// Whether it is an integer from a sequence, so that its order is close to that of the inserts.
     pub sequence: bool,
     /// Whether its sequence hands out ids in blocks, so that they do not follow the order of the inserts.
@@ -160,9 +160,9 @@ pub fn streamed_relation(
     let published = publication.published.iter().find(own).or(publication.published.first());
     let listed = published.and_then(|published| published.columns.as_ref());
     let is_sent = |column: &&StreamedColumn| match column.generated {
-        GeneratedColumn::Virtual => false,
-        GeneratedColumn::Stored if version < GENERATED_COLUMNS => false,
-        GeneratedColumn::Stored | GeneratedColumn::No => listed.is_none_or(|listed| listed.contains(&column.name)),
+        GeneratedKind::Virtual => false,
+        GeneratedKind::Stored if version < GENERATED_COLUMNS => false,
+        GeneratedKind::Stored | GeneratedKind::No => listed.is_none_or(|listed| listed.contains(&column.name)),
     };
     let columns = columns.iter().filter(is_sent);
     let columns = columns.map(|c| Column { name: c.name.clone(), type_oid: c.type_oid, key: false });
@@ -275,7 +275,7 @@ impl RowSelection<'_> {
 
 /// Returns whether the checkpoint shows a recovery that is running or was interrupted.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
-    record.is_some_and(|record| record.state == SlotHandoverMarker::Recovering)
+    record.is_some_and(|record| record.state == LastHolderState::Recovering)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use aws_sigv4::http_request::{SignableBody, SignableRequest, SignatureLocation, 
 use aws_sigv4::sign::v4::SigningParams;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
-use super::{Audience, Token};
+use super::{AccessToken, Audience};
 use crate::config::Secret;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 
@@ -18,7 +18,7 @@ mod io;
 const LIFETIME_MAX: Duration = Duration::from_secs(900);
 
 /// Obtains credentials and signs a token with them. This blocks.
-pub fn token(audience: &Audience) -> Result<Token, Diagnosis> {
+pub fn token(audience: &Audience) -> Result<AccessToken, Diagnosis> {
     let hosts = match audience {
         Audience::Postgres { host, .. } => host,
         Audience::Kafka { brokers } => brokers,
@@ -44,7 +44,12 @@ fn region_of(hosts: &str) -> Option<String> {
     name.rsplit('.').take(2).find(is_region).map(str::to_owned)
 }
 
-fn presign(audience: &Audience, region: &str, credentials: Credentials, now: SystemTime) -> Result<Token, Diagnosis> {
+fn presign(
+    audience: &Audience,
+    region: &str,
+    credentials: Credentials,
+    now: SystemTime,
+) -> Result<AccessToken, Diagnosis> {
     // A signature is valid only for as long as the credentials are.
     let left = credentials.expiry().map_or(LIFETIME_MAX, |at| at.duration_since(now).unwrap_or_default());
     let lifetime = Duration::from_secs(left.min(LIFETIME_MAX).as_secs());
@@ -71,7 +76,7 @@ fn presign(audience: &Audience, region: &str, credentials: Credentials, now: Sys
     };
     // The signed time has whole seconds.
     let fraction = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().subsec_nanos();
-    Ok(Token { value: Secret::new(value), expires_at: Some(now - Duration::new(0, fraction) + lifetime) })
+    Ok(AccessToken { value: Secret::new(value), expires_at: Some(now - Duration::new(0, fraction) + lifetime) })
 }
 
 fn signed_url(

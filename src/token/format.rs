@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Map, Value};
 
-use super::Token;
+use super::AccessToken;
 use crate::config::Secret;
 
 /// The names of the token's field in OAuth 2.0, the Azure CLI and other tools.
@@ -14,7 +14,7 @@ const SECONDS_MAX: f64 = 1e10;
 
 /// Parses a bare token or a JSON object, whose `expires_in` is relative to `issued_at`. An error completes a sentence
 /// about the source, and never quotes its contents.
-pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<Token, &'static str> {
+pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<AccessToken, &'static str> {
     let text = str::from_utf8(bytes).map_err(|_| "is not UTF-8 text")?.trim_start_matches('\u{feff}').trim();
     let object: Map<String, Value> = match text.starts_with('{') {
         true => serde_json::from_str(text).map_err(|_| "is not valid JSON")?,
@@ -36,7 +36,7 @@ pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<Token, &'static str>
         after(issued_at, object.get("expires_in")),
         jwt_claims(value).and_then(|claims| after(SystemTime::UNIX_EPOCH, claims.get("exp"))),
     ];
-    Ok(Token { value: Secret::new(value), expires_at: expiries.into_iter().flatten().min() })
+    Ok(AccessToken { value: Secret::new(value), expires_at: expiries.into_iter().flatten().min() })
 }
 
 /// Parses a number of seconds, which Azure sends as a string.
@@ -74,7 +74,7 @@ mod tests {
             (r#"{"access_token": "t", "expires_in": "3599", "expires_on": "1500"}"#, "t", Some(1500)),
             (r#"{"token": "t", "expires_in": -1, "expires_on": 1e300}"#, "t", None),
         ] {
-            let expected = Token { value: Secret::new(value), expires_at: expires_at.map(at) };
+            let expected = AccessToken { value: Secret::new(value), expires_at: expires_at.map(at) };
             assert_eq!(parse(text.as_bytes(), at(1000)), Ok(expected), "{text}");
         }
         for wrong in ["", " \n", "two\nlines", "Please log in", "{", r#"{"error": "denied"}"#, "a\0b"] {

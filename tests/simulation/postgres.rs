@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::slot::{SlotFacts, WalStatus};
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, ReplaceableCheckpoint, SlotHandoverMarker};
+use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, LastHolderState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
@@ -165,7 +165,7 @@ impl WorldState {
             confirmed_lsn: self.postgres.confirmed,
             horizon: None,
             pending: None,
-            state: SlotHandoverMarker::Streaming,
+            state: LastHolderState::Streaming,
             age_seconds: 0.0,
             was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
@@ -192,8 +192,8 @@ impl WorldState {
             self.violated(format!("{holder} signs off while requests of the slot's last holder may still arrive"));
         }
         let (state, holder) = match on {
-            true => (SlotHandoverMarker::Streaming, Some(holder.to_owned())),
-            false => (SlotHandoverMarker::SignedOff, None),
+            true => (LastHolderState::Streaming, Some(holder.to_owned())),
+            false => (LastHolderState::SignedOff, None),
         };
         self.postgres.write(self.log.end, Checkpoint { state, holder, ..record });
         self.append_checkpoint_wal();

@@ -19,7 +19,7 @@ use walpost::relay::session::{
 };
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::{ReplaceableCheckpoint, SlotHandoverMarker};
+use walpost::store::checkpoint::{LastHolderState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::control::{self, statement};
@@ -365,9 +365,9 @@ impl RelayProcess {
         let now = Instant::now();
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
-        if record.is_some_and(|record| {
-            record.state == SlotHandoverMarker::Streaming && record.holder.as_ref() != Some(&holder)
-        }) {
+        if record
+            .is_some_and(|record| record.state == LastHolderState::Streaming && record.holder.as_ref() != Some(&holder))
+        {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
         self.maybe_fail()?;

@@ -6,7 +6,7 @@ use walpost::postgres::QueryError;
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, CheckpointOutcome, NewCheckpoint, ReplaceableCheckpoint, SlotHandoverMarker};
+use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -58,10 +58,7 @@ async fn the_checkpoint_only_moves_forward() {
     let start = database.record().await;
     let facts = slot::facts(&database.client, &database.slot).await.unwrap().unwrap();
     assert_eq!(Some(start.confirmed_lsn), facts.confirmed_flush_lsn);
-    assert_eq!(
-        (start.state, start.pending, start.relay_name.as_str()),
-        (SlotHandoverMarker::SignedOff, None, "orders")
-    );
+    assert_eq!((start.state, start.pending, start.relay_name.as_str()), (LastHolderState::SignedOff, None, "orders"));
     assert_eq!(start.epoch, recorder.epoch());
 
     assert!(recorder.sign_on(&database.client, None).await.unwrap());
@@ -71,14 +68,14 @@ async fn the_checkpoint_only_moves_forward() {
     let behind = recorder.record(&database.client, start.confirmed_lsn).await.unwrap();
     assert_eq!(behind, CheckpointOutcome::Behind { recorded: further });
     let record = database.record().await;
-    assert_eq!((record.confirmed_lsn, record.state), (further, SlotHandoverMarker::Streaming));
+    assert_eq!((record.confirmed_lsn, record.state), (further, LastHolderState::Streaming));
 
     let other = database.recorder(recorder.epoch(), "relay-2");
     assert!(other.sign_on(&database.client, None).await.unwrap());
     assert!(!recorder.sign_off(&database.client).await.unwrap(), "another relay holds the checkpoint now");
-    assert_eq!(database.record().await.state, SlotHandoverMarker::Streaming);
+    assert_eq!(database.record().await.state, LastHolderState::Streaming);
     assert!(other.sign_off(&database.client).await.unwrap());
-    assert_eq!(database.record().await.state, SlotHandoverMarker::SignedOff);
+    assert_eq!(database.record().await.state, LastHolderState::SignedOff);
     assert!(checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-a").await.unwrap());
     assert!(!checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-b").await.unwrap());
     assert_eq!(database.record().await.kafka_cluster_id.as_deref(), Some("kafka-a"));

@@ -11,7 +11,7 @@ use walpost::commands::teardown::TeardownArgs;
 use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, CheckpointWriter, NewCheckpoint, ReplaceableCheckpoint, SlotHandoverMarker};
+use walpost::store::checkpoint::{self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -116,7 +116,7 @@ impl TestDatabase {
             table_oid: 1,
             kafka_cluster_id: None,
             fingerprint,
-            state: SlotHandoverMarker::SignedOff,
+            state: LastHolderState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         }
     }

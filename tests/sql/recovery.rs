@@ -7,7 +7,7 @@ use walpost::postgres::QueryError;
 use walpost::catalog::slot;
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
-use walpost::store::checkpoint::{self, SlotHandoverMarker};
+use walpost::store::checkpoint::{self, LastHolderState};
 use walpost::table::reader::TableReader;
 use walpost::table::recovery::{self, RecoveredCheckpoint, RowSelection};
 use walpost::units::Lsn;
@@ -35,7 +35,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let before = database.record().await;
     assert!(recovery::begin(&database.client, &before, "who").await.unwrap());
     let record = database.record().await;
-    assert_eq!((record.state, record.holder.as_deref()), (SlotHandoverMarker::Recovering, Some("who")));
+    assert_eq!((record.state, record.holder.as_deref()), (LastHolderState::Recovering, Some("who")));
     assert_eq!(
         (record.horizon, record.epoch, record.confirmed_lsn),
         (before.horizon, before.epoch, before.confirmed_lsn)
@@ -55,7 +55,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let begun = recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
     assert!(begun.epoch > before.epoch);
     let record = database.record().await;
-    assert_eq!((record.state, record.holder.as_deref(), record.pending), (SlotHandoverMarker::SignedOff, None, None));
+    assert_eq!((record.state, record.holder.as_deref(), record.pending), (LastHolderState::SignedOff, None, None));
     assert_eq!((record.confirmed_lsn, record.epoch, record.table_oid), (at, begun.epoch, 77));
     assert_eq!((record.kafka_cluster_id.as_deref(), record.fingerprint.as_str()), (Some("kafka-a"), "f"));
     let catalog_xmin =
@@ -70,7 +70,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     assert!(recovery::begin(&database.client, &now, "who").await.unwrap());
     assert!(recovery::give_up(&database.client, &database.slot).await.unwrap());
     assert!(!recovery::give_up(&database.client, &database.slot).await.unwrap());
-    assert_eq!(database.record().await.state, SlotHandoverMarker::SignedOff);
+    assert_eq!(database.record().await.state, LastHolderState::SignedOff);
     database.clean_up().await;
 }
 
@@ -104,7 +104,7 @@ async fn recovery_describes_columns_as_the_stream_does() {
         told,
         [("a", 20, true), ("b", 23, true), ("c", 20, false), ("d", 17, false), ("e", 25, false), ("f", 23, false)]
     );
-    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::GeneratedColumn::Stored).count();
+    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::GeneratedKind::Stored).count();
     assert_eq!(stored, 1);
 }
 

@@ -5,7 +5,7 @@ use walpost::catalog;
 use walpost::catalog::slot;
 use walpost::commands::setup::{OptionalObject, PartitionBy, Setup, SetupArgs};
 use walpost::config::Preset;
-use walpost::store::checkpoint::{self, CheckpointOutcome, SlotHandoverMarker};
+use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState};
 
 use super::database::*;
 
@@ -19,7 +19,7 @@ async fn setup_is_idempotent_and_prints_the_start_position_of_the_slot() {
     let record = database.record().await;
     assert_eq!(
         (record.confirmed_lsn, record.relay_name.as_str(), record.state),
-        (at, "orders", SlotHandoverMarker::SignedOff)
+        (at, "orders", LastHolderState::SignedOff)
     );
     assert_eq!(record.table_oid, database.table().await.oid);
     let published =

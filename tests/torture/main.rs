@@ -27,7 +27,7 @@ use cluster::{STREAM_OUTCOMES, TortureCluster};
 use event_log::EventLog;
 use kit::{IdleOnlyStopwatch, RunningWorkload, WorkloadSettings, pace, seconds};
 use lanes::FaultPlanExecutor;
-use plan::{FaultMix, FaultPlan};
+use plan::{FaultMode, FaultPlan};
 
 /// The seed and the duration that `make test` uses.
 const SEED: u64 = 20_260_729;
@@ -59,9 +59,9 @@ fn no_row_is_lost_reordered_or_invented_under_random_faults() {
     fs::create_dir_all(&logs).expect("a folder for the logs");
     let mut event_log = EventLog::open(&folder().join("events.log"));
     let mix = match setting("FAULTS", "all".to_owned()).as_str() {
-        "all" => FaultMix::All,
-        "kills" => FaultMix::Kills,
-        "limits" => FaultMix::Limits,
+        "all" => FaultMode::All,
+        "kills" => FaultMode::Kills,
+        "limits" => FaultMode::Limits,
         other => panic!("FAULTS={other} is not a valid value"),
     };
     let read_back = setting("READ_BACK", true);
@@ -70,7 +70,7 @@ fn no_row_is_lost_reordered_or_invented_under_random_faults() {
     torture(seed, mix, Duration::from_secs_f64(minutes * 60.0), cluster, &report);
 }
 
-fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureCluster, report: &Path) {
+fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCluster, report: &Path) {
     // The load has many small transactions and a few large ones. At about 500 rows per second, the rows of a 30-minute
     // run fit in memory.
     let small = cluster.fixture.workload().transactions_per_second(30).filler_bytes(120);
@@ -94,7 +94,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
         run_iteration(&mut cluster, &mut lanes);
         let gap = plan.peek().map_or(ITERATION_EVERY, |planned| planned.gap);
         // Killing a relay before it has delivered a row would test nothing.
-        let flows = mix != FaultMix::Kills || gap < AT_ONCE || cluster.progress.moved_at > next_at;
+        let flows = mix != FaultMode::Kills || gap < AT_ONCE || cluster.progress.moved_at > next_at;
         if lanes.has_room() && Instant::now() >= next_at + gap && (flows || next_at.elapsed() > FLOWS_WITHIN) {
             next_at = Instant::now();
             lanes.choose(plan.next().expect("the plan is infinite").fault);

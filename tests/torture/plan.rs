@@ -152,7 +152,7 @@ pub struct PlannedFault {
 
 /// The kinds of fault that a torture run injects. The variable `FAULTS` selects them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FaultMix {
+pub enum FaultMode {
     All,
     /// The only faults are kills of one or several processes, which follow as soon as deliveries have resumed.
     Kills,
@@ -164,12 +164,12 @@ pub enum FaultMix {
 /// An infinite sequence of random faults that is determined by a seed.
 pub struct FaultPlan {
     random: Random,
-    mix: FaultMix,
+    mix: FaultMode,
     chosen: u64,
 }
 
 impl FaultPlan {
-    pub fn new(seed: u64, mix: FaultMix) -> FaultPlan {
+    pub fn new(seed: u64, mix: FaultMode) -> FaultPlan {
         FaultPlan { random: Random::new(seed), mix, chosen: 0 }
     }
 
@@ -178,9 +178,9 @@ impl FaultPlan {
     fn gap(&mut self) -> Duration {
         self.chosen += 1;
         match self.random.below(4) {
-            0..2 if self.mix == FaultMix::Kills => self.between(0, 300),
-            _ if self.mix == FaultMix::Kills => self.between(500, 2_500),
-            _ if self.mix == FaultMix::Limits => self.between(2_000, 3_000),
+            0..2 if self.mix == FaultMode::Kills => self.between(0, 300),
+            _ if self.mix == FaultMode::Kills => self.between(500, 2_500),
+            _ if self.mix == FaultMode::Limits => self.between(2_000, 3_000),
             _ if self.chosen.is_multiple_of(12) => self.between(12_000, 18_000),
             0 => self.between(0, 300),
             _ => self.between(1_000, 6_000),
@@ -220,11 +220,11 @@ impl FaultPlan {
 
     fn fault(&mut self) -> Fault {
         match self.random.below(100) {
-            of if self.mix == FaultMix::Kills => self.kill(of),
-            _ if self.mix == FaultMix::Limits && self.chosen.is_multiple_of(2) => {
+            of if self.mix == FaultMode::Kills => self.kill(of),
+            _ if self.mix == FaultMode::Limits && self.chosen.is_multiple_of(2) => {
                 Fault::Relay(RelayFault::Stop { downtime: Duration::ZERO })
             }
-            _ if self.mix == FaultMix::Limits => {
+            _ if self.mix == FaultMode::Limits => {
                 let bytes = LIMIT_BYTES_MIN + self.random.below(3_000);
                 Fault::LowerLimit { bytes, lasting: self.between(1_000, 2_000) }
             }
@@ -300,10 +300,10 @@ impl Iterator for FaultPlan {
 
 #[test]
 fn the_same_seed_chooses_the_same_faults() {
-    let plan = |seed| FaultPlan::new(seed, FaultMix::All).take(1_000).collect::<Vec<_>>();
+    let plan = |seed| FaultPlan::new(seed, FaultMode::All).take(1_000).collect::<Vec<_>>();
     assert_eq!(plan(7), plan(7));
     assert_ne!(plan(7), plan(8));
-    assert!(FaultPlan::new(7, FaultMix::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
+    assert!(FaultPlan::new(7, FaultMode::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
     let names: std::collections::BTreeSet<_> = plan(7).iter().map(|planned| planned.fault.name()).collect();
     assert_eq!(names.len(), 22, "{names:?}");
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use crate::audit::DeliveryAuditReport;
 use crate::cluster::STREAM_OUTCOMES;
 use crate::kit::{MAJOR, repository};
-use crate::plan::{Fault, FaultMix};
+use crate::plan::{Fault, FaultMode};
 
 /// The parameters, injected faults and measurements of one torture run, from which `report.md` is written.
 pub struct RunSummary<'a> {
     pub seed: u64,
-    pub mix: FaultMix,
+    pub mix: FaultMode,
     pub read_back: bool,
     /// The duration of fault injection.
     pub fault_duration: Duration,
@@ -62,9 +62,9 @@ impl RunSummary<'_> {
         line("servers", format!("Postgres {MAJOR}, three brokers (replication 3, min.insync.replicas 2), two relays"));
         line("read back", if self.read_back { "yes" } else { "no" }.to_owned());
         let mix = match self.mix {
-            FaultMix::All => "all faults",
-            FaultMix::Kills => "only kills",
-            FaultMix::Limits => "only lowered size limits",
+            FaultMode::All => "all faults",
+            FaultMode::Kills => "only kills",
+            FaultMode::Limits => "only lowered size limits",
         };
         line("kinds of fault", mix.to_owned());
         line("faults injected for", format!("{:.0} s", self.fault_duration.as_secs_f64()));

@@ -47,7 +47,7 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(700),
         pending: None,
-        state: SlotHandoverMarker::Streaming,
+        state: LastHolderState::Streaming,
         holder: None,
         age_seconds: 1.0,
     }
@@ -120,7 +120,7 @@ fn kind(verdict: &ResumeVerdict) -> &'static str {
 fn an_unchanged_history_resumes_at_the_confirmed_position() {
     let resume = |lsn| ResumeVerdict::Resume { start_lsn: Lsn(lsn) };
     assert_eq!(case(|_| ()), resume(0x1000));
-    assert_eq!(with_record(|r| r.state = SlotHandoverMarker::SignedOff), resume(0x1000));
+    assert_eq!(with_record(|r| r.state = LastHolderState::SignedOff), resume(0x1000));
     // Up to Postgres 16, the slot can move back in a clean restart, so the relay requests its own position.
     assert_eq!(with_record(|r| r.confirmed_lsn = Lsn(0x1800)), resume(0x1800));
     // Within a process, a position that was confirmed but not checkpointed also applies if the slot has it.
@@ -327,15 +327,15 @@ fn a_changed_publication_stops_the_relay_unless_a_worse_problem_exists() {
 
 #[test]
 fn streaming_is_refused_during_a_recovery() {
-    assert_eq!(kind(&with_record(|r| r.state = SlotHandoverMarker::Recovering)), "recovering");
+    assert_eq!(kind(&with_record(|r| r.state = LastHolderState::Recovering)), "recovering");
     let slot_gone = case(|c| {
         c.slot = None;
-        c.record.as_mut().unwrap().state = SlotHandoverMarker::Recovering;
+        c.record.as_mut().unwrap().state = LastHolderState::Recovering;
     });
     assert_eq!(kind(&slot_gone), "recovering");
     let invalidated = case(|c| {
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
-        c.record.as_mut().unwrap().state = SlotHandoverMarker::Recovering;
+        c.record.as_mut().unwrap().state = LastHolderState::Recovering;
     });
     assert_eq!(kind(&invalidated), "recovering");
 }
@@ -370,7 +370,7 @@ fn ownership_is_checked_first() {
     for change in [
         (|c| c.slot = None) as fn(&mut ResumeVerdictInputs),
         |c| c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost),
-        |c| c.record.as_mut().unwrap().state = SlotHandoverMarker::Recovering,
+        |c| c.record.as_mut().unwrap().state = LastHolderState::Recovering,
         |c| c.fingerprint = Some("another"),
         |c| c.identity.timeline = Some(9),
     ] {

@@ -1,7 +1,7 @@
 //! Tests of the plans for databases in various states.
 
 use super::*;
-use crate::catalog::{GeneratedColumn, Persistence, RelationKind, TableLookup, usable};
+use crate::catalog::{GeneratedKind, Persistence, RelationKind, TableLookup, usable};
 use crate::catalog::{PublishedTable, RelationName, SchemaHint};
 
 fn table() -> TableFacts {
@@ -38,7 +38,7 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
         not_null: false,
         has_default: false,
         identity: false,
-        generated: GeneratedColumn::No,
+        generated: GeneratedKind::No,
         key: name == "id",
     }
 }

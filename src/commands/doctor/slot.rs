@@ -2,7 +2,7 @@
 //! retains.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::checkpoint::SlotHandoverMarker;
+use crate::catalog::checkpoint::LastHolderState;
 use crate::catalog::history::{ResumeFacts, ResumeVerdict, judge};
 use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
@@ -34,10 +34,10 @@ fn history(seen: &ResumeFacts<'_>) -> CheckResult {
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
-            SlotHandoverMarker::Streaming => "a relay is streaming, or did not stop gracefully",
-            SlotHandoverMarker::SignedOff if record.is_unused() => "no relay has streamed from it yet",
-            SlotHandoverMarker::SignedOff => "the last relay stopped gracefully",
-            SlotHandoverMarker::Recovering => "a recovery is in progress",
+            LastHolderState::Streaming => "a relay is streaming, or did not stop gracefully",
+            LastHolderState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
+            LastHolderState::SignedOff => "the last relay stopped gracefully",
+            LastHolderState::Recovering => "a recovery is in progress",
         };
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
     });

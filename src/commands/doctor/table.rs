@@ -114,7 +114,7 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<CheckResult> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{GeneratedColumn, Persistence, setup_plan};
+    use crate::catalog::{GeneratedKind, Persistence, setup_plan};
     use crate::config::Preset;
 
     fn role() -> RoleFacts {
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn generated_columns_fail_if_the_version_does_not_replicate_them() {
-        let stored = |table: &mut TableFacts| table.columns[2].generated = GeneratedColumn::Stored;
+        let stored = |table: &mut TableFacts| table.columns[2].generated = GeneratedKind::Stored;
         assert_eq!(failing(&judged(stored, 170_000)), ["table.generated"]);
         assert_eq!(failing(&judged(stored, 180_000)), Vec::<&str>::new());
-        let computed = |table: &mut TableFacts| table.columns[2].generated = GeneratedColumn::Virtual;
+        let computed = |table: &mut TableFacts| table.columns[2].generated = GeneratedKind::Virtual;
         assert_eq!(failing(&judged(computed, 180_000)), ["table.generated"]);
     }
 

@@ -24,7 +24,7 @@ use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
-use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint, SlotHandoverMarker};
+use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::{definition, first_rows};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
@@ -179,7 +179,7 @@ impl Recovery<'_> {
                 return try_again(format!("table {table} was rewritten (by {by}) while the slot was being created"));
             }
         }
-        if plan.checkpoint.state != SlotHandoverMarker::SignedOff && Instant::now() < takeover_at {
+        if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
             tracing::info!(
                 "waiting up to {} s for requests that the previous relay may have left in flight",
                 TAKEOVER_DELAY.as_secs()
@@ -195,7 +195,7 @@ impl Recovery<'_> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Some(existing) = slot::facts(&self.control, name).await? {
             match require_free(Some(&existing)) {
-                Err(_) if plan.checkpoint.state == SlotHandoverMarker::Recovering && Instant::now() < deadline => {
+                Err(_) if plan.checkpoint.state == LastHolderState::Recovering && Instant::now() < deadline => {
                     sleep(Duration::from_millis(200)).await;
                 }
                 Err(held) => return Err(held.into()),

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
-use crate::store::checkpoint::{self, CheckpointWriter, SlotHandoverMarker};
+use crate::store::checkpoint::{self, CheckpointWriter, LastHolderState};
 use crate::store::parked;
 use crate::units::Lsn;
 
@@ -71,7 +71,7 @@ impl SlotLock {
             let publication = &config.postgres.publication;
             streams.push(stream);
             let Some(record) = checkpoint::read(session, slot).await? else { continue };
-            signed_off &= record.state == SlotHandoverMarker::SignedOff;
+            signed_off &= record.state == LastHolderState::SignedOff;
             let version = session.server_version();
             let table = (table.schema.as_str(), table.name.as_str());
             let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);

@@ -13,7 +13,7 @@ const FILTERS: [&str; 3] = ["table.exclude.list", "schema.include.list", "schema
 
 /// The information about the tables that is available in addition to the connector's options.
 #[derive(Clone, Copy)]
-pub enum TableSource<'a> {
+pub enum TableNameSource<'a> {
     Unknown,
     /// The user has named the outbox.
     Named(&'a TableName),
@@ -31,7 +31,10 @@ pub struct CatalogTable {
 
 impl ConnectorTranslator<'_> {
     /// Writes the settings for the tables, and returns what the transformations do with their rows.
-    pub(super) fn outbox_tables(&mut self, source: TableSource<'_>) -> Result<Option<RowToRecordMapping>, ImportError> {
+    pub(super) fn outbox_tables(
+        &mut self,
+        source: TableNameSource<'_>,
+    ) -> Result<Option<RowToRecordMapping>, ImportError> {
         let key = if self.options.has(INCLUDE) || !self.options.has(WHITELIST) { INCLUDE } else { WHITELIST };
         let transforms = self.transforms();
         let mut outboxes: Vec<(TableName, RowToRecordMapping)> = Vec::new();
@@ -69,8 +72,8 @@ impl ConnectorTranslator<'_> {
     }
 
     /// Returns the captured tables, with their columns if those are known.
-    fn captured<'c>(&mut self, key: &str, source: TableSource<'c>) -> Result<Vec<CapturedTable<'c>>, ImportError> {
-        if let TableSource::Named(table) = source {
+    fn captured<'c>(&mut self, key: &str, source: TableNameSource<'c>) -> Result<Vec<CapturedTable<'c>>, ImportError> {
+        if let TableNameSource::Named(table) = source {
             [key].iter().chain(&FILTERS).for_each(|key| _ = self.options.take(key));
             return Ok(vec![(table.clone(), None)]);
         }
@@ -81,7 +84,7 @@ impl ConnectorTranslator<'_> {
         let literal: Option<Vec<TableName>> = entries.iter().map(|entry| literal_name(entry)).collect();
         let mut tables: Vec<CapturedTable<'c>> = match (literal.filter(|names| !names.is_empty()), source) {
             (Some(names), _) => names.into_iter().map(|name| (name, None)).collect(),
-            (None, TableSource::Catalog(tables)) => {
+            (None, TableNameSource::Catalog(tables)) => {
                 let patterns = self.patterns(key);
                 let is_included = |it: &&CatalogTable| {
                     patterns.is_empty() || matches(&patterns, &format!("{}.{}", it.schema, it.name))

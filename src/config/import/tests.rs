@@ -33,7 +33,7 @@ fn import_bytes(connector: &[u8], worker: Option<&str>) -> Result<String, String
     let files = ConnectorAndWorkerOptions::read(&file("connector", connector), worker.as_deref())
         .map_err(|error| error.to_string())?;
     let environment = [("DB_PASSWORD", "hunter2"), ("TABLE", "app.events")].into_iter().collect();
-    files.translate(TableSource::Unknown, &environment).map_err(|error| format!("{error:?}"))
+    files.translate(TableNameSource::Unknown, &environment).map_err(|error| format!("{error:?}"))
 }
 
 fn import(connector: &str) -> Result<String, String> {

@@ -13,7 +13,7 @@ use rdkafka::error::KafkaResult;
 use crate::config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::worker;
-use crate::token::{Audience, RENEWAL_MIN, Token, TokenProvider};
+use crate::token::{AccessToken, Audience, RENEWAL_MIN, TokenProvider};
 
 /// The lifetime that is assumed for a token without an expiry. librdkafka requires an expiry, although it keeps using a
 /// token that has expired.
@@ -30,7 +30,7 @@ pub struct BearerTokens {
 #[derive(Default)]
 struct BearerState {
     /// This is `None` until the first request has ended.
-    latest: Option<Result<Token, Diagnosis>>,
+    latest: Option<Result<AccessToken, Diagnosis>>,
     clients: Vec<ClientPointer>,
 }
 
@@ -99,7 +99,7 @@ impl BearerTokens {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn publish(&self, latest: Result<Token, Diagnosis>) {
+    fn publish(&self, latest: Result<AccessToken, Diagnosis>) {
         let mut state = self.lock();
         if state.latest.as_ref() != Some(&latest) {
             // SAFETY: a client is removed from the list, under the same lock, before it is destroyed.
@@ -113,7 +113,7 @@ impl BearerTokens {
     /// # Safety
     ///
     /// The client must be alive.
-    unsafe fn hand_over(&self, ClientPointer(client): ClientPointer, latest: &Result<Token, Diagnosis>) {
+    unsafe fn hand_over(&self, ClientPointer(client): ClientPointer, latest: &Result<AccessToken, Diagnosis>) {
         let text = |text: &str| CString::new(text).unwrap_or_default();
         // SAFETY: librdkafka copies all strings, and terminates the one that it writes into `error`.
         unsafe {

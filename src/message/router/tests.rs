@@ -119,7 +119,7 @@ fn a_table_row_gives_the_streamed_record_with_an_origin_instead_of_a_token() {
     let mut router = Router::new(&config).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, &values);
-    let routed = router.route_from_table(&mapping.message(&row).unwrap(), &row, PublishingCommand::Recover).unwrap();
+    let routed = router.route_from_table(&mapping.message(&row).unwrap(), &row, TableReadingCommand::Recover).unwrap();
     let PublishOrSkip::Publish(mut read) = routed else { panic!("expected a record: {routed:?}") };
     assert_eq!(headers(&read)[2], some("origin", "recover"));
     read.headers[2] = streamed.headers[2].clone();

@@ -16,7 +16,7 @@ fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>))
     let mut config = Config { read_back: false, ..Config::default() };
     config.kafka.brokers = Some(broker.brokers());
     configure(&mut config);
-    for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(PublishingCommand::Replay)] {
+    for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(TableReadingCommand::Replay)] {
         let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
         let mut router = Router::new(&config).unwrap();
         let mut tally = RowCounts::default();

@@ -9,7 +9,7 @@ use crate::catalog::Inspection;
 use crate::catalog::history::ResumeVerdict;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::resume_state::AcquiredSlot;
-use crate::store::checkpoint::{self, NewCheckpoint, ReplaceableCheckpoint, SlotHandoverMarker};
+use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::epoch;
 use crate::units::Lsn;
 
@@ -42,7 +42,7 @@ impl SessionStarter {
             (_, false) if kept => {
                 let relay = &self.config.name;
                 let table_oid = plan.tables[0].oid;
-                let state = SlotHandoverMarker::Streaming;
+                let state = LastHolderState::Streaming;
                 let replaces = ReplaceableCheckpoint::seen(record);
                 let new =
                     NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };

@@ -41,7 +41,7 @@ impl axum::serve::Listener for BoundedListener {
         let Ok(permit) = self.permits.clone().acquire_owned().await else { std::future::pending().await };
         loop {
             let (stream, peer) = axum::serve::Listener::accept(&mut self.listener).await;
-            let stream: Box<dyn ClientSocket> = match &mut self.tls {
+            let stream: Box<dyn PlainOrTlsStream> = match &mut self.tls {
                 None => Box::new(stream),
                 Some(tls) => match tls.accept(stream) {
                     Ok(stream) => Box::new(stream),
@@ -62,13 +62,13 @@ impl axum::serve::Listener for BoundedListener {
 }
 
 /// A socket, with or without TLS.
-trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+trait PlainOrTlsStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PlainOrTlsStream for T {}
 
 /// A connection whose pending reads and writes fail at its deadline.
 pub(super) struct Connection {
-    stream: Box<dyn ClientSocket>,
+    stream: Box<dyn PlainOrTlsStream>,
     deadline: Pin<Box<Sleep>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -78,7 +78,7 @@ impl Connection {
     fn within<T>(
         &mut self,
         context: &mut Context<'_>,
-        poll: impl FnOnce(Pin<&mut dyn ClientSocket>, &mut Context<'_>) -> Poll<io::Result<T>>,
+        poll: impl FnOnce(Pin<&mut dyn PlainOrTlsStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if let Poll::Ready(done) = poll(Pin::new(&mut *self.stream), context) {
             return Poll::Ready(done);

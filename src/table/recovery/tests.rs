@@ -17,7 +17,7 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(757),
         pending: None,
-        state: SlotHandoverMarker::Streaming,
+        state: LastHolderState::Streaming,
         age_seconds: 0.0,
         holder: None,
     };
@@ -128,10 +128,10 @@ fn rows_that_the_publication_omits_are_not_read() {
         pooled: false,
     };
     let columns = [
-        streamed("id", GeneratedColumn::No),
-        streamed("stored", GeneratedColumn::Stored),
-        streamed("computed", GeneratedColumn::Virtual),
-        streamed("topic", GeneratedColumn::No),
+        streamed("id", GeneratedKind::No),
+        streamed("stored", GeneratedKind::Stored),
+        streamed("computed", GeneratedKind::Virtual),
+        streamed("topic", GeneratedKind::No),
     ];
     let mut publication = PublicationFacts {
         oid: 1,

@@ -41,7 +41,7 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: None,
         pending: None,
-        state: SlotHandoverMarker::SignedOff,
+        state: LastHolderState::SignedOff,
         holder: None,
         age_seconds: 2.0,
     }

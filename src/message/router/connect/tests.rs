@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::{Config, OnNullKey, OnNullPayload};
 use crate::message::outbox::tests::{DEBEZIUM, relation, row};
-use crate::message::router::{PublishOrSkip, PublishingCommand, Router};
+use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 
 fn record(format: ConnectFormat, payload_type: u32, payload: &[u8]) -> Result<Record, String> {
     let on_null_key = OnNullKey::Allow;
@@ -17,7 +17,7 @@ fn record(format: ConnectFormat, payload_type: u32, payload: &[u8]) -> Result<Re
     let row =
         row(&relation, &[("id", b"m\"1"), ("aggregatetype", b"order"), ("aggregateid", b"7"), ("payload", payload)]);
     let message = mapping.message(&row).map_err(|poison| poison.sentence)?;
-    match router.route_from_table(&message, &row, PublishingCommand::Replay).map_err(|poison| poison.sentence)? {
+    match router.route_from_table(&message, &row, TableReadingCommand::Replay).map_err(|poison| poison.sentence)? {
         PublishOrSkip::Publish(record) => {
             assert_eq!(router.message_id(&record).as_deref(), Some(&b"m\"1"[..]));
             assert_eq!(router.key(&message, &row), record.key);
