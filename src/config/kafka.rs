@@ -80,7 +80,7 @@ const FIXED: &[(&str, &[&str], &str)] = &[
     (
         "allow.auto.create.topics",
         FALSE,
-        "with `true`, the producer would recreate a deleted topic with the broker's defaults; use topics.create instead",
+        "with `true`, the producer would recreate a deleted topic with default settings; use topics.create instead",
     ),
     ("delivery.report.only.error", FALSE, "walpost needs the reports of successful deliveries to advance its position"),
     ("queuing.strategy", &["fifo"], "any other strategy would reorder records with the same key"),

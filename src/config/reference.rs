@@ -50,8 +50,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
   enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
 - walpost trims spaces from the ends of a password. It also rejects a password that contains a `#` between two spaces,
-  because that looks like a comment. To keep the spaces or the `#`, make a pair of quotes part of the value. In the
-  file, this pair goes inside TOML's own quotes: `password = "'a # b'"`.
+  because that looks like a comment. To keep the spaces or the `#`, enclose the password in quotes, which walpost
+  removes. In the file, these quotes go inside TOML's own quotes: `password = "'a # b'"`.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.

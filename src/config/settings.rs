@@ -262,8 +262,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of Kafka producers for each slot. walpost adds producers when requests queue up on the \
-         existing ones. Each producer opens one connection to each broker",
+        "The maximum number of Kafka producers for each slot. walpost adds producers when requests for replicated \
+         topics queue up on the existing ones. Each producer opens one connection to each broker",
     )
     .default("8"),
     Setting::new(
@@ -392,10 +392,10 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. At this limit, walpost pauses reading. The window can also contain newer rows that Kafka has already \
-         acknowledged. The unacknowledged rows may use only half of the limit, because resending a row can need a \
-         second copy of it in memory. If a process relays several shards, this limit and window.messages are divided \
-         among them, but each shard gets at least 1MiB",
+         bytes. A row stays in the window until Kafka has acknowledged it and all earlier rows. walpost pauses reading \
+         when the window reaches this limit. It also pauses when the rows that are still unacknowledged reach half of \
+         the limit, because resending a row can need a second copy of it in memory. If a process relays several \
+         shards, this limit and window.messages are divided among them, but each shard gets at least 1MiB",
     )
     .default("32MiB"),
     Setting::new(

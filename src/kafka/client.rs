@@ -51,7 +51,7 @@ pub trait RecordProducer: Send {
 }
 
 /// The [`Client`] that talks to real brokers.
-pub struct Librdkafka {
+pub struct LibrdkafkaClient {
     config: Arc<Config>,
     has_producer: Cell<bool>,
     mailbox: Arc<Mailbox>,
@@ -59,9 +59,9 @@ pub struct Librdkafka {
     tails: TailReader,
 }
 
-impl Librdkafka {
-    pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> KafkaResult<Librdkafka> {
-        Ok(Librdkafka {
+impl LibrdkafkaClient {
+    pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> KafkaResult<LibrdkafkaClient> {
+        Ok(LibrdkafkaClient {
             config: config.clone(),
             has_producer: Cell::new(false),
             mailbox: mailbox.clone(),
@@ -71,7 +71,7 @@ impl Librdkafka {
     }
 }
 
-impl Client for Librdkafka {
+impl Client for LibrdkafkaClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         let background = self.has_producer.replace(true);
         Ok(Box::new(Producer::start(&self.config, kind, generation, &self.mailbox, background)?))

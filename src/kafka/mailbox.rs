@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::diagnosis::Diagnosis;
-use crate::kafka::metadata::MetadataResponse;
+use crate::kafka::metadata::MetadataWorkerReply;
 use crate::kafka::read_back::TailResponse;
 use crate::message::router::Record;
 
@@ -31,7 +31,7 @@ pub struct MailboxContents {
     pub failed: Vec<FailedReport>,
     /// The generations whose producers have closed, after all their reports.
     pub dropped: Vec<u32>,
-    pub metadata: Vec<MetadataResponse>,
+    pub metadata: Vec<MetadataWorkerReply>,
     pub tails: Vec<TailResponse>,
     /// The latest connection error. It has a remedy if it concerns the login.
     pub error: Option<Diagnosis>,

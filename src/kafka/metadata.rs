@@ -22,7 +22,7 @@ pub enum MetadataRequest {
 
 /// The metadata worker's response to a [`MetadataRequest`].
 #[derive(Debug)]
-pub enum MetadataResponse {
+pub enum MetadataWorkerReply {
     Cluster(Result<ClusterIdentity, String>),
     Topic { name: Arc<str>, info: Result<TopicInfo, TopicProblem> },
     Probe(TopicHealthReport),

@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::mailbox::Mailbox;
-use crate::kafka::metadata::{MetadataRequest as Request, MetadataResponse as Response, TopicInfo};
+use crate::kafka::metadata::{MetadataRequest as Request, MetadataWorkerReply as Response, TopicInfo};
 use crate::kafka::refusal::{TopicProblem, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 

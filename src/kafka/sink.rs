@@ -18,10 +18,10 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::client::{Client, Librdkafka};
+use crate::kafka::client::{Client, LibrdkafkaClient};
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxContents};
-use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
+use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, UnderMinIsr};
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
@@ -94,7 +94,7 @@ impl KafkaSink {
     /// Creates a sink. This does not wait for a broker.
     pub fn start(config: Arc<Config>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
-        let client = Librdkafka::start(&config, &mailbox)?;
+        let client = LibrdkafkaClient::start(&config, &mailbox)?;
         KafkaSink::over(Box::new(client), &config, mailbox)
     }
 
@@ -271,9 +271,9 @@ impl KafkaSink {
         }
         for response in inbox.metadata.drain(..) {
             match response {
-                MetadataResponse::Cluster(identity) => self.brokers.on_cluster(identity, now),
-                MetadataResponse::Probe(result) => self.on_probe(result, now),
-                MetadataResponse::Topic { name, info } => {
+                MetadataWorkerReply::Cluster(identity) => self.brokers.on_cluster(identity, now),
+                MetadataWorkerReply::Probe(result) => self.on_probe(result, now),
+                MetadataWorkerReply::Topic { name, info } => {
                     let topic = self.topics.id(&name);
                     self.topics.on_response(topic, info, self.pending.is_idle(), now);
                     self.pending.held.wake(HoldQueueId::Topic(topic));

@@ -74,32 +74,32 @@ pub async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -
 
 /// Runs statements on a client, and reports a failure as "could not `operation` `what`".
 #[derive(Clone, Copy)]
-pub struct QueryRunner<'a> {
+pub struct ErrorLabelingClient<'a> {
     client: &'a Client,
     operation: &'static str,
     what: &'a str,
     on_checkpoint: bool,
 }
 
-pub fn to<'a>(client: &'a Client, operation: &'static str, what: &'a str) -> QueryRunner<'a> {
-    QueryRunner { client, operation, what, on_checkpoint: false }
+pub fn to<'a>(client: &'a Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'a> {
+    ErrorLabelingClient { client, operation, what, on_checkpoint: false }
 }
 
-pub fn read<'a>(client: &'a Client, what: &'a str) -> QueryRunner<'a> {
+pub fn read<'a>(client: &'a Client, what: &'a str) -> ErrorLabelingClient<'a> {
     to(client, "read", what)
 }
 
-pub fn write<'a>(client: &'a Client, what: &'a str) -> QueryRunner<'a> {
+pub fn write<'a>(client: &'a Client, what: &'a str) -> ErrorLabelingClient<'a> {
     to(client, "write", what)
 }
 
 /// Prepares a query on `walpost.checkpoint`, for which a missing table, a missing privilege and a read-only server are
 /// distinct errors.
-pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> QueryRunner<'a> {
-    QueryRunner { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
+pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> ErrorLabelingClient<'a> {
+    ErrorLabelingClient { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
 }
 
-impl QueryRunner<'_> {
+impl ErrorLabelingClient<'_> {
     /// Returns all rows.
     pub async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
         let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
@@ -123,7 +123,7 @@ impl QueryRunner<'_> {
         serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|source| self.unreadable(source))
     }
 
-    /// Runs [`QueryRunner::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be
+    /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be
     /// in a transaction.
     pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio_postgres::{Client, Row};
 
 use crate::message::router::Header;
-use crate::postgres::query::{self, FromRow, Params, QueryRunner};
+use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
@@ -105,11 +105,11 @@ impl ContentDigestsByMessageId {
     }
 }
 
-fn read(client: &Client) -> QueryRunner<'_> {
+fn read(client: &Client) -> ErrorLabelingClient<'_> {
     query::read(client, "walpost.parked_messages")
 }
 
-fn write(client: &Client) -> QueryRunner<'_> {
+fn write(client: &Client) -> ErrorLabelingClient<'_> {
     query::to(client, "write to", "walpost.parked_messages")
 }
 

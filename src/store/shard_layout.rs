@@ -65,7 +65,7 @@ pub struct ShardLayout {
 
 /// What the relay of a slot must do under the current layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RequiredShardAction {
+pub enum ShardRelayNextStep {
     /// Stream as usual.
     Stream,
     /// Stream the remaining rows, then drop the slot.
@@ -101,17 +101,17 @@ impl ShardLayout {
     }
 
     /// Returns the task of the relay that reads `slot`.
-    pub fn duty(&self, slot: &str) -> RequiredShardAction {
+    pub fn duty(&self, slot: &str) -> ShardRelayNextStep {
         if !self.is_divided() {
-            return RequiredShardAction::Stream;
+            return ShardRelayNextStep::Stream;
         }
         match self.places.iter().find(|place| place.slot == slot).map(|place| place.state) {
-            Some(ShardState::Closing) => RequiredShardAction::Close,
+            Some(ShardState::Closing) => ShardRelayNextStep::Close,
             Some(ShardState::Open) => {
                 let former: Vec<String> = self.in_state(ShardState::Closing).map(|place| place.slot.clone()).collect();
-                if former.is_empty() { RequiredShardAction::Stream } else { RequiredShardAction::Wait { former } }
+                if former.is_empty() { ShardRelayNextStep::Stream } else { ShardRelayNextStep::Wait { former } }
             }
-            Some(ShardState::Prepared | ShardState::Closed) | None => RequiredShardAction::Gone,
+            Some(ShardState::Prepared | ShardState::Closed) | None => ShardRelayNextStep::Gone,
         }
     }
 
@@ -215,21 +215,18 @@ mod tests {
     #[test]
     fn the_shard_layout_determines_the_task_of_each_relay() {
         use ShardState::*;
-        assert_eq!(ShardLayout::default().duty("w"), RequiredShardAction::Stream);
+        assert_eq!(ShardLayout::default().duty("w"), ShardRelayNextStep::Stream);
         let preparing = vec![place("w_1_0", 1, (0, 1), Prepared)];
-        assert_eq!(ShardLayout { places: preparing }.duty("w"), RequiredShardAction::Stream);
+        assert_eq!(ShardLayout { places: preparing }.duty("w"), ShardRelayNextStep::Stream);
 
         let mut places = vec![place("w", 0, (0, 1), Closing)];
         places.extend((0..2).map(|index| place(&format!("w_1_{index}"), 1, (index, 2), Open)));
         let mut division = ShardLayout { places };
-        assert_eq!(division.duty("w"), RequiredShardAction::Close);
-        assert_eq!(division.duty("w_1_1"), RequiredShardAction::Wait { former: vec!["w".into()] });
+        assert_eq!(division.duty("w"), ShardRelayNextStep::Close);
+        assert_eq!(division.duty("w_1_1"), ShardRelayNextStep::Wait { former: vec!["w".into()] });
         division.places[0].state = Closed;
-        assert_eq!(division.duty("w_1_1"), RequiredShardAction::Stream);
-        assert_eq!(
-            (division.duty("w"), division.duty("w_1_2")),
-            (RequiredShardAction::Gone, RequiredShardAction::Gone)
-        );
+        assert_eq!(division.duty("w_1_1"), ShardRelayNextStep::Stream);
+        assert_eq!((division.duty("w"), division.duty("w_1_2")), (ShardRelayNextStep::Gone, ShardRelayNextStep::Gone));
     }
 
     #[test]

@@ -30,8 +30,8 @@ pub struct ReplayFilter {
 }
 
 impl ReplayFilter {
-    /// Builds the SQL condition. `value` returns the expression of a field as the given SQL type. The error is the field
-    /// for which the table has no column.
+    /// Builds the SQL condition. `value` returns the expression of a field as the given SQL type. The error is the
+    /// field for which the table has no column.
     fn sql(&self, value: impl Fn(Field, &str) -> Option<String>) -> Result<String, Field> {
         let of = |field, sql_type| value(field, sql_type).ok_or(field);
         let one_of = |texts: &[String]| texts.iter().map(|text| quote_literal(text)).collect::<Vec<_>>().join(", ");

@@ -20,8 +20,8 @@ pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
     "The host names that the admin server accepts in the Host header. A server that listens on loopback accepts the \
-     listed names, localhost and loopback addresses. A server that listens elsewhere accepts the listed names and all \
-     IP addresses, or every name if the list is empty",
+     listed names, localhost and loopback addresses. A server that listens elsewhere accepts every host if the list is \
+     empty. Otherwise, it accepts the listed names and all IP addresses",
 )
 .unset("the list is empty", "[\"walpost.example\"]")
 .empty("the list is empty");

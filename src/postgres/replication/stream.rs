@@ -149,11 +149,11 @@ impl<S: Transport> Stream<S> {
                 self.renew(CHUNK_BYTES);
             }
             match self.take(message)? {
-                StreamMessage::Frame(frame) => return Ok(Some(frame)),
-                StreamMessage::Ignored => {}
+                BackendMessageKind::Frame(frame) => return Ok(Some(frame)),
+                BackendMessageKind::Ignored => {}
                 // The client did not request this. A walsender ends the stream in this way when it has sent everything
                 // before a shutdown.
-                StreamMessage::End | StreamMessage::Ready => return Err(StreamError::Ended),
+                BackendMessageKind::End | BackendMessageKind::Ready => return Err(StreamError::Ended),
             }
         }
     }
@@ -188,8 +188,8 @@ impl<S: Transport> Stream<S> {
             loop {
                 match take_message(&mut self.buffer, MESSAGE_BYTES_MAX)? {
                     Some(message) => match self.take(message)? {
-                        StreamMessage::Ready => break,
-                        StreamMessage::Frame(_) | StreamMessage::Ignored | StreamMessage::End => {}
+                        BackendMessageKind::Ready => break,
+                        BackendMessageKind::Frame(_) | BackendMessageKind::Ignored | BackendMessageKind::End => {}
                     },
                     None => {
                         self.readable().await?;
@@ -215,7 +215,7 @@ impl<S: Transport> Stream<S> {
             loop {
                 match take_message(&mut self.buffer, MESSAGE_BYTES_MAX) {
                     Ok(Some(message)) => match self.take(message) {
-                        Ok(StreamMessage::Frame(_) | StreamMessage::Ignored) => {}
+                        Ok(BackendMessageKind::Frame(_) | BackendMessageKind::Ignored) => {}
                         Ok(_) => return Some(StreamError::Ended),
                         Err(error) => return Some(error),
                     },
@@ -229,15 +229,15 @@ impl<S: Transport> Stream<S> {
         tokio::time::timeout(FINAL_ERROR_WITHIN, reading).await.ok().flatten()
     }
 
-    fn take(&mut self, message: RawBackendMessage) -> Result<StreamMessage, StreamError> {
+    fn take(&mut self, message: RawBackendMessage) -> Result<BackendMessageKind, StreamError> {
         match message.tag {
             b'd' => {
                 let frame = Frame::parse(message.body)?;
                 self.received = self.received.max(frame.received());
-                Ok(StreamMessage::Frame(frame))
+                Ok(BackendMessageKind::Frame(frame))
             }
-            b'c' | b'C' => Ok(StreamMessage::End),
-            b'Z' => Ok(StreamMessage::Ready),
+            b'c' | b'C' => Ok(BackendMessageKind::End),
+            b'Z' => Ok(BackendMessageKind::Ready),
             b'E' => Err(StreamError::Server(Box::new(ServerError::parse(&message.body)))),
             b'N' => {
                 let notice = ServerError::parse(&message.body);
@@ -246,10 +246,10 @@ impl<S: Transport> Stream<S> {
                     return Err(StreamError::Server(Box::new(notice)));
                 }
                 tracing::debug!(sqlstate = notice.sqlstate, "Postgres says: {}", notice.message);
-                Ok(StreamMessage::Ignored)
+                Ok(BackendMessageKind::Ignored)
             }
             // A setting was reloaded.
-            b'S' => Ok(StreamMessage::Ignored),
+            b'S' => Ok(BackendMessageKind::Ignored),
             tag => Err(ProtocolError::Unexpected { tag, during: "in the replication stream" }.into()),
         }
     }
@@ -309,7 +309,7 @@ impl<S> std::fmt::Debug for Stream<S> {
 }
 
 /// The meaning of a message in the replication stream.
-enum StreamMessage {
+enum BackendMessageKind {
     Frame(Frame),
     Ignored,
     /// CopyDone or CommandComplete.

@@ -19,10 +19,10 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the topic checks of one run. Clones share their state, so that a new session continues the checks.
 #[derive(Clone)]
-pub struct TopicGate(Arc<Mutex<SharedGateData>>);
+pub struct TopicGate(Arc<Mutex<SharedTopicGateState>>);
 
 /// The state that the clones of a [`TopicGate`] share.
-struct SharedGateData {
+struct SharedTopicGateState {
     config: Arc<Config>,
     /// The database in which a failed check is stored, so that a restart does not bypass it.
     database: Option<Connector>,
@@ -46,7 +46,7 @@ pub enum TopicGateDecision {
 
 impl TopicGate {
     pub fn new(config: Arc<Config>, database: Option<Connector>, was_refused: bool) -> TopicGate {
-        let state = SharedGateData {
+        let state = SharedTopicGateState {
             config,
             database,
             was_refused,
@@ -87,7 +87,7 @@ impl TopicGate {
     }
 }
 
-impl SharedGateData {
+impl SharedTopicGateState {
     fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
         let config = self.config.clone();
         let database = self.database.clone();

@@ -5,7 +5,7 @@ use crate::catalog::slot;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
-use crate::store::shard_layout::{self, RequiredShardAction, ShardLayout, ShardState};
+use crate::store::shard_layout::{self, ShardLayout, ShardRelayNextStep, ShardState};
 use crate::store::{checkpoint, parked, shards};
 use crate::units::{Lsn, counted};
 
@@ -21,11 +21,11 @@ pub(super) async fn closes_at(
     let duty = match division.duty(slot) {
         // After a merge, the configured slot follows the old shards. This process must relay those first, because no
         // other process may be running.
-        RequiredShardAction::Wait { .. } if config.postgres.sharded_slot.is_none() => RequiredShardAction::Gone,
+        ShardRelayNextStep::Wait { .. } if config.postgres.sharded_slot.is_none() => ShardRelayNextStep::Gone,
         duty => duty,
     };
     let end = match (duty, config.shard) {
-        (RequiredShardAction::Stream | RequiredShardAction::Gone, Some(shard)) if u64::from(shard) >= count => {
+        (ShardRelayNextStep::Stream | ShardRelayNextStep::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, numbered from 0, but this relay is configured for shard {shard}, so it waits until \
                  that shard exists",
@@ -33,9 +33,9 @@ pub(super) async fn closes_at(
             );
             return Err(StartBlocked::Standby { reason });
         }
-        (RequiredShardAction::Stream, _) => None,
-        (RequiredShardAction::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
-        (RequiredShardAction::Wait { former }, _) => {
+        (ShardRelayNextStep::Stream, _) => None,
+        (ShardRelayNextStep::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
+        (ShardRelayNextStep::Wait { former }, _) => {
             return Err(StartBlocked::Waits(Diagnosis::new(
                 format!(
                     "the outbox was resharded, and the old slots {} must send their remaining rows first",
@@ -45,7 +45,7 @@ pub(super) async fn closes_at(
                  those slots are dropped; `walpost status` and `walpost parked list` show what delays them",
             )));
         }
-        (RequiredShardAction::Close, _) => match shard_layout::closes_at(client, slot).await? {
+        (ShardRelayNextStep::Close, _) => match shard_layout::closes_at(client, slot).await? {
             Some(end) if !close_if_drained(client, slot, end).await? => Some(end),
             // None means that another relay has just closed the slot.
             _ => return Err(StartBlocked::Closed),

@@ -1,7 +1,7 @@
 //! Waiting for a state. This is the only file of the end-to-end tests that sleeps.
 //!
-//! The `patience` of a wait is measured by an [`IdleOnlyStopwatch`], so a wait fails when progress has stopped, and not because
-//! the relay or a server is still working. Every duration that the kit takes for a wait has this meaning.
+//! The `patience` of a wait is measured by an [`IdleOnlyStopwatch`], so a wait fails when progress has stopped, and not
+//! because the relay or a server is still working. Every duration that the kit takes for a wait has this meaning.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, TopicHealthReport, TopicInfo};
+use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
 use walpost::kafka::properties::ProducerFailureMode;
 use walpost::kafka::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
@@ -239,14 +239,14 @@ impl WorldState {
         let answer = match request {
             MetadataRequest::Cluster if is_healthy => {
                 let brokers = self.kafka.brokers.len();
-                MetadataResponse::Cluster(Ok(ClusterIdentity { id: "kafka".to_owned(), brokers }))
+                MetadataWorkerReply::Cluster(Ok(ClusterIdentity { id: "kafka".to_owned(), brokers }))
             }
-            MetadataRequest::Cluster => MetadataResponse::Cluster(Err("Local: Broker transport failure".to_owned())),
+            MetadataRequest::Cluster => MetadataWorkerReply::Cluster(Err("Local: Broker transport failure".to_owned())),
             MetadataRequest::Probe(names) => {
                 let exists =
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
                 let missing = names.iter().find(|name| is_healthy && !exists(name)).cloned();
-                MetadataResponse::Probe(TopicHealthReport {
+                MetadataWorkerReply::Probe(TopicHealthReport {
                     healthy: is_healthy && missing.is_none(),
                     missing,
                     under_min_isr: None,
@@ -257,7 +257,7 @@ impl WorldState {
                 if let Ok((number, info)) = &info {
                     self.kafka.metadata_workers[process].known.insert(*number, info.partitions);
                 }
-                MetadataResponse::Topic { name, info: info.map(|(_, info)| info) }
+                MetadataWorkerReply::Topic { name, info: info.map(|(_, info)| info) }
             }
         };
         self.note(|| format!("relay {process}: receives {answer:?}"));
@@ -309,7 +309,9 @@ impl WorldState {
             self.note(|| format!("relay {process}: learns that topic {number} has {} partitions", info.partitions));
             let metadata_worker = &mut self.kafka.metadata_workers[process];
             metadata_worker.known.insert(number, info.partitions);
-            metadata_worker.mailbox.put(|inbox| inbox.metadata.push(MetadataResponse::Topic { name, info: Ok(info) }));
+            metadata_worker
+                .mailbox
+                .put(|inbox| inbox.metadata.push(MetadataWorkerReply::Topic { name, info: Ok(info) }));
         }
     }
 }
