@@ -13,7 +13,7 @@ use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::Client;
 use crate::relay::continuity;
-use crate::store::definition::{self, TopicCheckStopPoint};
+use crate::store::definition::{self, ProgressWhenCheckFailed};
 use crate::table::recovery;
 
 /// The maximum time that the creation of a slot may wait for open transactions.
@@ -49,7 +49,7 @@ pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspecti
     let mut database = Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
         let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
-        checkpoint.was_refused = refusal == Some(TopicCheckStopPoint::BeforeAnyRecord);
+        checkpoint.was_refused = refusal == Some(ProgressWhenCheckFailed::BeforeAnyRecord);
     }
     Ok(database)
 }

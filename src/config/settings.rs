@@ -392,10 +392,11 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. A row stays in the window until Kafka has acknowledged it and all earlier rows. walpost pauses reading \
-         when the window reaches this limit. It also pauses when the rows that are still unacknowledged reach half of \
-         the limit, because resending a row can need a second copy of it in memory. If a process relays several \
-         shards, this limit and window.messages are divided among them, but each shard gets at least 1MiB",
+         bytes. A row stays in the window until Kafka has acknowledged it and all earlier rows. The window can \
+         therefore contain both acknowledged and unacknowledged rows. walpost pauses reading when the window reaches \
+         this limit. It also pauses when the unacknowledged rows alone reach half of the limit, because resending a \
+         row can need a second copy of it in memory. If a process relays several shards, this limit and \
+         window.messages are divided among them, but each shard gets at least 1MiB",
     )
     .default("32MiB"),
     Setting::new(

@@ -34,13 +34,13 @@ struct StoredTableDefinition {
     key_column: Option<ColumnDescription>,
     /// The slots whose first run stopped because a topic's keys would move. Their next run checks the topics again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    refusals: BTreeMap<String, TopicCheckStopPoint>,
+    refusals: BTreeMap<String, ProgressWhenCheckFailed>,
 }
 
 /// The point at which a topic check stopped a first run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TopicCheckStopPoint {
+pub enum ProgressWhenCheckFailed {
     /// No record was sent, so the slot is still considered unused.
     BeforeAnyRecord,
     AfterOtherTopics,
@@ -203,14 +203,14 @@ pub async fn topic_refusal(
     client: &Client,
     config: &Config,
     table: Option<&TableFacts>,
-) -> Result<Option<TopicCheckStopPoint>, QueryError> {
+) -> Result<Option<ProgressWhenCheckFailed>, QueryError> {
     Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
 }
 
 pub async fn set_topic_refusal(
     client: &Client,
     config: &Config,
-    refusal: Option<TopicCheckStopPoint>,
+    refusal: Option<ProgressWhenCheckFailed>,
 ) -> Result<(), QueryError> {
     let refusal = serde_json::json!(refusal).to_string();
     let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.slot, &refusal];

@@ -56,9 +56,9 @@ pub(super) const SCHEMA_ID: Setting = column!(
 pub(super) const PARTITION: Setting = column!(
     partition,
     "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
-     value is NULL, the key determines the partition. If your table has such a column, name it here, because walpost \
-     recognizes it only in a few table layouts"
-);
+     value is NULL, the key determines the partition"
+)
+.unset("walpost detects this column only in a few table layouts, so name it if your table has one", "[\"partition\"]");
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,

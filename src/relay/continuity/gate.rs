@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 use crate::postgres::Connector;
-use crate::store::definition::{self, TopicCheckStopPoint};
+use crate::store::definition::{self, ProgressWhenCheckFailed};
 
 /// The period after the first record during which topics are checked. After it, a check never stops the relay.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
@@ -93,9 +93,9 @@ impl SharedTopicGateState {
         let database = self.database.clone();
         let was_refused = std::mem::take(&mut self.was_refused);
         let when = if self.admitted.is_empty() {
-            TopicCheckStopPoint::BeforeAnyRecord
+            ProgressWhenCheckFailed::BeforeAnyRecord
         } else {
-            TopicCheckStopPoint::AfterOtherTopics
+            ProgressWhenCheckFailed::AfterOtherTopics
         };
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {
