@@ -49,7 +49,7 @@ Each entry on this page gives a setting's key and its default, followed in paren
   because they are SQL syntax.
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
   enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
-- walpost trims spaces from the ends of a password. It also rejects a password that contains a `#` between two spaces,
+- walpost trims spaces from the ends of a password, and rejects a password that contains a `#` between two spaces,
   because that looks like a comment. To keep the spaces or the `#`, enclose the password in quotes, which walpost
   removes. In the file, these quotes go inside TOML's own quotes: `password = "'a # b'"`.
 "#;
@@ -97,7 +97,8 @@ pub fn markdown() -> String {
     for (name, allowed, reason) in kafka::fixed() {
         let _ = writeln!(text, "| `{name}` | `{}` | {}. |", allowed.join("`, `"), capitalized(reason));
     }
-    text.push_str("\nThe following properties cannot be set:\n\n| Property | Reason |\n| --- | --- |\n");
+    text.push_str("\nConsumer properties, such as `group.id`, cannot be set, and neither can the following:\n\n");
+    text.push_str("| Property | Reason |\n| --- | --- |\n");
     for (name, reason) in kafka::OWNED {
         let _ = writeln!(text, "| `{name}` | {}. |", capitalized(reason));
     }

@@ -58,7 +58,10 @@ pub(super) const PARTITION: Setting = column!(
     "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
      value is NULL, the key determines the partition"
 )
-.unset("walpost detects this column only in a few table layouts, so name it if your table has one", "[\"partition\"]");
+.unset(PARTITION_DETECTION, "[\"partition\"]")
+.empty(PARTITION_DETECTION);
+const PARTITION_DETECTION: &str =
+    "walpost detects this column only in a few table layouts, so name it if your table has one";
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,

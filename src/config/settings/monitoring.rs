@@ -20,8 +20,8 @@ pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
     "The host names that the admin server accepts in the Host header. A server that listens on loopback accepts the \
-     listed names, localhost and loopback addresses. A server that listens on any other address accepts the listed \
-     names and all IP addresses. If the list is empty, that server accepts every host",
+     listed names, localhost and loopback addresses. A server that listens on any other address accepts every host if \
+     the list is empty, and otherwise only the listed names and all IP addresses",
 )
 .unset("the list is empty", "[\"walpost.example\"]")
 .empty("the list is empty");
