@@ -12,8 +12,8 @@ use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
+use crate::store::shard_layout::ShardState;
 use crate::store::{backlog, checkpoint, first_rows, receipts, shard_layout, steps};
-use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -51,14 +51,13 @@ impl TeardownArgs {
             require_free(slot::facts(client, &shard.slot).await?.as_ref())?;
         }
         if !self.yes {
-            let slots = counted(layout.places.len() as u64, "slot");
-            writeln!(console, "This drops the outbox's {slots}:")?;
+            writeln!(console, "This drops the slots of all shards:")?;
             for shard in &layout.places {
                 let line = match slot::facts(client, &shard.slot).await? {
                     Some(slot) => self.describe_slot(client, &slot, Some(&shard.publication)).await,
-                    None => {
-                        format!("slot {}: already gone; its rows can no longer be recovered afterwards", shard.slot)
-                    }
+                    // These shards have no rows to send, so a missing slot is normal.
+                    None if matches!(shard.state, ShardState::Prepared | ShardState::Closed) => continue,
+                    None => format!("slot {} is lost; after the teardown, its rows cannot be recovered", shard.slot),
                 };
                 writeln!(console, "  {line}")?;
             }

@@ -58,14 +58,16 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
     if text.contains(['\n', '\r']) {
         return Err("contains a line break, but a secret must be a single line");
     }
-    // A password may contain `://` too, and must not be cut at a `#`.
-    if text.split_once("://").is_some_and(|(scheme, _)| names_postgres(scheme)) {
+    let scheme = text.split_once("://").map(|(scheme, _)| scheme);
+    if scheme.is_some_and(names_postgres) {
         return Ok(without_comment(text));
     }
-    if serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
+    // Any other secret may contain a URL too. It is not cut at a `#`, and may have any form.
+    if scheme.is_none() && serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
         return Err("is a JSON object; use only the field that contains the secret");
     }
     if let [_, port, _, _, _] = text.split(':').collect::<Vec<_>>().as_slice()
+        && scheme.is_none()
         && (*port == "*" || port.parse::<u16>().is_ok())
     {
         return Err("is a line of a .pgpass file; use only the password, or set PGPASSFILE to that file");
@@ -238,7 +240,7 @@ mod tests {
         ] {
             assert_eq!(secret(written), Ok("hunter2"), "{written:?}");
         }
-        for kept in ["a b", "a=b==", "AB=", "a#b", "it's", "a://b #c"] {
+        for kept in ["a b", "a=b==", "AB=", "a#b", "it's", "a://b #c", "{\"url\": \"https://h\"}", "a:1:b://c:d"] {
             assert_eq!(secret(kept), Ok(kept));
         }
         assert_eq!(secret("\" a # b \""), Ok(" a # b "));

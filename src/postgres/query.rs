@@ -123,8 +123,8 @@ impl ErrorLabelingClient<'_> {
         serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|source| self.unreadable(source))
     }
 
-    /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be
-    /// in a transaction.
+    /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client
+    /// must not be in a transaction.
     pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
         let rows = self.one(sql, params).await;

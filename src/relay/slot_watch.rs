@@ -31,8 +31,8 @@ pub(super) async fn run(connector: &Connector, config: &Config, telemetry: &Tele
     }
 }
 
-/// Reads the slot or, if the outbox is sharded, the slot that retains the most WAL. Errors are not reported here,
-/// because the relay reports them when it starts its first session.
+/// Reads the slot. If the outbox is sharded, it returns an invalidated slot, or else the one that retains the most WAL.
+/// Errors are not reported here, because the relay reports them when it starts its first session.
 async fn read(connector: &Connector, config: &Config) -> Option<SlotFacts> {
     let client = connector.sql(control::APPLICATION_NAME).await.ok()?;
     let outbox = &config.postgres.slot;
@@ -40,5 +40,5 @@ async fn read(connector: &Connector, config: &Config) -> Option<SlotFacts> {
     for shard in shard_layout::read(&client, outbox).await.into_iter().flat_map(|layout| layout.places) {
         slots.extend(slot::facts(&client, &shard.slot).await.ok()?);
     }
-    slots.into_iter().max_by_key(SlotFacts::retained_bytes)
+    slots.into_iter().max_by_key(|slot| (slot.lost().is_some(), slot.retained_bytes()))
 }

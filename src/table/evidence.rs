@@ -247,7 +247,17 @@ impl InspectedOutbox {
         } else {
             (self.scope.condition.clone(), format!("{} UNION {}", self.parked_ids(), self.unsent_ids(WITHHELD)))
         };
+        let covers = covers.map(|covers| format!("{covers} AND {}", self.is_not_parked_by_row_id()));
         Ok(horizon.map(|horizon| HorizonEvidence { horizon, covers, exceptions }))
+    }
+
+    /// Returns an SQL condition that excludes the rows that were parked under their `id`, because their message id
+    /// column was missing. The settings may name that column by now, so the message id does not find these rows.
+    fn is_not_parked_by_row_id(&self) -> String {
+        match self.mapping.found(Field::MessageId).and(self.mapping.sql(Field::Id)) {
+            Some(id) => format!("({id}::text IN ({})) IS NOT TRUE", self.parked_ids()),
+            None => "true".to_owned(),
+        }
     }
 
     async fn read_checkpoints(&self, client: &Client) -> Result<Result<u64, HorizonUnavailable>, QueryError> {

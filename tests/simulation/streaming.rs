@@ -31,7 +31,7 @@ const ROLLED_BACK_ID: &str = "rolled-back";
 #[derive(Clone)]
 pub struct StreamingPlan {
     seed: u64,
-    /// The percentage of streamed transactions that contain an [`RolledBackChangeKind`].
+    /// The percentage of streamed transactions that contain a change that is rolled back.
     hazards: u32,
 }
 

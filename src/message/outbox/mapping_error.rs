@@ -49,7 +49,7 @@ pub enum MappingError {
 impl MappingError {
     /// Returns the message on one line, without the section of the configuration file. A status and the error of a
     /// parked message have no room for that section.
-    pub fn without_template(&self) -> String {
+    pub fn on_one_line(&self) -> String {
         match self {
             MappingError::Missing { table, missing, existing, .. } => {
                 let (problems, existing) = (problems(missing), existing.join(", "));

@@ -37,7 +37,7 @@ pub fn read(
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
     let mapping = Mapping::of_stream(&row.relation, config).map_err(|error| {
-        unreadable(format!("the parked row cannot be read as an outbox row: {}", error.without_template()))
+        unreadable(format!("the parked row cannot be read as an outbox row: {}", error.on_one_line()))
     })?;
     let bound = router.bind(&row.relation, &mapping);
     bound.map_err(|error| unreadable(format!("the parked row cannot be routed: {error}")))?;

@@ -233,6 +233,38 @@ fn tables_that_lose_their_message_id_column_do_not_share_ids() {
     relay.stop();
 }
 
+/// The row is parked under its `id`, but has another message id once the settings name the renamed column.
+#[test]
+fn a_row_that_was_parked_without_its_message_id_is_not_pruned() {
+    let shared = TablesSharingSlot::new();
+    let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
+    sql.execute("alter table outbox_messages alter created_at set default now() - interval '1 day'");
+    walpost("setup").succeeds(seconds(30));
+    let relay = walpost("run").spawn();
+    shared.insert(1, "payload");
+    shared.wait_arrived([&[1], &[1], &[1]]);
+    sql.execute("alter table outbox_messages rename message_id to renamed");
+    shared.insert(2, "payload");
+    wait_for(seconds(40), "the parked row", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+    relay.stop();
+
+    let settings = fs::read_to_string(&shared.settings).expect("the settings");
+    let settings = format!("columns.message_id = [\"renamed\", \"message_id\"]\n{settings}");
+    fs::write(&shared.settings, settings).expect("a settings file");
+    let next_transaction = sql.value("select pg_current_xact_id()");
+    let relay = walpost("run").spawn();
+    wait_for(seconds(60), "the horizon to pass both rows", || {
+        sql.grow_wal();
+        sql.is_true(&format!("select horizon > '{next_transaction}' from walpost.checkpoint"))
+    });
+    relay.stop();
+    for (option, deleted) in [("", 1), ("--include-earlier", 0)] {
+        let pruned = walpost(&format!("prune --older-than 1m --yes --json {option}")).succeeds(seconds(30)).json();
+        assert_eq!(pruned["deleted"], deleted, "{option}: {pruned}");
+    }
+    assert_eq!(sql.value("select string_agg(payload::text, ' ') from outbox_messages"), "2");
+}
+
 /// The rows of a parked table keep their order, even if one of them must wait for a message that was parked
 /// individually before.
 #[test]

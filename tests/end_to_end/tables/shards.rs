@@ -222,6 +222,8 @@ fn every_command_handles_a_sharded_outbox() {
     assert!(said.contains("the rows of one shard") && said.contains(&format!("{}_1_1: ", fixture.name)), "{said}");
     catch_up(&fixture);
     assert_eq!(slots(&fixture).len(), 2, "the former slot is closed");
+    let unconfirmed = fixture.walpost("teardown").output(seconds(30)).stdout;
+    assert_eq!(unconfirmed.matches("  slot ").count(), 2, "a drained slot is not lost: {unconfirmed}");
     fixture.walpost("setup").succeeds(seconds(30));
     assert_eq!(publications(&fixture), 2, "the former publication is gone");
     // A replay covers all shards, even if the process's settings select one that does not exist.

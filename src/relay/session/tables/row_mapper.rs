@@ -173,7 +173,7 @@ impl RowMapper {
             reason: format!(
                 "the columns of {name} cannot be read as an outbox, starting with the transaction at {}: {}",
                 position.commit_lsn,
-                error.without_template()
+                error.on_one_line()
             ),
             remedy:
                 "set the column names (columns.*) so that they match the table as it was when the row was written, \
