@@ -1,15 +1,20 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit test postgres on-servers end-to-end packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit test test-programs postgres on-servers end-to-end long packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18 19
 
 fuzzed := any_ no_bytes no_text no_request no_file the_watermark_is every_token every_position what_is_printed \
   both_protocols_ no_secret_ a_tail_contains_ every_record_ all_records_of_a_partition_
 
+# Every test build has the same features, so that the crate and its dependencies are compiled once. The feature changes
+# nothing until a test uses it. scripts/test-postgres has the same options.
+test_build := --locked --features simulation
+cargo_test := cargo test $(test_build)
+
 # The number of tests on real servers that run in parallel. .config/nextest.toml keeps heavy tests from overlapping.
 jobs ?= $(shell echo $$((4 * $$(nproc))))
-nextest = "$$(scripts/deps nextest)" nextest run --locked --test-threads $(jobs)
+nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(jobs)
 target = $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 
 # The settings of `make torture`. SEED is expanded once, because each use would otherwise read the clock again.
@@ -36,9 +41,11 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 
 check: lint unit ## formatting, lints, documentation, unit tests and the simulation; no servers
 
+# The second Clippy pass checks the code as it is released, without the feature. rustdoc reuses its dependencies.
 lint: ## formatting, Clippy, rustdoc and ShellCheck
 	cargo fmt --check
-	cargo clippy --locked --all-targets --features simulation -- -D warnings
+	cargo clippy $(test_build) --all-targets -- -D warnings
+	cargo clippy --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 	scripts/lint-scripts
 
@@ -50,26 +57,29 @@ deny: ## licences and origin of every dependency, by cargo-deny
 # The property tests try the same cases in every run. `make fuzz` tries others.
 unit: export PROPTEST_RNG_SEED ?= 1
 unit: ## unit tests, tests/tidy and the short form of the simulation
-	cargo test --locked --lib --bins --test tidy
-	cargo test --locked --features simulation --test simulation
-	cargo test --locked --doc
+	$(cargo_test) --lib --bins --test tidy --test simulation
+	$(cargo_test) --doc
 
 test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps examples
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
-postgres on-servers end-to-end: export TMPDIR := $(shell scripts/scratch-dir)
+postgres on-servers end-to-end long combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
-test end-to-end: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
+test end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
 test: test-deps programs ## all tests except the longer forms, on real servers
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
-	@$(MAKE) --no-print-directory unit postgres on-servers
+	@$(MAKE) --no-print-directory test-programs unit postgres on-servers
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
+# One call builds all test programs, so that Cargo can keep every core busy.
+test-programs:
+	$(cargo_test) --tests --no-run
+
 postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 19
-	cargo test --locked --test wire --test sql --no-run
+	$(cargo_test) --test wire --test sql --no-run
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
 # These tests run the built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
@@ -79,6 +89,11 @@ on-servers:
 end-to-end: programs ## the end-to-end tests, or those whose name contains a string (only=kafka::outage)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	$(nextest) --test end_to_end $(only)
+	@sort -u $(WALPOST_TEST_SKIPPED)
+
+long: programs ## the end-to-end tests that `make test` omits because of their duration (only=TEXT)
+	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
+	$(nextest) --profile long --run-ignored only --test end_to_end $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
 packaging: programs ## test the packages, image, chart, macOS and arm64; needs root and micromamba; slow at first
@@ -99,19 +114,19 @@ simulation: ## a million seeds of the simulation; takes a long time (seeds=N)
 
 examples: programs ## every example, including those that take minutes to build
 	WALPOST_TEST_EXAMPLES=python,node,go,java,spring,laravel,rust \
-	  cargo test --locked --test end_to_end -- --nocapture --test-threads=1 examples::
+	  $(cargo_test) --test end_to_end -- --nocapture --test-threads=1 examples::
 
 pictures: programs ## the pictures of the status page, into docs/states; needs Chromium
-	cargo test --locked --test end_to_end -- --ignored pictures::
+	$(cargo_test) --test end_to_end -- --ignored pictures::
 
 combinations: programs ## clean-up with features in random combination (range=1..100); about 20 s for each seed
-	WALPOST_TEST_SEEDS=$(or $(range),1..100) cargo test --locked --test end_to_end -- --ignored --nocapture cleanup::combinations::
+	WALPOST_TEST_SEEDS=$(or $(range),1..100) $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
 
 upgrade: programs ## an upgrade from the previous release, both side by side, and a rollback; builds that release once
-	WALPOST_TEST_PREVIOUS=$$(scripts/previous-release) cargo test --locked --test end_to_end -- --ignored earlier_release::
+	WALPOST_TEST_PREVIOUS=$$(scripts/previous-release) $(cargo_test) --test end_to_end -- --ignored earlier_release::
 
 torture: programs ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
-	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row
+	SEED=$(SEED) MINUTES=$(MINUTES) $(cargo_test) --test torture -- --nocapture no_row
 
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --

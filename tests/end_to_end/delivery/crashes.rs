@@ -4,7 +4,17 @@
 use crate::kit::*;
 
 #[test]
+fn five_kills_of_the_relay_under_load_lose_nothing() {
+    kills_under_load(5);
+}
+
+#[test]
+#[ignore = "slow: each new relay waits 5 s for the requests of the killed one"]
 fn twenty_kills_of_the_relay_under_load_lose_nothing() {
+    kills_under_load(20);
+}
+
+fn kills_under_load(kills: usize) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     const WINDOW: usize = 1_000;
@@ -13,7 +23,7 @@ fn twenty_kills_of_the_relay_under_load_lose_nothing() {
     let mut random = Random::new(20);
     let relay =
         fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", WINDOW.to_string()).env("WALPOST_READ_BACK", "false");
-    for _ in 0..20 {
+    for _ in 0..kills {
         let running = relay.spawn();
         running.wait_published(1 + random.below(1_000), seconds(60));
         running.kill9();
@@ -24,7 +34,7 @@ fn twenty_kills_of_the_relay_under_load_lose_nothing() {
     report.assert_at_least_once();
     // Without read-back, a crash duplicates at most the window, the rows delivered since the last feedback, and the
     // delivered rows of the current transaction. A backlog is delivered faster than the workload writes.
-    let per_crash = report.repeated.len() / 20;
+    let per_crash = report.repeated.len() / kills;
     assert!(per_crash <= WINDOW + 20_000, "{per_crash} rows repeated per crash: {report}");
 }
 

@@ -135,6 +135,7 @@ fn a_row_that_the_server_cannot_send_is_named_and_its_remedy_works() {
 /// The relay handles the largest text that the server can send. No row is lost or blocked, and the size of that row
 /// bounds the memory usage.
 #[test]
+#[ignore = "slow: writes and decodes a row of 900 MB"]
 fn a_row_of_nine_hundred_megabytes_is_parked_and_all_others_flow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::without_setup(&postgres, kafka);
