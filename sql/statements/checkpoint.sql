@@ -132,10 +132,10 @@ WHERE slot_name = $1::text AND epoch = $2::int8 AND state <> 'recovering' AND ho
 -- name: changed
 -- Records that the publication or the table has differed from this fingerprint. The fingerprint then never matches
 -- again, even if the change is reverted, because rows that were committed in between are in no stream. $1 slot, $2 the
--- recorded fingerprint, $3 an additional marker.
+-- recorded fingerprint, $3 that fingerprint with its markers.
 UPDATE walpost.checkpoint
-SET fingerprint = fingerprint || $3::text || ' changed', updated_at = clock_timestamp()
-WHERE slot_name = $1::text AND fingerprint = $2::text AND fingerprint NOT LIKE '% changed' AND state <> 'recovering'
+SET fingerprint = $3::text, updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering'
 
 -- name: look
 -- Checks that the checkpoint still belongs to this epoch and that its fingerprint still matches. $1 publication, $2

@@ -25,9 +25,7 @@ WHERE slot_name = $1::text AND epoch = $2::int8 AND confirmed_lsn = $3::text::pg
 -- Ends a recovery, once everything that was committed before the new slot's consistent point is in Kafka. Changes
 -- nothing if the slot is not the one that the recovery created, or has been lost again. $1 slot, $2 epoch of the
 -- checkpoint, $3 the consistent point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka
--- cluster id, $9 fingerprint.
---
--- A backfill remains the holder until a relay signs on, because only until then is there nothing more to backfill.
+-- cluster id, $9 fingerprint, $10 whether the holder remains.
 --
 -- As in `begin` of checkpoint.sql, the horizon is the slot's catalog_xmin. Every transaction with an older id had ended
 -- before the slot was created, so the recovery saw its rows.
@@ -44,7 +42,7 @@ SET system_identifier = $4::text,
     pending_horizon = NULL,
     pending_lsn = NULL,
     state = 'signed_off',
-    holder = CASE WHEN c.holder LIKE 'walpost backfill%' THEN c.holder END,
+    holder = CASE WHEN $10::bool THEN c.holder END,
     updated_at = clock_timestamp()
 FROM pg_replication_slots s
 CROSS JOIN LATERAL (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8 AS id) latest

@@ -1,7 +1,10 @@
 //! Reads `walpost.checkpoint`. `store::checkpoint` writes it.
 
+use std::fmt;
+
 use serde::Deserialize;
 
+use super::fingerprint::StoredFingerprint;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
@@ -20,7 +23,7 @@ pub struct Checkpoint {
     /// `None` until a relay has connected to Kafka.
     pub kafka_cluster_id: Option<String>,
     /// The [fingerprint](mod@super::fingerprint) of the publication and the table at the start of the epoch.
-    pub fingerprint: String,
+    pub fingerprint: StoredFingerprint,
     pub epoch: i64,
     pub confirmed_lsn: Lsn,
     /// Every row with an older `xmin` has been published. `None` if no such transaction id is known.
@@ -31,7 +34,7 @@ pub struct Checkpoint {
     /// The time since the row was written, according to the server's clock.
     pub age_seconds: f64,
     /// The process that set the state.
-    pub holder: Option<String>,
+    pub holder: Option<CheckpointHolder>,
     /// Whether a topic check stopped the only run before its first record. This is stored with the table's definition.
     #[serde(skip)]
     pub was_refused: bool,
@@ -43,6 +46,69 @@ impl Checkpoint {
     pub fn is_unused(&self) -> bool {
         self.was_refused
             || self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != LastHolderState::Streaming
+    }
+
+    /// Returns whether `command` set the state.
+    pub fn is_held_by(&self, command: HoldingCommand) -> bool {
+        self.holder.as_ref().is_some_and(|holder| holder.command == Some(command))
+    }
+}
+
+/// A command that sets the state of a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HoldingCommand {
+    Recover,
+    /// A backfill remains the holder until a relay signs on, because only until then is there nothing more to backfill.
+    Backfill,
+    /// It becomes the holder once all rows are marked.
+    HandBack,
+    Replay,
+}
+
+impl HoldingCommand {
+    /// Returns the command line, with which the stored name of the holder begins.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            HoldingCommand::Recover => "walpost recover",
+            HoldingCommand::Backfill => "walpost backfill",
+            HoldingCommand::HandBack => "walpost hand-back",
+            HoldingCommand::Replay => "walpost replay",
+        }
+    }
+
+    /// Returns this process as a holder.
+    pub fn holder(self) -> CheckpointHolder {
+        CheckpointHolder { name: format!("{}, process {}", self.as_str(), std::process::id()), command: Some(self) }
+    }
+}
+
+/// The process that set the state of a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(from = "String")]
+pub struct CheckpointHolder {
+    name: String,
+    /// `None` for a relay.
+    command: Option<HoldingCommand>,
+}
+
+impl CheckpointHolder {
+    /// Returns the stored name.
+    pub fn as_str(&self) -> &str {
+        &self.name
+    }
+}
+
+impl From<String> for CheckpointHolder {
+    fn from(name: String) -> CheckpointHolder {
+        use HoldingCommand::{Backfill, HandBack, Recover, Replay};
+        let command = [Recover, Backfill, HandBack, Replay].into_iter().find(|it| name.starts_with(it.as_str()));
+        CheckpointHolder { name, command }
+    }
+}
+
+impl fmt::Display for CheckpointHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
     }
 }
 
@@ -94,4 +160,23 @@ pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, Que
 pub(super) async fn read_with_version(client: &Client, slot: &str) -> Result<(i32, Option<Checkpoint>), QueryError> {
     let version = known_version(client).await?;
     Ok((version, query::checkpoint(client, "read").json(statement!(checkpoint, read), &[&slot]).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_holder_names_its_command() {
+        for (stored, command) in [
+            ("walpost recover, process 7", Some(HoldingCommand::Recover)),
+            ("walpost backfill, process 7", Some(HoldingCommand::Backfill)),
+            ("walpost hand-back, process 7", Some(HoldingCommand::HandBack)),
+            ("walpost replay, process 7", Some(HoldingCommand::Replay)),
+            ("walpost pid 7 1790000000", None),
+        ] {
+            let holder = CheckpointHolder::from(stored.to_owned());
+            assert_eq!((holder.as_str(), holder.command), (stored, command));
+        }
+    }
 }

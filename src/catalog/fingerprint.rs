@@ -2,6 +2,9 @@
 //! computes it, and the checkpoint stores it.
 
 use std::fmt;
+use std::ops::Deref;
+
+use serde::Deserialize;
 
 use super::COLUMN_LISTS;
 use crate::postgres::{Client, QueryError, query};
@@ -38,7 +41,7 @@ pub enum ObjectNewerThanSlot {
 
 impl ObjectNewerThanSlot {
     /// Returns the text that is appended to the stored fingerprint.
-    pub(crate) fn suffix(self) -> &'static str {
+    fn suffix(self) -> &'static str {
         match self {
             ObjectNewerThanSlot::Publication => " younger=publication",
             ObjectNewerThanSlot::Table => " younger=table",
@@ -46,16 +49,63 @@ impl ObjectNewerThanSlot {
     }
 }
 
-/// Returns the fingerprint to store for a slot that cannot send every row that was committed after its position.
-pub fn lacking(fingerprint: &str, younger: ObjectNewerThanSlot) -> String {
-    format!("{fingerprint}{}{CHANGED}", younger.suffix())
+/// The fingerprint in a checkpoint, which may end with markers that keep it from ever matching again. It dereferences to
+/// the stored text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "String")]
+pub struct StoredFingerprint {
+    text: String,
+    newer_than_slot: Option<ObjectNewerThanSlot>,
+    has_changed: bool,
 }
 
-/// Reads the marker that [`lacking`] added to a stored fingerprint.
-pub fn younger(recorded: &str) -> Option<ObjectNewerThanSlot> {
-    [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table]
-        .into_iter()
-        .find(|younger| recorded.contains(younger.suffix()))
+impl StoredFingerprint {
+    /// Returns the fingerprint to store once rows may be missing from the stream, either because of a change or because
+    /// an object is newer than the slot.
+    pub fn changed(&self, newer_than_slot: Option<ObjectNewerThanSlot>) -> StoredFingerprint {
+        if self.has_changed {
+            return self.clone();
+        }
+        format!("{}{}{CHANGED}", self.text, newer_than_slot.map_or("", ObjectNewerThanSlot::suffix)).into()
+    }
+
+    /// Returns whether a change was recorded, which remains true after the change is reverted.
+    pub fn has_changed(&self) -> bool {
+        self.has_changed
+    }
+
+    pub fn newer_than_slot(&self) -> Option<ObjectNewerThanSlot> {
+        self.newer_than_slot
+    }
+}
+
+impl From<String> for StoredFingerprint {
+    fn from(text: String) -> StoredFingerprint {
+        let objects = [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table];
+        let newer_than_slot = objects.into_iter().find(|object| text.contains(object.suffix()));
+        StoredFingerprint { newer_than_slot, has_changed: text.ends_with(CHANGED), text }
+    }
+}
+
+impl From<&str> for StoredFingerprint {
+    fn from(text: &str) -> StoredFingerprint {
+        text.to_owned().into()
+    }
+}
+
+impl Deref for StoredFingerprint {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+/// Compares with the current fingerprint.
+impl PartialEq<String> for StoredFingerprint {
+    fn eq(&self, current: &String) -> bool {
+        self.text == *current
+    }
 }
 
 /// One way in which two fingerprints differ.
@@ -104,7 +154,7 @@ impl fmt::Display for FingerprintDifference {
 }
 
 /// Determines how the publication or the table has changed between two fingerprints.
-pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
+pub fn difference(recorded: &StoredFingerprint, now: &str) -> FingerprintDifference {
     let same_oid = |key| oid(recorded, key) == oid(now, key);
     let change = |key| match (key, value(recorded, key), value(now, key)) {
         (_, before, after) if before == after => None,
@@ -128,7 +178,7 @@ pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
     FingerprintDifference(match changes[..] {
         // A dropped table would have been removed from the publication. A publication for all tables lists none.
         [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
-        [] if recorded.ends_with(CHANGED) => vec![PublicationChange::Undone],
+        [] if recorded.has_changed => vec![PublicationChange::Undone],
         [] => vec![PublicationChange::Unknown],
         _ => changes,
     })
@@ -159,10 +209,10 @@ fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
 }
 
 /// Returns the OIDs of the recorded tables, if there were several and only the list of tables has changed.
-pub fn tables_if_only_they_differ(recorded: &str, now: &str) -> Option<Vec<u32>> {
+pub fn tables_if_only_they_differ(recorded: &StoredFingerprint, now: &str) -> Option<Vec<u32>> {
     let is_same = |key| value(recorded, key) == value(now, key);
     let others_are_same = ["publication", "children", "schemas", "table"].into_iter().all(is_same);
-    table_oids(recorded).filter(|_| others_are_same && !is_same("tables") && !recorded.ends_with(CHANGED))
+    table_oids(recorded).filter(|_| others_are_same && !is_same("tables") && !recorded.has_changed)
 }
 
 #[cfg(test)]
@@ -170,7 +220,7 @@ mod tests {
     use super::*;
 
     fn difference(recorded: &str, now: &str) -> String {
-        super::difference(recorded, now).to_string()
+        super::difference(&recorded.into(), now).to_string()
     }
 
     #[test]
@@ -184,10 +234,13 @@ mod tests {
     #[test]
     fn the_fingerprint_records_objects_that_are_newer_than_the_slot() {
         let whole = "publication=16400/745 tables=16401/745 schemas=none table=16385/p";
-        assert_eq!(younger(whole), None);
+        let stored = StoredFingerprint::from(whole);
+        assert_eq!((stored.newer_than_slot(), stored.has_changed()), (None, false));
+        assert_eq!(stored.changed(None).changed(None), format!("{whole} changed"));
+        assert_eq!(stored.changed(Some(ObjectNewerThanSlot::Table)), format!("{whole} younger=table changed"));
         for lacks in [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table] {
-            let recorded = lacking(whole, lacks);
-            assert_eq!((younger(&recorded), publication(&recorded)), (Some(lacks), Some("16400")));
+            let recorded = stored.changed(Some(lacks));
+            assert_eq!((recorded.newer_than_slot(), publication(&recorded)), (Some(lacks), Some("16400")));
             // Earlier releases interpret the marker as a reverted change.
             assert!(difference(&recorded, whole).contains("later reverted"));
         }

@@ -10,7 +10,7 @@
 
 use super::DatabaseIdentity;
 use super::checkpoint::{Checkpoint, LastHolderState};
-use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference, younger};
+use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
@@ -279,10 +279,10 @@ fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<Str
 
 fn publication_change(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
     let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
-    let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
+    let what = difference(recorded, seen.fingerprint.filter(|now| *now != &**recorded)?);
     let name = seen.slot_name;
     let rows = format!("rows that were committed after {confirmed_lsn}");
-    if let Some(younger) = younger(recorded) {
+    if let Some(younger) = recorded.newer_than_slot() {
         let entry = if younger == ObjectNewerThanSlot::Table { "the outbox's entry in " } else { "" };
         return Some(seen.missing_rows(format!(
             "slot {name} is older than {entry}its publication, and Postgres does not send rows that were committed \

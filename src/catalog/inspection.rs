@@ -199,7 +199,7 @@ impl Inspection {
         let current = fingerprint::read(client, self.version, &name, &table.schema, &table.name).await?;
         let named = &config.postgres.publication;
         let slot = &checkpoint.slot_name;
-        Ok((current == checkpoint.fingerprint).then(|| Diagnosis {
+        Ok((checkpoint.fingerprint == current).then(|| Diagnosis {
             reason: format!(
                 "there is no publication {named:?}; slot {slot} was read with the publication {name:?}, which is \
                  unchanged"

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::checkpoint::{Checkpoint, LastHolderState};
 pub use super::fingerprint::ObjectNewerThanSlot;
-use super::{COLUMN_LISTS, Inspection, fingerprint};
+use super::fingerprint::StoredFingerprint;
+use super::{COLUMN_LISTS, Inspection};
 use crate::config::Config;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::Frame;
@@ -67,7 +68,7 @@ pub async fn implied_checkpoint(
         timeline: identity.timeline.unwrap_or_default(),
         database_oid: identity.database_oid,
         table_oid,
-        fingerprint: fingerprint::lacking(&inspection.fingerprint, younger),
+        fingerprint: StoredFingerprint::from(inspection.fingerprint.as_str()).changed(Some(younger)),
         confirmed_lsn,
         // No row that the slot can still send was written by an older transaction.
         horizon: catalog_xmin.and_then(|id| u64::try_from(id).ok()),

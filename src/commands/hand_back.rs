@@ -23,7 +23,7 @@ use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
-use crate::store::checkpoint::{self, LastHolderState};
+use crate::store::checkpoint::{self, HoldingCommand, LastHolderState};
 use crate::store::receipts::{self, BATCH_ROWS};
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::{definition, parked};
@@ -34,8 +34,8 @@ use crate::table::recovery;
 use crate::table::sweep::{CleanupScan, RowVersion};
 use crate::units::{Lsn, counted};
 
-/// The name in `pg_stat_activity`. It is also the prefix of the checkpoint's `holder` once all rows are marked.
-const APPLICATION_NAME: &str = "walpost hand-back";
+/// The name of this command's connections in `pg_stat_activity`.
+const APPLICATION_NAME: &str = HoldingCommand::HandBack.as_str();
 
 /// The arguments of `walpost hand-back`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -65,15 +65,13 @@ impl HandBackArgs {
         }
         // An earlier run may have been interrupted after the last mark.
         let is_marked = database.checkpoint.map_or(database.slot.is_none(), |checkpoint| {
-            let is_ours = checkpoint.holder.is_some_and(|holder| holder.starts_with(APPLICATION_NAME));
-            is_ours && checkpoint.state == LastHolderState::Recovering
+            checkpoint.is_held_by(HoldingCommand::HandBack) && checkpoint.state == LastHolderState::Recovering
         });
         if !is_marked {
             self.publish_and_mark(&session, config, &relayed, console).await?;
             // This state prevents any relay from streaming.
-            let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
             match checkpoint::read(&session, slot).await? {
-                Some(checkpoint) if recovery::begin(&session, &checkpoint, &holder).await? => {}
+                Some(checkpoint) if recovery::begin(&session, &checkpoint, HoldingCommand::HandBack).await? => {}
                 _ => return Err(SlotInUseError { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
             }
         }

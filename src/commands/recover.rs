@@ -16,6 +16,7 @@ use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
+use crate::store::checkpoint::HoldingCommand;
 use crate::store::definition;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
@@ -28,10 +29,7 @@ mod rows;
 use plan::RecoveryPlan;
 
 /// The name of this command's connections in `pg_stat_activity`.
-const RECOVER: &str = "walpost recover";
-/// The prefix of the checkpoint's `holder` from the start of a backfill until a relay streams. See
-/// `statement!(recovery, finish)`.
-const BACKFILL: &str = "walpost backfill";
+const RECOVER: &str = HoldingCommand::Recover.as_str();
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 /// This timeout is short, because a dry run also works without Kafka.
 const DRY_RUN_KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,7 +156,7 @@ impl Recovery<'_> {
         };
         if is_recovering {
             let slot = &self.config.postgres.slot;
-            let command = self.command();
+            let command = self.command().as_str();
             tracing::warn!(
                 "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which starts \
                  over and may publish duplicates"
@@ -231,8 +229,8 @@ impl Recovery<'_> {
         self.args.backfill && plan.checkpoint.is_unused()
     }
 
-    fn command(&self) -> &'static str {
-        if self.args.backfill { BACKFILL } else { RECOVER }
+    fn command(&self) -> HoldingCommand {
+        if self.args.backfill { HoldingCommand::Backfill } else { HoldingCommand::Recover }
     }
 }
 

@@ -157,7 +157,7 @@ impl ResumeState {
             // off.
             None => !taken.kept && self.memory.is_none(),
             Some(record) if record.state == RecordState::SignedOff => false,
-            Some(record) => record.holder.as_deref() != Some(&self.holder),
+            Some(record) => record.holder.as_ref().is_none_or(|holder| holder.as_str() != self.holder),
         };
         // This must be decided before signing on, which replaces the previous holder in the checkpoint.
         if quiet && !injected_bug!(TakesOverAtOnce) {
@@ -245,7 +245,7 @@ mod tests {
             horizon: None,
             pending: None,
             state: RecordState::Streaming,
-            holder: Some("us".into()),
+            holder: Some("us".to_owned().into()),
             age_seconds: 1.0,
         }
     }

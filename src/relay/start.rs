@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::fingerprint::{self, ObjectNewerThanSlot};
+use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age};
@@ -292,7 +292,7 @@ impl SessionStarter {
             // Undoing the change does not restore omitted rows, so it is recorded. The state is reported even if that
             // fails. If another relay holds the slot, it checks for itself, because this relay may be the misconfigured
             // one.
-            let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint).await;
+            let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint, None).await;
         }
         let from = start_position(&verdict)?;
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
@@ -326,9 +326,9 @@ impl SessionStarter {
             (None, None) => inspection.infer_checkpoint(client, &self.config, false).await?,
             (None, Some(checkpoint)) => {
                 if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
-                    checkpoint::mark_older(client, slot, &checkpoint.fingerprint).await?;
-                    checkpoint.fingerprint =
-                        fingerprint::lacking(&checkpoint.fingerprint, ObjectNewerThanSlot::Publication);
+                    let newer = Some(ObjectNewerThanSlot::Publication);
+                    checkpoint::mark_changed(client, slot, &checkpoint.fingerprint, newer).await?;
+                    checkpoint.fingerprint = checkpoint.fingerprint.changed(newer);
                 }
             }
             (Some(error), _) if self.warned.insert(StartWarning::NoCheckpoint) => {

@@ -6,8 +6,10 @@
 //! off`.
 
 use crate::catalog::DatabaseIdentity;
-pub use crate::catalog::checkpoint::{Checkpoint, LastHolderState, SCHEMA_VERSION, read, schema_version};
-use crate::catalog::fingerprint::{self, ObjectNewerThanSlot};
+pub use crate::catalog::checkpoint::{
+    Checkpoint, CheckpointHolder, HoldingCommand, LastHolderState, SCHEMA_VERSION, read, schema_version,
+};
+use crate::catalog::fingerprint::{self, ObjectNewerThanSlot, StoredFingerprint};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
@@ -96,7 +98,7 @@ pub enum CheckpointOutcome {
     Done,
     /// The publication or the table has changed since the epoch began. Rows may be missing from the stream, so nothing
     /// may be confirmed.
-    FingerprintChanged { recorded: String, now: String },
+    FingerprintChanged { recorded: StoredFingerprint, now: String },
     /// The checkpoint is already further ahead, because another relay confirms on this slot. Nothing was changed.
     Behind { recorded: Lsn },
     /// The checkpoint belongs to another epoch, or a command is recovering it. This session must end.
@@ -162,7 +164,7 @@ impl CheckpointWriter {
                 if self.epoch != epoch || state == LastHolderState::Recovering.as_str() {
                     CheckpointOutcome::Superseded { epoch, state }
                 } else if recorded != now {
-                    CheckpointOutcome::FingerprintChanged { recorded, now }
+                    CheckpointOutcome::FingerprintChanged { recorded: recorded.into(), now }
                 } else {
                     CheckpointOutcome::Behind { recorded: position }
                 }
@@ -195,16 +197,17 @@ pub async fn set_kafka_cluster(client: &Client, slot: &str, cluster_id: &str) ->
 }
 
 /// Records that the fingerprint has differed from `recorded`, so that the change remains visible even if it is
-/// reverted.
-pub async fn mark_changed(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
-    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &""]).await
-}
-
-/// Records that the slot is older than its publication. The operator must then decide, and `recover` can publish the
-/// rows that the slot cannot send.
-pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
-    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &ObjectNewerThanSlot::Publication.suffix()])
-        .await
+/// reverted, or that an object is newer than the slot. The operator must then decide, and `recover` can publish the rows
+/// that the slot cannot send. Returns false if a change was already recorded.
+pub async fn mark_changed(
+    client: &Client,
+    slot: &str,
+    recorded: &StoredFingerprint,
+    newer_than_slot: Option<ObjectNewerThanSlot>,
+) -> Result<bool, QueryError> {
+    let changed = recorded.changed(newer_than_slot);
+    Ok(!recorded.has_changed()
+        && execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &&*changed]).await?)
 }
 
 /// Sets the start of an unused slot to `lsn`. Returns false if a relay has already streamed from the slot.

@@ -252,7 +252,7 @@ fn key_change(
 pub async fn follow_dropped_tables(
     client: &Client,
     config: &Config,
-    recorded: &str,
+    recorded: &fingerprint::StoredFingerprint,
     current: &str,
 ) -> Result<bool, QueryError> {
     let Some(oids) = fingerprint::tables_if_only_they_differ(recorded, current) else { return Ok(false) };
@@ -260,7 +260,7 @@ pub async fn follow_dropped_tables(
         std::iter::once(&config.postgres.table).chain(config.additional_tables.iter().map(|table| &table.name));
     let names: Vec<String> = tables.filter_map(|table| Some(TableName::parse(table).ok()?.to_string())).collect();
     let postgres = &config.postgres;
-    let params: Params<'_> = &[&postgres.slot, &recorded, &current, &oids, &names, &postgres.publication];
+    let params: Params<'_> = &[&postgres.slot, &&**recorded, &current, &oids, &names, &postgres.publication];
     let followed =
         match query::checkpoint(client, "write").execute(statement!(definition, follow_dropped), params).await {
             // Names cannot be resolved without USAGE on their schemas.
@@ -285,7 +285,7 @@ pub async fn follow_inspection(
     if let Some(checkpoint) = &mut inspection.checkpoint
         && follow_dropped_tables(client, config, &checkpoint.fingerprint, &inspection.fingerprint).await?
     {
-        checkpoint.fingerprint.clone_from(&inspection.fingerprint);
+        checkpoint.fingerprint = inspection.fingerprint.as_str().into();
     }
     Ok(())
 }

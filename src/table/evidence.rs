@@ -282,7 +282,7 @@ impl InspectedOutbox {
                 return Ok(Err(HorizonUnavailable::OtherDatabase(slot)));
             }
             // A closing shard has another publication.
-            let is_unchanged = |seen: &SlotPublication| seen.slot == slot && seen.fingerprint == checkpoint.fingerprint;
+            let is_unchanged = |seen: &SlotPublication| seen.slot == slot && checkpoint.fingerprint == seen.fingerprint;
             if state == ShardState::Open && !self.publications.iter().any(is_unchanged) {
                 return Ok(Err(HorizonUnavailable::PublicationChanged));
             }

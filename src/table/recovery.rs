@@ -19,7 +19,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, LastHolderState, NewEpochValues, execute};
+use crate::store::checkpoint::{Checkpoint, HoldingCommand, LastHolderState, NewEpochValues, execute};
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -68,7 +68,8 @@ pub async fn unlock(client: &Client, slot: &str) -> Result<(), QueryError> {
 }
 
 /// Commits the state `recovering`. Returns false if the checkpoint has changed since it was inspected.
-pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result<bool, QueryError> {
+pub async fn begin(client: &Client, record: &Checkpoint, command: HoldingCommand) -> Result<bool, QueryError> {
+    let holder = command.holder().to_string();
     execute(client, statement!(recovery, begin), &[&record.slot_name, &record.epoch, &record.confirmed_lsn, &holder])
         .await
 }
@@ -78,6 +79,7 @@ pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result
 pub struct RecoveredCheckpoint<'a> {
     /// The checkpoint as it was inspected.
     pub record: &'a Checkpoint,
+    pub command: HoldingCommand,
     /// The new slot's consistent point. Every row that was committed before it is in Kafka.
     pub consistent_point: Lsn,
     pub identity: &'a DatabaseIdentity,
@@ -100,6 +102,7 @@ pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Opt
         &new.table_oid,
         &new.kafka_cluster_id,
         &new.fingerprint,
+        &(new.command == HoldingCommand::Backfill),
     ];
     query::checkpoint(client, "write").first(statement!(recovery, finish), params).await
 }

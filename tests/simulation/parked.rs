@@ -158,7 +158,8 @@ impl WorldState {
     /// different epoch or holder.
     pub fn park(&mut self, new_messages: &[Arc<ParkedMessage>], epoch: i64, holder: &str) -> Option<(ParkedSize, Lsn)> {
         let record = self.postgres.record.as_ref();
-        let record = record.filter(|record| record.epoch == epoch && record.holder.as_deref() == Some(holder))?;
+        let record =
+            record.filter(|record| record.epoch == epoch && record.holder == Some(holder.to_owned().into()))?;
         let confirmed = record.confirmed_lsn;
         let parked = &mut self.parked;
         parked.change(self.log.end);

@@ -160,7 +160,7 @@ impl WorldState {
             database_oid: 5,
             table_oid: 16_400,
             kafka_cluster_id: cluster.map(str::to_owned),
-            fingerprint: self.postgres.fingerprint(),
+            fingerprint: self.postgres.fingerprint().into(),
             epoch: before.map_or(clock, |before| clock.max(before.epoch + 1)),
             confirmed_lsn: self.postgres.confirmed,
             horizon: None,
@@ -179,7 +179,7 @@ impl WorldState {
     /// Registers a relay as the checkpoint's holder, or removes it.
     pub fn sign(&mut self, epoch: i64, holder: &str, on: bool) {
         let Some(record) = self.postgres.record.clone().filter(|record| record.epoch == epoch) else { return };
-        if !on && record.holder.as_deref() != Some(holder) {
+        if !on && record.holder != Some(holder.to_owned().into()) {
             return;
         }
         self.note(|| format!("checkpoint: {holder} signs {}", if on { "on" } else { "off" }));
@@ -192,7 +192,7 @@ impl WorldState {
             self.violated(format!("{holder} signs off while requests of the slot's last holder may still arrive"));
         }
         let (state, holder) = match on {
-            true => (LastHolderState::Streaming, Some(holder.to_owned())),
+            true => (LastHolderState::Streaming, Some(holder.to_owned().into())),
             false => (LastHolderState::SignedOff, None),
         };
         self.postgres.write(self.log.end, Checkpoint { state, holder, ..record });

@@ -365,9 +365,9 @@ impl RelayProcess {
         let now = Instant::now();
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
-        if record
-            .is_some_and(|record| record.state == LastHolderState::Streaming && record.holder.as_ref() != Some(&holder))
-        {
+        if record.is_some_and(|record| {
+            record.state == LastHolderState::Streaming && record.holder != Some(holder.clone().into())
+        }) {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
         self.maybe_fail()?;

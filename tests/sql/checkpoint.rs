@@ -184,7 +184,7 @@ async fn a_detected_change_is_still_reported_after_it_is_reverted() {
     for first in [true, false] {
         let recorded = database.record().await.fingerprint;
         assert_eq!(
-            checkpoint::mark_changed(&database.client, &slot, &recorded).await.unwrap(),
+            checkpoint::mark_changed(&database.client, &slot, &recorded, None).await.unwrap(),
             first,
             "the change is marked only once"
         );

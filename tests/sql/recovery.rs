@@ -7,7 +7,7 @@ use walpost::postgres::QueryError;
 use walpost::catalog::slot;
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
-use walpost::store::checkpoint::{self, LastHolderState};
+use walpost::store::checkpoint::{self, HoldingCommand, LastHolderState};
 use walpost::table::reader::TableReader;
 use walpost::table::recovery::{self, RecoveredCheckpoint, RowSelection};
 use walpost::units::Lsn;
@@ -19,6 +19,7 @@ fn recovered<'a>(
 ) -> RecoveredCheckpoint<'a> {
     RecoveredCheckpoint {
         record,
+        command: HoldingCommand::Recover,
         consistent_point: at,
         identity,
         table_oid: 77,
@@ -33,9 +34,9 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     database.set_up().await;
     let recorder = database.begin().await;
     let before = database.record().await;
-    assert!(recovery::begin(&database.client, &before, "who").await.unwrap());
+    assert!(recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
     let record = database.record().await;
-    assert_eq!((record.state, record.holder.as_deref()), (LastHolderState::Recovering, Some("who")));
+    assert_eq!((record.state, record.is_held_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
     assert_eq!(
         (record.horizon, record.epoch, record.confirmed_lsn),
         (before.horizon, before.epoch, before.confirmed_lsn)
@@ -55,9 +56,9 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let begun = recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
     assert!(begun.epoch > before.epoch);
     let record = database.record().await;
-    assert_eq!((record.state, record.holder.as_deref(), record.pending), (LastHolderState::SignedOff, None, None));
+    assert_eq!((record.state, record.holder.as_ref(), record.pending), (LastHolderState::SignedOff, None, None));
     assert_eq!((record.confirmed_lsn, record.epoch, record.table_oid), (at, begun.epoch, 77));
-    assert_eq!((record.kafka_cluster_id.as_deref(), record.fingerprint.as_str()), (Some("kafka-a"), "f"));
+    assert_eq!((record.kafka_cluster_id.as_deref(), &*record.fingerprint), (Some("kafka-a"), "f"));
     let catalog_xmin =
         database.one("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = current_database()");
     assert_eq!(record.horizon, Some(catalog_xmin.await.parse().unwrap()));
@@ -65,9 +66,9 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     assert_eq!(recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap(), None);
 
     // A recovery cannot begin if the checkpoint has changed since it was read.
-    assert!(!recovery::begin(&database.client, &before, "who").await.unwrap());
+    assert!(!recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
     let now = database.record().await;
-    assert!(recovery::begin(&database.client, &now, "who").await.unwrap());
+    assert!(recovery::begin(&database.client, &now, HoldingCommand::Recover).await.unwrap());
     assert!(recovery::give_up(&database.client, &database.slot).await.unwrap());
     assert!(!recovery::give_up(&database.client, &database.slot).await.unwrap());
     assert_eq!(database.record().await.state, LastHolderState::SignedOff);

@@ -144,8 +144,8 @@ impl Recovery<'_> {
         if plan.publication_changed() {
             self.reset_first_rows(plan).await?;
         }
-        let holder = format!("{}, process {}", self.command(), std::process::id());
-        let begun = log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, &holder)).await?;
+        let begun =
+            log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
     }
 
@@ -242,7 +242,7 @@ impl Recovery<'_> {
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
-            let change = fingerprint::difference(&database.fingerprint, &current);
+            let change = fingerprint::difference(&database.fingerprint.as_str().into(), &current);
             return try_again(format!(
                 "the publication or the table was changed while rows were being published ({change})"
             ));
@@ -250,6 +250,7 @@ impl Recovery<'_> {
         self.check_slot(consistent_point).await?;
         let new = RecoveredCheckpoint {
             record: &plan.checkpoint,
+            command: self.command(),
             consistent_point,
             identity: &database.identity,
             table_oid: table.oid,

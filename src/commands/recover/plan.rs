@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::rows::TableRowSelection;
-use super::{BACKFILL, RELEASE_TIMEOUT, Recovery};
+use super::{RELEASE_TIMEOUT, Recovery};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{Inspection, fingerprint};
@@ -13,7 +13,7 @@ use crate::commands::slot_admin::{inspect, refuse, refuse_if, require_free, requ
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
 use crate::message::outbox::MARK;
-use crate::store::checkpoint::Checkpoint;
+use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::{backlog, shard_layout};
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
@@ -130,7 +130,7 @@ impl Recovery<'_> {
             ),
             // A recovery would miss the rows that the polling relay left unpublished before the slot was created.
             ResumeVerdict::Recovering(diagnosis) if is_backfill(database) => {
-                refuse(diagnosis.reason, format!("run `{BACKFILL} --where-unpublished` again"))
+                refuse(diagnosis.reason, "run `walpost backfill --where-unpublished` again")
             }
             ResumeVerdict::Resume { start_lsn } => {
                 let reader =
@@ -240,8 +240,7 @@ impl Recovery<'_> {
 
 /// Returns whether a backfill is running, was interrupted, or has finished with no relay started since.
 fn is_backfill(database: &Inspection) -> bool {
-    let holder = database.checkpoint.as_ref().and_then(|checkpoint| checkpoint.holder.as_deref());
-    holder.is_some_and(|holder| holder.starts_with(BACKFILL))
+    database.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill))
 }
 
 fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> CommandError {

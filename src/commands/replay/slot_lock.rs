@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
-use crate::store::checkpoint::{self, CheckpointWriter, LastHolderState};
+use crate::store::checkpoint::{self, CheckpointWriter, HoldingCommand, LastHolderState};
 use crate::store::parked;
 use crate::units::Lsn;
 
@@ -65,7 +65,7 @@ impl SlotLock {
         let mut streams = Vec::new();
         let mut recorders = Vec::new();
         let mut signed_off = true;
-        let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
+        let holder = HoldingCommand::Replay.holder();
         for (config, stream) in held {
             let slot = &config.postgres.slot;
             let publication = &config.postgres.publication;
@@ -74,7 +74,7 @@ impl SlotLock {
             signed_off &= record.state == LastHolderState::SignedOff;
             let version = session.server_version();
             let table = (table.schema.as_str(), table.name.as_str());
-            let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);
+            let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, holder.as_str());
             // If this process dies, the next relay then waits for the requests that it left in flight.
             if !recorder.sign_on(session, None).await? {
                 return Err(in_use(slot));

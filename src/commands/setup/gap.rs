@@ -59,10 +59,11 @@ impl Setup<'_> {
             }
             ResumeVerdict::Lost(diagnosis) => (diagnosis, false),
             ResumeVerdict::Gap { diagnosis, .. } | ResumeVerdict::PublicationChanged(diagnosis) => {
-                let saved = database.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.fingerprint);
+                let saved =
+                    database.checkpoint.as_ref().map(|checkpoint| checkpoint.fingerprint.clone()).unwrap_or_default();
                 let current = database.publication.as_ref().map(|publication| publication.oid.to_string());
-                let is_same = fingerprint::publication(saved).is_none_or(|oid| Some(oid) == current.as_deref());
-                (diagnosis, is_same && fingerprint::younger(saved) != Some(ObjectNewerThanSlot::Publication))
+                let is_same = fingerprint::publication(&saved).is_none_or(|oid| Some(oid) == current.as_deref());
+                (diagnosis, is_same && saved.newer_than_slot() != Some(ObjectNewerThanSlot::Publication))
             }
         };
         if !self.args.accept_gap {

@@ -12,7 +12,7 @@ use super::{
     APPLICATION_NAME, ControlConnectionEvent, ControlConnectionRequest, ControlContext, OptionalCheckpointWriter,
     StatusWriter, TableWatch,
 };
-use crate::catalog::fingerprint::difference;
+use crate::catalog::fingerprint::{StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -329,7 +329,7 @@ impl ControlWorker {
         match answer {
             CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
-                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
+                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
                     tracing::warn!(
                         error = error.text(),
                         "the change of the publication could not be recorded in the checkpoint"
@@ -358,7 +358,7 @@ impl ControlWorker {
             }
             OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
                 let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
-                Ok((now != *fingerprint).then(|| publication_changed(fingerprint, &now)))
+                Ok((now != *fingerprint).then(|| publication_changed(&fingerprint.as_str().into(), &now)))
             }
         }
     }
@@ -390,7 +390,7 @@ fn reconnect_delays() -> ExponentialBackoff {
     builder.without_max_times().build()
 }
 
-fn publication_changed(recorded: &str, now: &str) -> ControlConnectionEvent {
+fn publication_changed(recorded: &StoredFingerprint, now: &str) -> ControlConnectionEvent {
     ControlConnectionEvent::PublicationChanged(Diagnosis {
         reason: format!("the publication was changed while rows were being read: {}", difference(recorded, now)),
         remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),

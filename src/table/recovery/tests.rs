@@ -12,7 +12,7 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
         database_oid: 5,
         table_oid: 16_385,
         kafka_cluster_id: None,
-        fingerprint: String::new(),
+        fingerprint: "".into(),
         epoch: 1,
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(757),
