@@ -245,3 +245,49 @@ fn a_wait_outlasts_its_patience_while_a_child_works_and_fails_once_nothing_does(
     let failure = failure.expect_err("the wait has failed");
     assert!(failure.downcast_ref::<String>().is_some_and(|text| text.contains("nothing was working")));
 }
+
+/// Returns the audit's complaint after a session with walpost's name has executed `statement`. Kafka has one record
+/// for `sent` and one for the two `twin` rows, and the record of `astray` is in another topic.
+fn audit_after(major: u32, statement: &str, waiver: &str) -> Option<String> {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
+    let (topic, other) = (format!("audit{}", unique()), format!("audit{}", unique()));
+    let sql = postgres.create_database(&topic);
+    sql.execute(&format!(
+        "create table events (id int, channel text, payload text, topic text default '{topic}', sent bool)
+             partition by list (channel);
+         create table events_kafka partition of events for values in ('kafka');
+         create table events_mail partition of events default;
+         insert into events values (1, 'kafka', 'sent, \"quoted\"'), (2, 'kafka', 'twin'), (2, 'mail', 'twin'),
+             (3, 'mail', 'astray'), (4, 'mail', 'unsent'), (5, 'mail', 'own');
+         delete from events where payload = 'own'"
+    ));
+    let producer: BaseProducer = kafka.client_config().create().expect("a producer");
+    [&topic, &other].into_iter().for_each(|topic| kafka.create_topic(topic, 1, &[]));
+    for (topic, id, value) in [(&topic, "1", "sent, \"quoted\""), (&topic, "2", "twin"), (&other, "3", "astray")] {
+        let headers = OwnedHeaders::new().insert(Header { key: "id", value: Some(id) });
+        assert!(producer.send(BaseRecord::to(topic).key("k").payload(value).headers(headers)).is_ok());
+    }
+    producer.flush(seconds(20)).expect("everything delivered");
+    sql.execute("set application_name = 'walpost sweeper'");
+    statement.split(';').for_each(|statement| sql.execute(statement));
+    postgres.waive_audit(waiver, "a check of the waiver");
+    let audit = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(postgres)));
+    audit.err().map(|panic| panic.downcast_ref::<String>().expect("a message").clone())
+}
+
+#[test]
+fn the_audit_finds_each_cleaned_row_without_a_record_of_its_own() {
+    let published = "update events set sent = true where channel = 'kafka'; delete from events where sent";
+    assert_eq!(audit_after(MAJOR, published, "nothing"), None);
+    assert_eq!(audit_after(MAJOR, "delete from events where id = 4", "unsent"), None);
+    for (major, statement, lost) in [
+        (MAJORS[0], "update events set sent = true where id in (1, 4)", &["unsent"][..]),
+        (MAJORS[5], "delete from events where id <= 2", &["twin"]),
+        (MAJOR, "DROP TABLE events_mail", &["astray", "unsent"]),
+    ] {
+        let complaint = audit_after(major, statement, "nothing").unwrap_or_default();
+        let rows: Vec<&str> = complaint.lines().skip(1).collect();
+        let are_named = rows.len() == lost.len() && rows.iter().zip(lost).all(|(row, word)| row.contains(word));
+        assert!(are_named, "{statement}: {complaint}");
+    }
+}

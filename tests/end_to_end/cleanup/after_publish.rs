@@ -238,6 +238,7 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
         sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages") == "private"
     });
     assert!(would().stdout.contains("1 more are kept"), "{}", would().stdout);
+    postgres.waive_audit(",private,", "--include-earlier deletes the row that the publication left out");
     fixture.walpost("prune --older-than 1d --include-earlier --yes").succeeds(seconds(30));
     assert_eq!(sql.number("select count(*) from outbox_messages"), 0);
 }

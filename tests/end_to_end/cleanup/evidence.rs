@@ -146,6 +146,8 @@ fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent() {
     outbox.add("a");
     outbox.catch_up();
     assert_eq!(outbox.run("replay --all --dry-run --json").json()["left_out"]["parked"], 1);
+    let discarded = outbox.sql.value("select created_at from outbox_messages where id = 1");
+    postgres.waive_audit(&discarded, "the row of a discarded message is marked");
     outbox.run("parked discard --all --yes");
     let relay = outbox.walpost("run").spawn();
     wait_for(seconds(40), "the discard", || outbox.sql.number("select count(*) from walpost.parked_messages") == 0);

@@ -70,7 +70,7 @@ impl Postgres {
         let home = new_dir(&format!("postgres-{}", self.major));
         let (data, port) = (home.join("data"), free_port());
         copy_tree(kept, &data);
-        let copy = Postgres { major: self.major, port, home, data, process: None };
+        let copy = Postgres { major: self.major, port, home, data, process: None, waivers: Default::default() };
         copy.conf(&format!("port = {port}\nunix_socket_directories = '{}'", copy.home.display()));
         give_to_server_user(&copy.home);
         copy

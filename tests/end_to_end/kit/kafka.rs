@@ -13,9 +13,11 @@ use rdkafka::metadata::MetadataPartition;
 use rdkafka::types::RDKafkaErrorCode::TopicAlreadyExists;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
+use super::audit;
 use super::broker::Broker;
-use super::jvm::java;
+use super::jvm::{JvmProfile, java};
 use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
+use super::run::new_dir;
 use super::sql::block_on;
 use super::wait::{seconds, wait_for, wait_some};
 
@@ -42,6 +44,13 @@ impl Kafka {
     /// Starts a broker for this test only, with the kit's default properties.
     pub fn start_own() -> Kafka {
         Kafka::builder().start()
+    }
+
+    /// Returns a handle that can only be a client of the broker on this plaintext port.
+    pub(super) fn at(port: u16) -> Kafka {
+        let mut broker = Broker::new(1, new_dir("client"), "", JvmProfile::Quick, false, "");
+        broker.port = port;
+        Kafka { brokers: vec![broker] }
     }
 
     pub fn builder() -> KafkaBuilder {
@@ -73,7 +82,9 @@ impl Kafka {
 
     fn addresses(&self, host: &str, port: impl Fn(&Broker) -> u16) -> String {
         let addresses: Vec<String> = self.brokers.iter().map(|broker| format!("{host}:{}", port(broker))).collect();
-        addresses.join(",")
+        let addresses = addresses.join(",");
+        audit::settings::note_cluster(&addresses, self.brokers[0].port);
+        addresses
     }
 
     /// Starts or restarts the brokers, and waits until they are ready.

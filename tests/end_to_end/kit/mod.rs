@@ -4,6 +4,7 @@
 // Each test binary uses only a part of the kit, so the compiler cannot report unused items.
 #![allow(dead_code, unused_imports)]
 
+mod audit;
 mod broker;
 mod browser;
 mod numbered;

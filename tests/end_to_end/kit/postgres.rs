@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use super::audit::{self, Waivers};
 use super::certs::Certificate;
 use super::clock::IdleOnlyStopwatch;
 use super::programs::postgres_bindir;
@@ -88,7 +89,7 @@ impl PostgresBuilder {
         let hba = fs::read_to_string(data.join("pg_hba.conf")).expect("the template's pg_hba.conf");
         fs::write(data.join("pg_hba.conf"), format!("{}\n{hba}", self.hba.join("\n"))).expect("writing pg_hba.conf");
         give_to_server_user(&home);
-        let mut postgres = Postgres { major: self.major, port, home, data, process: None };
+        let mut postgres = Postgres { major: self.major, port, home, data, process: None, waivers: Default::default() };
         postgres.start_without_waiting();
         postgres
     }
@@ -107,13 +108,14 @@ log_min_messages = info
 log_replication_commands = on
 ";
 
-/// A Postgres server that belongs to one test, and that the test can stop and restart.
+/// A Postgres server that belongs to one test, and that the test can stop and restart. Dropping it runs the [`audit`].
 pub struct Postgres {
     pub major: u32,
     pub port: u16,
     pub(super) home: PathBuf,
     pub(super) data: PathBuf,
     pub(super) process: Option<Process>,
+    pub(super) waivers: Waivers,
 }
 
 impl Postgres {
@@ -165,8 +167,10 @@ impl Postgres {
         self.home.join("server.log")
     }
 
+    /// The server's log without the lines of the audit.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.log_path()).unwrap_or_default()
+        let log = fs::read(self.log_path()).unwrap_or_default();
+        String::from_utf8_lossy(&log).split_inclusive('\n').filter(|line| !line.contains(audit::LOG_PREFIX)).collect()
     }
 
     /// Opens a new SQL connection to a database.
@@ -290,7 +294,10 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        run::print_log_after_failure(&format!("Postgres {}", self.major), &self.log_path(), 25);
+        let has_failed = std::thread::panicking();
+        if has_failed {
+            eprintln!("{}", run::last_lines(&format!("Postgres {}", self.major), &self.log(), 25));
+        }
         // An immediate shutdown also ends the server's children and releases its shared memory.
         if let Some(process) = &self.process {
             process.signal_group(libc::SIGCONT);
@@ -301,7 +308,11 @@ impl Drop for Postgres {
             }
         }
         self.process = None;
+        let cleaned = self.cleaned_rows();
         let _ = fs::remove_dir_all(&self.home);
+        if !has_failed {
+            audit::assert_published(&cleaned);
+        }
     }
 }
 
@@ -338,6 +349,7 @@ fn copy_template(major: u32, to: &Path) {
             "--no-instructions",
             "--no-sync",
         ]));
+        audit::install(major, &home.join("data"));
     });
     // Most of the first WAL segment is zeros.
     checked(Command::new("cp").args(["-a", "--sparse=always"]).arg(template.join("data")).arg(to));

@@ -178,6 +178,10 @@ impl Drop for Process {
 /// The last lines of a log, for the output of a failed test.
 pub fn log_tail(title: &str, path: &Path, lines: usize) -> String {
     let text = fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+    last_lines(title, &text, lines)
+}
+
+pub(super) fn last_lines(title: &str, text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.lines().collect();
     let from = all.len().saturating_sub(lines);
     format!("--- {title} ({} of {} lines)\n{}\n", all.len() - from, all.len(), all[from..].join("\n"))

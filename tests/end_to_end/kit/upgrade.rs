@@ -54,6 +54,6 @@ impl Postgres {
             }
             return Err(said);
         }
-        Ok(Postgres { major, port, home, data, process: None })
+        Ok(Postgres { major, port, home, data, process: None, waivers: Default::default() })
     }
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
+use super::audit;
 use super::certs::CertificateAuthority;
 use super::clock::idle_time;
 use super::http;
@@ -190,6 +191,7 @@ impl WalpostCommand {
     }
 
     fn spawn_reading(&self, stdin: Stdio) -> Walpost {
+        audit::settings::note_command(&self.arguments, &self.environment);
         let port = free_port();
         let dir = new_dir("walpost");
         let file = |name| fs::File::create(dir.join(name)).expect("a file for walpost's output");

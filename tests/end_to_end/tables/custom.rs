@@ -115,6 +115,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     table.insert("values ('last')");
     wait_for(seconds(120), &format!("the other rows to be deleted: {key}"), || table.keys("true") == "early parked");
     assert!(table.run("prune --older-than 1d --dry-run").contains("2 more are kept"));
+    postgres.waive_audit("early", "--include-earlier deletes the row from before the slot");
     table.run("prune --older-than 1d --include-earlier --yes");
     assert_eq!(table.keys("true"), "parked");
 }
