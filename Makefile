@@ -119,11 +119,17 @@ examples: programs ## every example, including those that take minutes to build
 pictures: programs ## the pictures of the status page, into docs/states; needs Chromium
 	$(cargo_test) --test end_to_end -- --ignored pictures::
 
-combinations: programs ## clean-up with features in random combination (range=1..100); about 20 s for each seed
-	WALPOST_TEST_SEEDS=$(or $(range),1..100) $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
+combinations: programs ## cleanup with random features, faults and commands (range=1..100 or range=3,17; jobs=N at once)
+	WALPOST_TEST_SEEDS=$(or $(range),1..100) WALPOST_TEST_JOBS=$(jobs) \
+	  $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
 
-upgrade: programs ## an upgrade from the previous release, both side by side, and a rollback; builds that release once
-	WALPOST_TEST_PREVIOUS=$$(scripts/previous-release) $(cargo_test) --test end_to_end -- --ignored earlier_release::
+# The commits of the releases whose stored data must stay usable.
+first_release := 715cab0
+previous_release := 858526a
+upgrade: programs ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
+	first=$$(scripts/previous-release $(first_release)) && previous=$$(scripts/previous-release $(previous_release)) && \
+	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous \
+	  $(cargo_test) --test end_to_end -- --ignored --test-threads $(jobs) earlier_release::
 
 torture: programs ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
 	SEED=$(SEED) MINUTES=$(MINUTES) $(cargo_test) --test torture -- --nocapture no_row
@@ -131,7 +137,7 @@ torture: programs ## inject random faults for MINUTES (default: 10), chosen by S
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --
 form ?= usual
-baseline ?= $$(scripts/previous-release --release)
+baseline ?= $$(scripts/previous-release $(first_release) --release)
 bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report
