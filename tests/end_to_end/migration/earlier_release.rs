@@ -1,10 +1,17 @@
-//! A database that the previous release has set up works with this one, and with the previous one again afterwards.
+//! A database that an earlier release has set up works with this one, and with the earlier one again afterwards.
+
+mod stored_state;
 
 use std::path::PathBuf;
 
 use crate::kit::*;
 
 const UNMARKED: &str = "published_at is null";
+
+/// Returns the binary that an environment variable names.
+fn release(variable: &str) -> PathBuf {
+    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set; run `make upgrade`")).into()
+}
 
 fn uuid_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
     let id = "id uuid primary key default gen_random_uuid()";
@@ -60,7 +67,17 @@ fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
 #[test]
 #[ignore = "requires the binary of the previous release; run with `make upgrade`"]
 fn both_releases_run_side_by_side_and_the_previous_one_takes_over_again() {
-    let previous = Some(PathBuf::from(std::env::var_os("WALPOST_TEST_PREVIOUS").expect("WALPOST_TEST_PREVIOUS")));
+    run_side_by_side(release("WALPOST_TEST_PREVIOUS"));
+}
+
+#[test]
+#[ignore = "requires the binary of the first release; run with `make upgrade`"]
+fn the_first_release_runs_beside_this_one_and_takes_over_again() {
+    run_side_by_side(release("WALPOST_TEST_FIRST"));
+}
+
+fn run_side_by_side(previous: PathBuf) {
+    let previous = Some(previous);
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
         [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]

@@ -1,0 +1,218 @@
+//! Everything that the previous release has stored keeps its meaning for this one, and the reverse after a rollback.
+
+use serde_json::Value;
+
+use super::{UNMARKED, release};
+use crate::kit::*;
+
+const INTEGER: &str = "id bigserial primary key";
+
+/// An outbox whose relays may have a role that does not own the schema `walpost`.
+struct Upgrade {
+    outbox: ShortPayloadOutbox,
+    relay_url: String,
+    /// An outbox that is set up with shards records no backlog.
+    is_sharded: bool,
+}
+
+impl Upgrade {
+    fn use_previous(&mut self, previous: bool) {
+        self.outbox.use_program(previous.then(|| release("WALPOST_TEST_PREVIOUS")));
+    }
+
+    fn relay(&self) -> WalpostCommand {
+        self.outbox.walpost("run").env("WALPOST_DATABASE_URL", &self.relay_url)
+    }
+
+    fn add(&self, key: &str, payload: &str) {
+        self.outbox
+            .sql
+            .execute(&format!("insert into outbox_messages (aggregate_id, payload) values ({key}, {payload})"));
+    }
+
+    /// Inserts a row without a key, and lets a relay skip it.
+    fn skip(&self, payload: &str) {
+        self.add("null", &format!("'{payload}'"));
+        self.relay().args("--until-caught-up").env("WALPOST_ON_POISON", "skip").succeeds(seconds(60));
+    }
+
+    /// The fields of `parked list` that describe each message.
+    fn parked(&self) -> Vec<[Value; 6]> {
+        let listed = self.outbox.run("parked list --all --json").json();
+        let fields = |it: &Value| ["id", "message_id", "topic", "key", "state", "reason"].map(|name| it[name].clone());
+        listed["messages"].as_array().expect("messages").iter().map(fields).collect()
+    }
+
+    fn retry_until_unmarked(&self, expected: &str) {
+        self.outbox.run("parked retry --all");
+        self.outbox.wait_in_table(UNMARKED, expected);
+    }
+
+    fn rows_of(&self, table: &str) -> i64 {
+        self.outbox.sql.number(&format!("select count(*) from walpost.{table}"))
+    }
+
+    /// Leaves published, skipped, discarded, parked and unread rows, and one from before the slot.
+    fn fill(&mut self, setup: &str) {
+        self.outbox.add("earlier");
+        self.outbox.walpost(setup).env("WALPOST_AFTER_PUBLISH", "mark").succeeds(seconds(60));
+        self.outbox.add("sent");
+        self.skip("skipped-before");
+        let relay = self.relay().spawn();
+        self.add("null", "'discarded'");
+        wait_for(seconds(60), "the parked message", || self.rows_of("parked_messages") == 1);
+        self.outbox.run("parked discard --all --yes");
+        wait_for(seconds(60), "the discard", || self.rows_of("parked_messages") == 0);
+        relay.stop();
+        // With `after_publish`, parked rows get receipts in any table.
+        self.outbox.add_too_large();
+        self.add("'large'", "'behind'");
+        self.add("null", "'keyless-before'");
+        self.outbox.add("marked");
+        let relay = self.relay().env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+        self.outbox.wait_in_table(UNMARKED, "behind earlier keyless-before large skipped-before");
+        relay.stop();
+        let relay = self.relay().spawn();
+        self.outbox.add("unmarked");
+        self.outbox.wait_horizon();
+        relay.stop();
+        self.outbox.add("unread");
+        // Only the stored definition hides this column.
+        self.outbox.sql.execute("alter table outbox_messages add type text default 'Placed'");
+        for table in ["parked_messages", "unsent_messages", "receipts", "definitions"] {
+            assert!(self.rows_of(table) > 0, "the previous release left walpost.{table} empty");
+        }
+        assert!(self.rows_of("backlogs") > 0 || self.is_sharded, "the previous release recorded no backlog");
+    }
+
+    /// Upgrades, and parks and skips rows both before and after the owner has run `setup`. Returns the running relay.
+    fn upgrade(&mut self) -> Walpost {
+        let parked = self.parked();
+        self.use_previous(false);
+        assert_eq!((self.parked(), parked.len()), (parked, 3));
+        self.outbox.set("AFTER_PUBLISH", "mark");
+        self.skip("skipped-early");
+        let relay = self.relay().spawn();
+        self.add("null", "'keyless-early'");
+        self.add("'large'", "'behind-early'");
+        self.outbox.wait_horizon();
+        let unsent = "earlier keyless-before keyless-early";
+        let unmarked = format!("behind behind-early {unsent} large skipped-before skipped-early");
+        self.outbox.wait_in_table(UNMARKED, &unmarked);
+        self.outbox.run("setup");
+        let doctor = self.outbox.walpost("doctor").output(seconds(60)).stdout;
+        assert!(doctor.contains("older than the slot") || self.is_sharded, "the backlog is forgotten: {doctor}");
+        relay.stop();
+
+        self.skip("skipped-late");
+        Kafka::shared().alter_topic(&self.outbox.name, &[("max.message.bytes", "50000")]);
+        let relay = self.relay().spawn();
+        self.retry_until_unmarked(&format!("{unsent} skipped-before skipped-early skipped-late"));
+        self.add("null", "'keyless-late'");
+        self.add("'huge'", "(select 'huge ' || string_agg(md5(n::text), '') from generate_series(1, 9000) n)");
+        self.add("'huge'", "'behind-late'");
+        self.outbox.wait_horizon();
+        relay
+    }
+
+    /// Lets the previous release stand by, take over, clean up, and send what this one has parked.
+    fn roll_back(&mut self, new: &Walpost) {
+        let parked = self.parked();
+        self.use_previous(true);
+        assert_eq!((self.parked(), parked.len()), (parked, 5));
+        Kafka::shared().alter_topic(&self.outbox.name, &[]);
+        let old = self.relay().env("WALPOST_ON_NULL_KEY", "allow").spawn();
+        old.wait_state("standby", seconds(40));
+        self.outbox.add("beside");
+        self.outbox.wait_horizon();
+        new.stop();
+        self.outbox.add("back");
+        self.outbox.wait_horizon();
+        let skipped = "skipped-before skipped-early skipped-late";
+        let unsent = format!("behind-late earlier huge keyless-before keyless-early keyless-late {skipped}");
+        self.outbox.wait_in_table(UNMARKED, &unsent);
+        self.outbox.wait_horizon();
+        self.outbox.run("setup");
+        self.outbox.run("prune --older-than 1d --yes");
+        assert_eq!(self.outbox.in_table("true"), unsent);
+        self.retry_until_unmarked(&format!("earlier {skipped}"));
+        self.outbox.wait_horizon();
+        old.stop();
+        self.skip("skipped-rolled-back");
+    }
+}
+
+fn upgrade_and_roll_back(id: &str, has_role: bool, has_filter: bool, shards: u32) {
+    let postgres = Postgres::start_major(MAJOR);
+    postgres.waive_audit("discarded", "the row of a discarded message is cleaned up");
+    let columns = format!("{id}, {EVENT_COLUMNS}, channel text default 'kafka', published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({columns})"));
+    let (mut setup, mut relay_url) = ("setup".to_owned(), postgres.url(&outbox.name));
+    if has_role {
+        let role;
+        (role, relay_url) = outbox.role(&postgres);
+        setup += &format!(" --grants {role}");
+    }
+    if has_filter {
+        outbox.set("ROUTE_ROW_FILTER", "channel = 'kafka'");
+    }
+    if shards > 1 {
+        setup += &format!(" --shards {shards}");
+    }
+    let mut upgrade = Upgrade { outbox, relay_url, is_sharded: shards > 1 };
+    upgrade.use_previous(true);
+    upgrade.fill(&setup);
+    let relay = upgrade.upgrade();
+    upgrade.roll_back(&relay);
+
+    upgrade.use_previous(false);
+    let relay = upgrade.relay().spawn();
+    let outbox = &upgrade.outbox;
+    outbox.add("again");
+    let kept = "earlier skipped-before skipped-early skipped-late skipped-rolled-back";
+    outbox.wait_in_table(UNMARKED, kept);
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --older-than 1d --yes");
+    assert_eq!(outbox.in_table("true"), kept);
+    let published = outbox.published();
+    let queue: Vec<&str> =
+        published.split(' ').filter(|word| ["large", "behind", "behind-early"].contains(word)).collect();
+    assert_eq!(queue, ["large", "behind", "behind-early"]);
+    let mut published: Vec<&str> = published.split(' ').collect();
+    published.sort_unstable();
+    let once = "again back behind behind-early behind-late beside huge keyless-before keyless-early keyless-late large \
+                marked sent unmarked unread";
+    assert_eq!(published.join(" "), once);
+    assert!(outbox.records().iter().all(|record| record.header("eventType").is_none()));
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_state_of_a_plain_table_survives_an_upgrade_and_a_rollback() {
+    upgrade_and_roll_back(INTEGER, false, false, 1);
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_state_survives_with_a_relay_that_does_not_own_the_schema() {
+    upgrade_and_roll_back(INTEGER, true, false, 1);
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_state_survives_with_a_message_id_beside_the_primary_key() {
+    upgrade_and_roll_back(&format!("{INTEGER}, message_id uuid not null default gen_random_uuid()"), true, false, 1);
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_receipts_of_a_table_without_an_integer_id_survive() {
+    upgrade_and_roll_back("id uuid primary key default gen_random_uuid()", true, false, 1);
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_state_survives_with_shards_and_a_row_filter() {
+    upgrade_and_roll_back(INTEGER, false, true, 2);
+}
