@@ -90,7 +90,8 @@ impl Trial {
             return self.sql.execute(&format!("alter table {table} attach partition {relative} for values {bounds}"));
         }
         self.settle();
-        if self.outbox().is_sharded {
+        // Child tables work neither with shards nor in a relay for several tables.
+        if self.outbox().is_sharded || self.outbox().tables.len() > 1 {
             return;
         }
         self.sql.execute(&format!("create table {relative} () inherits ({table})"));

@@ -11,22 +11,26 @@ use crate::kit::*;
 /// A connector's slot, which has the name of its publication.
 struct Connector {
     slot: String,
+    tables: &'static [&'static str],
     is_running: bool,
 }
 
 impl Trial {
     pub fn take_over(&mut self, moment: Moment, kind: Connectors) {
         let tables = self.outbox().tables;
-        let groups: Vec<&[&str]> = match kind {
+        let groups: Vec<&'static [&'static str]> = match kind {
             Connectors::OneForAll | Connectors::Crashed => vec![tables],
             Connectors::OnePerTable => tables.chunks(1).collect(),
             Connectors::FirstTableOnly => vec![&tables[..1]],
         };
-        let create = |tables: &[&str]| {
+        let create = |tables: &'static [&'static str]| {
             let slot = format!("connector_{}", tables[0]);
-            self.sql.execute(&format!("create publication {slot} for table {}", tables.join(", ")));
+            self.sql.execute(&format!(
+                "create publication {slot} for table {} with (publish = 'insert')",
+                tables.join(", ")
+            ));
             self.sql.execute(&format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
-            Connector { slot, is_running: kind != Connectors::Crashed }
+            Connector { slot, tables, is_running: kind != Connectors::Crashed }
         };
         let mut connectors: Vec<Connector> = groups.into_iter().map(create).collect();
         if moment == Moment::Running {
@@ -37,15 +41,14 @@ impl Trial {
         self.stop();
         self.work(&connectors);
 
-        let mut exit = 0;
-        for index in 0..connectors.len() {
-            exit = self.take_over_slots(&mut connectors, index..index + 1);
-            if exit != 0 {
-                break;
-            }
-        }
-        if exit != 0 {
+        // In every other step, one command names all slots and their tables.
+        let is_complete = match self.steps_taken % 2 {
+            0 => (0..connectors.len()).all(|index| self.take_over_slots(&mut connectors, Some(index))),
+            _ => self.take_over_slots(&mut connectors, None),
+        };
+        if !is_complete {
             self.ledger.give_up(tables);
+            self.run(Shell::OfRelay, "teardown --yes", &[0]);
             self.run(Shell::OfRelay, "setup", &[0]);
         } else if kind == Connectors::Crashed {
             // Nobody else will publish the rows in the connector's slot.
@@ -62,9 +65,15 @@ impl Trial {
         }
     }
 
-    /// Runs `take-over` while the application writes, and stops the connectors when it asks for that.
-    fn take_over_slots(&mut self, connectors: &mut [Connector], chosen: std::ops::Range<usize>) -> i32 {
-        let slots: Vec<&str> = connectors[chosen.clone()].iter().map(|connector| connector.slot.as_str()).collect();
+    /// Runs `take-over` for one connector or for all while the application writes, and stops them when it asks for
+    /// that. Returns whether it succeeded.
+    fn take_over_slots(&mut self, connectors: &mut [Connector], only: Option<usize>) -> bool {
+        let chosen = only.map_or(0..connectors.len(), |index| index..index + 1);
+        let argument = |Connector { slot, tables, .. }: &Connector| match only {
+            Some(_) => slot.clone(),
+            None => format!("{slot}=public.{}", tables.join(",public.")),
+        };
+        let slots: Vec<String> = connectors[chosen.clone()].iter().map(argument).collect();
         let arguments = format!("take-over {} --timeout 20s", slots.join(" "));
         let command = self.walpost(Shell::OfRelay, &arguments).spawn();
         self.wait("the end of take-over", |trial| {
@@ -75,7 +84,8 @@ impl Trial {
             pace(Instant::now() + Duration::from_millis(500));
             !command.is_running()
         });
-        self.end(&command, &arguments, &[0, 75, REFUSALS[0], REFUSALS[1]]).code
+        // Earlier releases take only one slot, and exit with 2.
+        self.end(&command, &arguments, &[0, 2, 75, REFUSALS[0], REFUSALS[1]]).code == 0
     }
 
     /// The application writes, and the running connectors publish.

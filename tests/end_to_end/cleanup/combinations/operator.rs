@@ -118,7 +118,10 @@ impl Trial {
 
     pub fn replay(&mut self, shell: Shell) {
         self.wait_streaming();
-        self.run(shell, "replay --all --yes", &DONE_OR_DECLINED);
+        if self.run(shell, "replay --all --yes", &DONE_OR_DECLINED).code == 75 {
+            self.catch_up();
+            self.run(shell, "replay --all --yes", &DONE_OR_DECLINED);
+        }
         // A replay publishes rows without issuing receipts.
         let tables = self.outbox().tables;
         self.ledger.of_tables(tables).filter(|entry| entry.duty != Duty::Publish).for_each(|it| it.may_stay = true);
@@ -137,6 +140,10 @@ impl Trial {
         if self.run(Shell::OfRelay, "teardown --yes", &DONE_OR_DECLINED).code != 0 {
             self.stop();
             self.wait("the teardown", |trial| trial.run(Shell::OfRelay, "teardown --yes", &[0, 75]).code == 0);
+        }
+        // A relay does not notice that its shards are gone for good.
+        if self.outbox().is_sharded {
+            self.stop();
         }
         (self.outbox().has_run, self.outbox().is_sharded) = (false, false);
     }

@@ -198,7 +198,8 @@ impl Trial {
         self.wait(&format!("the end of {name}"), |_| !process.is_running());
         let code = process.exit_code().expect("it has ended");
         let output = CommandOutput { code, stdout: process.stdout(), stderr: process.log() };
-        let reason = if code == 0 { "" } else { output.stderr.lines().rfind(|it| it.contains("error")).unwrap_or("") };
+        let reason =
+            if code == 0 { "" } else { output.stderr.lines().rfind(|it| it.starts_with("walpost:")).unwrap_or("") };
         self.note(&format!("    {name}: {code} {reason:.400}"));
         if !codes.contains(&code) {
             self.fail(&format!("{name} ended with {code}: {}{}", output.stdout, process.log_tail()));
