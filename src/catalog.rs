@@ -71,6 +71,12 @@ pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
     })
 }
 
+/// Returns how far the server's clock is ahead of the local one. A delayed response makes the result lower.
+pub async fn clock_ahead_ms(client: &Client) -> Result<i64, QueryError> {
+    let server: i64 = query::read(client, "the server's clock").one(statement!(catalog, clock), &[]).await?;
+    Ok(server - jiff::Timestamp::now().as_millisecond())
+}
+
 /// Returns whether the schema `walpost` has this table and the role can see it.
 pub(crate) async fn has_own_table(client: &Client, name: &str) -> Result<bool, QueryError> {
     query::read(client, "the tables of schema walpost").one(statement!(catalog, schema_table), &[&name]).await

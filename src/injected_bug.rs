@@ -46,6 +46,10 @@ bugs! {
     MovesAPartitionInFlight,
     /// A producer does not open a partition that another producer has opened.
     TrustsAnotherProducersOpening,
+    /// A producer gets records before it has reached a broker.
+    TrustsAnUnconnectedProducer,
+    /// A producer gets records although it has reached another cluster.
+    TrustsAnyCluster,
     /// A successful report without an offset is treated as a delivery.
     TrustsNoOffset,
     /// A record that may or may not have been stored is treated as delivered.

@@ -5,6 +5,7 @@
 //!  sink         ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
 //!  producer     one librdkafka producer, with its `topic_handles` and `delivery_poller`
 //!  worker       a thread for blocking requests: `metadata_worker` (which uses `admin_client`) and `read_back`
+//!  cluster      the cluster that every client of a sink must reach
 //!  refusal      the meaning of each error code, and its remedy (with `admin_commands`)
 //!  properties   librdkafka's settings
 //!  credentials  creation of all clients, and renewal of their credentials; `login` explains a rejected login
@@ -21,6 +22,7 @@ use crate::message::router::Record;
 pub mod admin_client;
 pub mod admin_commands;
 pub mod client;
+pub mod cluster;
 mod contact;
 mod context;
 mod creation;

@@ -287,6 +287,9 @@ tests:
       - {series: 'walpost_messages_failed_total{job="walpost", instance="a:9464", reason="null_key"}', values: "0+40x60"}
       - {series: 'walpost_messages_published_total{job="walpost", instance="b:9464"}', values: "0+9990x60"}
       - {series: 'walpost_messages_failed_total{job="walpost", instance="b:9464", reason="too_large"}', values: "0+10x60"}
+      # Kafka loses records of one relay.
+      - {series: 'walpost_kafka_records_lost_total{job="walpost", instance="a:9464"}', values: "0x60"}
+      - {series: 'walpost_kafka_records_lost_total{job="walpost", instance="b:9464"}', values: "0x30 100x29"}
       # Across both topics, 2% of the events take up to 30 seconds on one relay, and 0.5% on another.
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="orders", le="10"}', values: "0+900x60"}
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="orders", le="30"}', values: "0+920x60"}
@@ -306,6 +309,7 @@ tests:
         eval_time: 45m
         exp_samples:
           - {labels: '{alertname="WalpostMessagesFail", instance="a:9464"}', value: 1}
+          - {labels: '{alertname="WalpostKafkaLostRecords", instance="b:9464"}', value: 1}
           - {labels: '{alertname="WalpostSlow", instance="c:9464"}', value: 1}
           - {labels: '{alertname="WalpostUnsteady", instance="e:9464", target="postgres"}', value: 1}
 

@@ -172,6 +172,10 @@ SELECT (SELECT system_identifier::text FROM pg_control_system()),
        current_database()::text,
        (SELECT oid FROM pg_database WHERE datname = current_database())
 
+-- name: clock
+-- Returns the server's time in milliseconds since 1970.
+SELECT (extract(epoch FROM clock_timestamp()) * 1000)::int8
+
 -- name: estimated_rows
 -- Returns the planner's estimate of the rows in a table and its partitions, or null if none has been analyzed. $1 the
 -- table's oid.

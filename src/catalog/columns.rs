@@ -122,7 +122,7 @@ pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<Stri
 /// The remedy for the columns that [`not_sent`] returns.
 pub const PLAIN_COLUMN: &str = "map a column that is not generated, and set its value in the INSERT";
 
-/// Returns a diagnosis if the table lacks globally unique message ids. With several tables, the read-back needs them to
+/// Returns a diagnosis if the table lacks globally unique message ids. With several tables, consumers need them to
 /// recognize duplicates.
 pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis> {
     let mapping = mapping(config, table).ok()?;

@@ -348,11 +348,15 @@ pub static SETTINGS: &[Setting] = &[
     .default("debezium"),
     header!(
         id,
-        "The name of the header that contains the message id. walpost needs this header to avoid duplicates (see \
-         read_back), to mark or delete published rows, and for `walpost replay`"
+        "The name of the header that contains the message id. walpost needs this header to mark or delete \
+         published rows, and for `walpost replay`"
     ),
     header!(event_type, "The name of the header that contains the event type"),
-    header!(token, "The name of the header that contains the row's position in the replication stream"),
+    header!(
+        token,
+        "The name of the header that contains the row's position in the replication stream. walpost needs this header \
+         to avoid duplicates (see read_back)"
+    ),
     header!(created_at, "The name of the header that contains the row's creation time"),
     header!(origin, "The name of the header that marks recovered, backfilled, replayed and retried records"),
     Setting::new(

@@ -3,20 +3,24 @@
 
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs as _};
+use std::str::FromStr;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rdkafka::admin::{AdminOptions, OwnedResourceSpecifier, ResourceSpecifier};
+use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
 use crate::config::{Config, TopicsCreate};
 use crate::diagnosis::Diagnosis;
+use crate::kafka::cluster::KnownCluster;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::metadata::{ClusterIdentity, TopicHealthReport, TopicInfo, UnderMinIsr, topics_by_name};
-use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
+use crate::kafka::metadata::{
+    ClusterIdentity, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr, topics_by_name,
+};
+use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
 use crate::kafka::{InvalidKafkaSettings, contact, creation, properties, worker};
 
@@ -29,6 +33,7 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
+const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const RETRY_EVERY: Duration = Duration::from_millis(50);
 /// The maximum number of brokers whose advertised addresses are checked.
 const BROKERS_MAX: usize = 20;
@@ -48,25 +53,27 @@ pub struct ClusterOverview {
 pub struct AdminClient {
     client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
     config: Config,
+    /// Once this is known, a request to another cluster fails.
+    cluster: Arc<KnownCluster>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl AdminClient {
-    pub(super) fn open(config: &Config) -> KafkaResult<AdminClient> {
+    pub(super) fn open(config: &Config, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
         let client = Credentials::of(config)?.open(properties::admin(config), LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
-        Ok(AdminClient { client, config: config.clone(), runtime })
+        Ok(AdminClient { client, config: config.clone(), cluster, runtime })
     }
 
     /// Creates a client for a command. This does not wait for a broker.
     pub fn alone(config: &Config) -> Result<AdminClient, InvalidKafkaSettings> {
-        Ok(AdminClient::open(config)?)
+        Ok(AdminClient::open(config, Arc::default())?)
     }
 
-    /// Replaces the client after a request without a response. A client can hang forever once a broker has frozen.
+    /// Replaces the client and its connections. A client can hang forever once a broker has frozen.
     pub(super) fn reconnect(&mut self) {
-        if let Ok(fresh) = AdminClient::open(&self.config) {
+        if let Ok(fresh) = AdminClient::open(&self.config, self.cluster.clone()) {
             std::mem::replace(self, fresh).close_in_background();
         }
     }
@@ -82,12 +89,24 @@ impl AdminClient {
         }
     }
 
-    fn metadata(&self, topic: Option<&str>) -> KafkaResult<Metadata> {
-        self.client.inner().fetch_metadata(topic, REQUEST_TIMEOUT)
+    fn metadata(&self, topic: Option<&str>) -> Result<Metadata, TopicProblem> {
+        let client = self.client.inner();
+        let until = Instant::now() + REQUEST_TIMEOUT;
+        let check = |timeout| {
+            self.cluster.check(client, timeout).map_err(|other| TopicProblem::new(OTHER_CLUSTER, other.reason))
+        };
+        // The request may create the topic, so the cluster is checked before it, too.
+        check(REQUEST_TIMEOUT / 2)?;
+        let metadata = client.fetch_metadata(topic, until.saturating_duration_since(Instant::now()))?;
+        check(Duration::ZERO).map(|()| metadata)
     }
 
+    /// Returns the cluster's identity. After the first response, this client accepts no other cluster.
     pub fn cluster(&self) -> Result<ClusterIdentity, String> {
-        Ok(ClusterIdentity::of(self.client.inner(), &self.metadata(None).map_err(|error| error.to_string())?))
+        let metadata = self.metadata(None).map_err(|problem| problem.text)?;
+        let identity = ClusterIdentity::of(self.client.inner(), &metadata);
+        self.cluster.learn(&identity.id, &metadata);
+        Ok(identity)
     }
 
     /// Describes the cluster. Fails with the latest connection error, if there is one. The error has a remedy only if
@@ -124,24 +143,38 @@ impl AdminClient {
     pub(super) fn add_settings(&self, topics: &mut BTreeMap<Arc<str>, TopicInfo>) {
         for names in Vec::from_iter(topics.keys().cloned()).chunks(SETTINGS_BATCH) {
             for (name, settings) in self.settings(names.iter().map(|name| &**name)) {
-                topics.entry(name.into()).and_modify(|it| (it.max_message_bytes, it.min_insync_replicas) = settings);
+                topics.entry(name.into()).and_modify(|info| {
+                    info.max_message_bytes = setting(&settings, "max.message.bytes");
+                    info.min_insync_replicas = setting(&settings, MIN_INSYNC_REPLICAS);
+                    info.unclean_election = setting(&settings, UNCLEAN_ELECTION) == Some(true);
+                });
             }
         }
     }
 
-    /// Returns `max.message.bytes` and `min.insync.replicas` of the topics that report them.
-    fn settings<'a>(&self, topics: impl Iterator<Item = &'a str>) -> BTreeMap<String, (Option<usize>, Option<usize>)> {
-        let resources = Vec::from_iter(topics.map(ResourceSpecifier::Topic));
-        if resources.is_empty() {
-            return BTreeMap::new();
-        }
-        let described = self.runtime.block_on(self.client.describe_configs(&resources, &options(SETTINGS_TIMEOUT)));
-        let settings = described.unwrap_or_default().into_iter().flatten().filter_map(|resource| {
+    /// Returns the settings of the topics that report them.
+    fn settings<'a>(&self, topics: impl Iterator<Item = &'a str>) -> BTreeMap<String, ConfigResource> {
+        let described = self.describe_settings(&Vec::from_iter(topics.map(ResourceSpecifier::Topic)));
+        let settings = described.into_iter().filter_map(|resource| {
             let OwnedResourceSpecifier::Topic(name) = &resource.specifier else { return None };
-            let number = |setting: &str| resource.get(setting)?.value.as_ref()?.parse().ok();
-            Some((name.clone(), (number("max.message.bytes"), number("min.insync.replicas"))))
+            Some((name.clone(), resource))
         });
         settings.collect()
+    }
+
+    fn describe_settings(&self, resources: &[ResourceSpecifier<'_>]) -> Vec<ConfigResource> {
+        if resources.is_empty() {
+            return Vec::new();
+        }
+        let described = self.runtime.block_on(self.client.describe_configs(resources, &options(SETTINGS_TIMEOUT)));
+        described.unwrap_or_default().into_iter().flatten().collect()
+    }
+
+    /// Returns whether [`UNCLEAN_ELECTION`] is known to be on for topics that do not set it.
+    pub fn defaults_to_unclean_election(&self) -> bool {
+        let broker = self.metadata(None).ok().and_then(|metadata| Some(metadata.brokers().first()?.id()));
+        let described = self.describe_settings(broker.map(ResourceSpecifier::Broker).as_slice());
+        described.iter().any(|settings| setting(settings, UNCLEAN_ELECTION) == Some(true))
     }
 
     /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or
@@ -202,15 +235,24 @@ impl AdminClient {
             TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
             TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
         };
-        let client = self.client.inner();
-        let shape = (partitions, replication);
-        let results =
-            creation::create_topics(client, names, shape, &self.config.topics.config, validate_only, REQUEST_TIMEOUT)?;
-        for (topic, _) in results.iter().filter(|(_, result)| result.is_ok() && !validate_only) {
-            tracing::info!(topic, partitions, replication, "created the topic {topic:?}");
+        let create = |settings: &BTreeMap<String, String>| {
+            let shape = (partitions, replication);
+            let results =
+                creation::create_topics(self.client.inner(), names, shape, settings, validate_only, REQUEST_TIMEOUT)?;
+            for (topic, _) in results.iter().filter(|(_, result)| result.is_ok() && !validate_only) {
+                tracing::info!(topic, partitions, replication, "created the topic {topic:?}");
+            }
+            let mut problems = results.into_iter().filter_map(|(_, result)| result.err());
+            problems.find(|problem| problem.code != Code::TopicAlreadyExists).map_or(Ok(()), Err)
+        };
+        let configured = &self.config.topics.config;
+        let mut safe = configured.clone();
+        safe.entry(UNCLEAN_ELECTION.to_owned()).or_insert_with(|| "false".to_owned());
+        match create(&safe) {
+            // Some hosted services do not let clients choose this setting, and their error codes differ.
+            Err(problem) if safe != *configured && is_refused_setting(problem.code) => create(configured),
+            result => result,
         }
-        let mut problems = results.into_iter().filter_map(|(_, result)| result.err());
-        problems.find(|problem| problem.code != Code::TopicAlreadyExists).map_or(Ok(()), Err)
     }
 
     /// Succeeds if the topic does not exist.
@@ -224,19 +266,32 @@ impl AdminClient {
 
     /// Checks the health of these topics. The check uses a new client, because this one may hang like the producer.
     pub(super) fn probe(&self, names: &[Arc<str>]) -> TopicHealthReport {
-        let Ok(fresh) = AdminClient::open(&self.config) else { return TopicHealthReport::default() };
+        let Ok(fresh) = AdminClient::open(&self.config, self.cluster.clone()) else {
+            return TopicHealthReport::default();
+        };
         let metadata = fresh.metadata(None).ok().filter(|metadata| !metadata.brokers().is_empty());
         let Some(topics) = metadata.as_ref().map(topics_by_name) else { return TopicHealthReport::default() };
         let mut found = Vec::from_iter(names.iter().filter_map(|name| topics.get(&**name)));
         found.sort_by_key(|topic| topic.partitions().iter().all(|it| it.isr().len() >= it.replicas().len()));
         let settings = fresh.settings(found.iter().take(PROBED_TOPICS_MAX).map(|topic| topic.name()));
-        let under_min_isr = found.iter().filter_map(|topic| UnderMinIsr::find(topic, settings.get(topic.name())?.1?));
+        let under_min_isr = found
+            .iter()
+            .filter_map(|topic| UnderMinIsr::find(topic, setting(settings.get(topic.name())?, MIN_INSYNC_REPLICAS)?));
         TopicHealthReport {
+            reachable: true,
             healthy: found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok()),
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),
             under_min_isr: under_min_isr.max_by_key(UnderMinIsr::is_certain),
         }
     }
+}
+
+fn is_refused_setting(code: Code) -> bool {
+    matches!(code, Code::InvalidConfig | Code::PolicyViolation | Code::InvalidRequest)
+}
+
+fn setting<T: FromStr>(settings: &ConfigResource, name: &str) -> Option<T> {
+    settings.get(name)?.value.as_ref()?.to_lowercase().parse().ok()
 }
 
 fn options(timeout: Duration) -> AdminOptions {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::Config;
+use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
 use crate::kafka::metadata_worker;
@@ -30,10 +31,9 @@ pub trait Client: Send {
 pub trait RecordProducer: Send {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code>;
 
-    /// Returns false while the producer is still being created in the background.
-    fn has_started(&self) -> bool {
-        true
-    }
+    /// Returns the id of the cluster that the producer has reached, or `None` until a broker has responded. The id is
+    /// empty for compatible brokers that have none. A producer that reaches another cluster later gets a fatal error.
+    fn cluster_id(&self) -> Option<&str>;
 
     /// Returns the producer's fatal error, if it has one. After such an error, nothing more can be sent.
     fn fatal_error(&self) -> Option<Code>;
@@ -54,6 +54,7 @@ pub trait RecordProducer: Send {
 pub struct LibrdkafkaClient {
     config: Arc<Config>,
     has_producer: Cell<bool>,
+    cluster: Arc<KnownCluster>,
     mailbox: Arc<Mailbox>,
     metadata: WorkerHandle<MetadataRequest>,
     tails: TailReader,
@@ -61,12 +62,14 @@ pub struct LibrdkafkaClient {
 
 impl LibrdkafkaClient {
     pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> KafkaResult<LibrdkafkaClient> {
+        let cluster = Arc::<KnownCluster>::default();
         Ok(LibrdkafkaClient {
             config: config.clone(),
             has_producer: Cell::new(false),
             mailbox: mailbox.clone(),
-            metadata: metadata_worker::start(config, mailbox.clone())?,
-            tails: TailReader::start(config, mailbox.clone())?,
+            metadata: metadata_worker::start(config, cluster.clone(), mailbox.clone())?,
+            tails: TailReader::start(config, cluster.clone(), mailbox.clone())?,
+            cluster,
         })
     }
 }
@@ -74,7 +77,7 @@ impl LibrdkafkaClient {
 impl Client for LibrdkafkaClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         let background = self.has_producer.replace(true);
-        Ok(Box::new(Producer::start(&self.config, kind, generation, &self.mailbox, background)?))
+        Ok(Box::new(Producer::start(&self.config, kind, generation, &self.cluster, &self.mailbox, background)?))
     }
 
     fn request(&self, request: MetadataRequest) {

@@ -20,7 +20,7 @@ use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
-use crate::kafka::refusal::code_of;
+use crate::kafka::refusal::{OTHER_CLUSTER, code_of};
 use crate::kafka::repeats::RepeatFilter;
 use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
@@ -34,8 +34,10 @@ pub struct ReportingContext {
     is_event_hubs: bool,
     /// While new credentials are tried, this lowers the log level to debug. Errors are still reported.
     pub quiet: AtomicBool,
-    /// This silences the errors that a purge causes.
-    pub purging: AtomicBool,
+    /// This silences the errors that a purge causes, and those of an additional producer that has no records yet.
+    pub muted: AtomicBool,
+    /// Whether the producer has reached a second cluster, whose acknowledgements do not count.
+    pub has_changed_cluster: AtomicBool,
     /// The names that returned records share. This saves memory, because the whole window is returned after an outage.
     names: Mutex<InternedNames>,
     warnings: Mutex<RepeatFilter>,
@@ -53,7 +55,8 @@ impl ReportingContext {
             credentials: credentials.clone(),
             is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
             quiet: AtomicBool::new(false),
-            purging: AtomicBool::new(false),
+            muted: AtomicBool::new(false),
+            has_changed_cluster: AtomicBool::new(false),
             names: Mutex::default(),
             warnings: Mutex::default(),
             next_without_offset: (AtomicI32::new(0), AtomicI64::new(-1)),
@@ -129,20 +132,24 @@ impl ReportingContext {
 impl ClientContext for ReportingContext {
     fn log(&self, level: Level, facility: &str, text: &str) {
         let text = without_secrets(text);
+        // librdkafka bootstraps again when all brokers are down, and only warns if it then finds another cluster.
+        if facility == "CLUSTERID" && matches!(level, Level::Warning) {
+            self.has_changed_cluster.store(true, Relaxed);
+        }
         // The gapless guarantee is used knowingly, and a cluster that has just started needs several requests for an
         // id.
         let expected = text.contains("enable.gapless.guarantee is experimental") || facility == "GETPID";
         // librdkafka reports a connection that the broker closed only here, and not at all if it was idle.
         let is_disconnect =
             facility == "FAIL" && matches!(level, Level::Info | Level::Warning) && text.contains("Disconnected");
-        if is_disconnect && !self.purging.load(Relaxed) {
+        if is_disconnect && !self.muted.load(Relaxed) {
             let without_thread =
                 text.split_once("]: ").filter(|_| text.starts_with("[thrd:")).map_or(&*text, |(_, rest)| rest);
             // The rest is librdkafka's guess at the cause.
             let (connection, _) = without_thread.split_once("Disconnected").unwrap_or_default();
             self.mailbox.put(|inbox| inbox.disconnect = Some(format!("{connection}Disconnected")));
         }
-        let is_silenced = expected || is_disconnect || self.quiet.load(Relaxed) || self.purging.load(Relaxed);
+        let is_silenced = expected || is_disconnect || self.quiet.load(Relaxed) || self.muted.load(Relaxed);
         match if is_silenced { Level::Info } else { level } {
             Level::Debug => tracing::trace!(target: "librdkafka", facility, "{text}"),
             Level::Notice | Level::Info => tracing::debug!(target: "librdkafka", facility, "{text}"),
@@ -153,7 +160,7 @@ impl ClientContext for ReportingContext {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        if self.purging.load(Relaxed) {
+        if self.muted.load(Relaxed) {
             return;
         }
         let code = code_of(&error);
@@ -177,6 +184,12 @@ impl ProducerContext for ReportingContext {
 
     fn delivery(&self, result: &DeliveryResult<'_>, ticket: usize) {
         match result {
+            Ok(message) if self.has_changed_cluster.load(Relaxed) => {
+                let report = FailedReport::new(self.generation, ticket, OTHER_CLUSTER, self.record_of(message));
+                let detail = Some("the producer has reached another cluster".to_owned());
+                self.mailbox
+                    .put(|inbox| inbox.failed.push(FailedReport { detail, possibly_persisted: true, ..report }));
+            }
             Ok(message) => {
                 let offset = self.real_offset(message.partition(), message.offset());
                 // SAFETY: the message is alive for the whole call.

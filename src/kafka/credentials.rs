@@ -50,7 +50,7 @@ pub struct AuthenticatedClient<T> {
 impl<T> AuthenticatedClient<T> {
     /// Whether a new client would use other credentials.
     pub fn is_outdated(&self) -> bool {
-        self.version != self.credentials.version.load(Relaxed)
+        self.version != self.credentials.version()
     }
 }
 
@@ -93,7 +93,7 @@ impl Credentials {
         create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
     ) -> KafkaResult<AuthenticatedClient<T>> {
         // The version is read before the files. If they change in between, the client is only replaced once too often.
-        let version = self.version.load(Relaxed);
+        let version = self.version();
         Ok(AuthenticatedClient { version, ..self.open_with(&self.files(), settings, create)? })
     }
 
@@ -109,6 +109,11 @@ impl Credentials {
         // SAFETY: `AuthenticatedClient` never gives up the client, and drops the subscription first.
         let subscription = self.tokens.as_ref().map(|tokens| unsafe { tokens.subscribe(client.native()) });
         Ok(AuthenticatedClient { _subscription: subscription, client, credentials: self.clone(), version: u64::MAX })
+    }
+
+    /// Returns a number that changes when new clients would use other credentials.
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Relaxed)
     }
 
     /// Notes a rejected login, after which changed files are tried again immediately.

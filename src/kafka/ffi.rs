@@ -1,6 +1,6 @@
 //! Shared helpers for the parts of librdkafka that the `rdkafka` crate does not wrap.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_void};
 use std::ptr;
 use std::time::Duration;
 
@@ -84,6 +84,13 @@ pub unsafe fn string(text: *const c_char) -> Option<String> {
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
 }
 
+/// # Safety
+///
+/// `data` must be null, or have `size` bytes that are alive for 'm.
+pub unsafe fn bytes<'m>(data: *const c_void, size: usize) -> Option<&'m [u8]> {
+    (!data.is_null()).then(|| unsafe { std::slice::from_raw_parts(data.cast(), size) })
+}
+
 /// A header's name and value.
 pub type RawHeader<'m> = (&'m [u8], Option<&'m [u8]>);
 
@@ -102,7 +109,6 @@ pub unsafe fn headers<'m>(message: *const native::rd_kafka_message_t) -> impl It
         let mut value = ptr::null();
         let mut size = 0;
         native::rd_kafka_header_get_all(ptr::NonNull::new(list)?.as_ptr(), index, &mut name, &mut value, &mut size);
-        let value = (!value.is_null()).then(|| std::slice::from_raw_parts(value.cast::<u8>(), size));
-        (!name.is_null()).then(|| (CStr::from_ptr(name).to_bytes(), value))
+        (!name.is_null()).then(|| (CStr::from_ptr(name).to_bytes(), bytes(value, size)))
     })
 }

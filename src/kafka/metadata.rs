@@ -8,7 +8,11 @@ use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::metadata::{Metadata, MetadataTopic};
 
+use crate::kafka::cluster;
 use crate::kafka::refusal::TopicProblem;
+
+/// The setting of topics and brokers that lets a replica become the leader although it lacks acknowledged records.
+pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 
 /// A request to the metadata worker.
 #[derive(Debug)]
@@ -39,9 +43,7 @@ pub struct ClusterIdentity {
 impl ClusterIdentity {
     /// `metadata` must have come from this client, which then knows the id.
     pub(super) fn of(client: &Client<impl ClientContext>, metadata: &Metadata) -> ClusterIdentity {
-        let id = client.fetch_cluster_id(Duration::from_secs(10)).unwrap_or_default();
-        // A mock broker has a new id in each process, which would look like another cluster.
-        let id = if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id };
+        let id = cluster::reported_id(client, Duration::from_secs(10)).unwrap_or_default();
         ClusterIdentity { id, brokers: metadata.brokers().len() }
     }
 }
@@ -56,6 +58,8 @@ pub struct TopicInfo {
     /// This is `None` if the topic's settings cannot be read.
     pub max_message_bytes: Option<usize>,
     pub min_insync_replicas: Option<usize>,
+    /// Whether [`UNCLEAN_ELECTION`] is known to be on, for the topic or as the brokers' default.
+    pub unclean_election: bool,
 }
 
 impl TopicInfo {
@@ -77,6 +81,7 @@ impl TopicInfo {
             replication: topic.partitions().iter().map(|partition| partition.replicas().len()).min().unwrap_or(0),
             max_message_bytes: None,
             min_insync_replicas: None,
+            unclean_election: false,
         })
     }
 }
@@ -84,6 +89,8 @@ impl TopicInfo {
 /// What a new client has found out about the topics with records in flight. The default means that no broker responded.
 #[derive(Debug, Default)]
 pub struct TopicHealthReport {
+    /// Whether a broker of the sink's cluster responded.
+    pub reachable: bool,
     /// Whether all topics exist and have leaders.
     pub healthy: bool,
     pub missing: Option<Arc<str>>,

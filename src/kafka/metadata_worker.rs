@@ -8,9 +8,10 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
+use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataWorkerReply as Response, TopicInfo};
-use crate::kafka::refusal::{TopicProblem, is_unreachable};
+use crate::kafka::refusal::{TopicProblem, is_denied, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
@@ -23,14 +24,17 @@ const EXPLAINED_MAX: usize = 50;
 /// The state of the thread that responds to metadata requests.
 struct MetadataWorker {
     admin: AdminClient,
+    /// Whether the client was replaced for the current batch of requests.
+    is_reconnected: bool,
     mailbox: Arc<Mailbox>,
     known: BTreeMap<Arc<str>, TopicInfo>,
     creates_topics: bool,
 }
 
-pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<WorkerHandle<Request>> {
+pub fn start(config: &Config, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<WorkerHandle<Request>> {
     let creates_topics = config.topics.create != TopicsCreate::Never;
-    let worker = MetadataWorker { admin: AdminClient::open(config)?, mailbox, known: BTreeMap::new(), creates_topics };
+    let admin = AdminClient::open(config, cluster)?;
+    let worker = MetadataWorker { admin, is_reconnected: false, mailbox, known: BTreeMap::new(), creates_topics };
     WorkerHandle::spawn("kafka-metadata", move |requests| worker.serve(requests))
 }
 
@@ -41,6 +45,7 @@ impl MetadataWorker {
             |batch: &[Request], next: &Request| matches!((&batch[0], next), (Request::Topic(_), Request::Topic(_)));
         while let Some(batch) = requests.next_batch(refresh_at - Instant::now(), fits) {
             self.admin.reconnect_if_outdated();
+            self.is_reconnected = false;
             if batch.is_empty() {
                 refresh_at = Instant::now() + REFRESH_EVERY;
                 self.refresh_partition_counts();
@@ -63,7 +68,7 @@ impl MetadataWorker {
     fn load_topics(&mut self, mut names: Vec<Arc<str>>) {
         let mut reachable = false;
         if names.len() > 1
-            && let Ok(mut found) = self.admin.available_topics(&names)
+            && let Ok(mut found) = self.available_topics(&names, EXPLAINED_MAX)
         {
             self.admin.add_settings(&mut found);
             names.retain(|name| !found.contains_key(name));
@@ -80,7 +85,8 @@ impl MetadataWorker {
                 self.admin.start_creation(group);
             }
             for name in group {
-                let info = self.admin.ensure_topic(name);
+                let is_refused = |problem: &TopicProblem| is_denied(problem.code);
+                let info = self.ask(|admin| admin.ensure_topic(name), |info| info.as_ref().is_err_and(is_refused));
                 reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
                 self.respond_topic(name.clone(), info);
                 if !reachable {
@@ -94,7 +100,7 @@ impl MetadataWorker {
         if self.known.is_empty() {
             return;
         }
-        let found = self.admin.available_topics(&Vec::from_iter(self.known.keys().cloned()));
+        let found = self.available_topics(&Vec::from_iter(self.known.keys().cloned()), 0);
         if found.as_ref().is_err_and(|problem| is_unreachable(problem.code)) {
             self.admin.reconnect();
         }
@@ -104,6 +110,27 @@ impl MetadataWorker {
                 self.respond_topic(name, Ok(TopicInfo { partitions, ..known }));
             }
         }
+    }
+
+    /// The list of all topics omits those that are denied, so it is doubted if more than `missing_max` are missing.
+    fn available_topics(
+        &mut self,
+        names: &[Arc<str>],
+        missing_max: usize,
+    ) -> Result<BTreeMap<Arc<str>, TopicInfo>, TopicProblem> {
+        let is_short = |found: &BTreeMap<_, _>| found.len() + missing_max < names.len();
+        self.ask(|admin| admin.available_topics(names), |found| found.as_ref().is_ok_and(is_short))
+    }
+
+    /// Sends a request, and repeats it on a new connection if it seems to be denied. A broker may keep a connection open
+    /// after its token has expired, and deny all its requests.
+    fn ask<T>(&mut self, request: impl Fn(&AdminClient) -> T, seems_denied: impl Fn(&T) -> bool) -> T {
+        let response = request(&self.admin);
+        if !seems_denied(&response) || std::mem::replace(&mut self.is_reconnected, true) {
+            return response;
+        }
+        self.admin.reconnect();
+        request(&self.admin)
     }
 
     fn respond_topic(&mut self, name: Arc<str>, info: Result<TopicInfo, TopicProblem>) {

@@ -1,10 +1,12 @@
-//! One librdkafka producer. It can be created in the background, because librdkafka may resolve the brokers' names
-//! first (`client.dns.lookup`), and the relay's loop must not wait for the resolver.
+//! One librdkafka producer. It starts on another thread, which hands it over when a broker has responded. It can also be
+//! created there, because librdkafka may resolve the brokers' names first (`client.dns.lookup`), and the relay's loop
+//! must not wait for the resolver.
 
 use std::cell::{OnceCell, RefCell};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{Producer as _, PurgeConfig};
@@ -12,29 +14,67 @@ use rdkafka::producer::{Producer as _, PurgeConfig};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::RecordProducer;
+use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::delivery_poller::PolledProducer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties::{self, ProducerFailureMode};
+use crate::kafka::refusal::OTHER_CLUSTER;
 use crate::kafka::topic_handles::TopicHandles;
 use crate::kafka::worker;
 use crate::message::router::Record;
+
+/// The timeout of each step in the wait for a broker. A producer that is closed meanwhile ends after that step.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_EVERY: Duration = Duration::from_millis(50);
 
 /// A librdkafka producer, which may still be starting on another thread.
 pub struct Producer {
     generation: u32,
     mailbox: Arc<Mailbox>,
+    credentials: Arc<Credentials>,
+    credentials_version: u64,
     /// The channel disconnects without a value if creation fails.
     starting: Receiver<RunningProducer>,
+    /// The starting thread gives up when this is dropped.
+    _wanted: Arc<()>,
     running: OnceCell<RunningProducer>,
 }
 
-/// A producer that has started, with its topic handles.
+type Poller = AuthenticatedClient<PolledProducer<ReportingContext>>;
+
+/// A producer that has reached a cluster, with its topic handles.
 struct RunningProducer {
     /// The handles are declared first, so that they are dropped before their client.
     topics: RefCell<TopicHandles>,
-    poller: AuthenticatedClient<PolledProducer<ReportingContext>>,
+    poller: Poller,
+    cluster_id: String,
+}
+
+impl RunningProducer {
+    /// Waits until a broker has responded. Returns `None` if the producer is closed first.
+    fn connect(poller: Poller, known: &KnownCluster, wanted: &Weak<()>) -> Option<RunningProducer> {
+        let client = poller.producer().client();
+        let mut reached = known.reach(client, RESPONSE_TIMEOUT);
+        while reached.is_none() {
+            wanted.upgrade()?;
+            // Only a request shows that a cluster without an id has responded.
+            let has_responded = client.fetch_metadata(None, RESPONSE_TIMEOUT).is_ok();
+            reached = cluster::reported_id(client, Duration::ZERO).or_else(|| has_responded.then(String::new));
+            if reached.is_none() {
+                std::thread::sleep(RETRY_EVERY);
+            }
+        }
+        poller.producer().context().muted.store(false, Ordering::Relaxed);
+        // SAFETY: `RunningProducer` drops the handles first.
+        let topics = RefCell::new(unsafe { TopicHandles::of(client.native_ptr()) });
+        Some(RunningProducer { topics, cluster_id: reached?, poller })
+    }
+
+    fn has_changed_cluster(&self) -> bool {
+        self.poller.producer().context().has_changed_cluster.load(Ordering::Relaxed)
+    }
 }
 
 impl Producer {
@@ -42,38 +82,46 @@ impl Producer {
         config: &Config,
         kind: ProducerFailureMode,
         generation: u32,
+        cluster: &Arc<KnownCluster>,
         mailbox: &Arc<Mailbox>,
         background: bool,
     ) -> KafkaResult<Producer> {
         let settings = properties::producer(config, kind);
         let credentials = Credentials::of(config)?;
+        let credentials_version = credentials.version();
         let context = ReportingContext::new(config, &credentials, mailbox.clone(), generation);
-        let (started, starting) = mpsc::channel();
-        let create = move || -> KafkaResult<()> {
-            let poller = credentials.open(settings, |settings| {
+        // The relay is healthy even if an additional producer cannot connect.
+        let is_additional = matches!(kind, ProducerFailureMode::Gapless { is_additional: true, .. });
+        context.muted.store(is_additional, Ordering::Relaxed);
+        let opener = credentials.clone();
+        let mut create: Box<dyn FnOnce() -> KafkaResult<Poller> + Send> = Box::new(move || {
+            opener.open(settings, |settings| {
                 let producer = settings.create_with_context(context)?;
                 ReportingContext::report_throttling(&producer);
                 PolledProducer::start(producer)
-            })?;
-            // SAFETY: `RunningProducer` drops the handles first.
-            let topics = RefCell::new(unsafe { TopicHandles::of(poller.producer().client().native_ptr()) });
-            // If the producer was closed meanwhile, this drops it.
-            let _ = started.send(RunningProducer { topics, poller });
-            Ok(())
-        };
-        if background {
-            let mailbox = mailbox.clone();
-            worker::spawn("kafka-start", move || match create() {
-                Ok(()) => mailbox.put(|_| {}),
-                Err(error) => {
-                    tracing::warn!(%error, "could not create a Kafka producer; retrying");
-                    mailbox.put(|inbox| inbox.error = Some(Diagnosis::new(error.to_string(), "")));
-                }
-            })?;
-        } else {
-            create()?;
+            })
+        });
+        if !background {
+            let poller = create()?;
+            create = Box::new(move || Ok(poller));
         }
-        Ok(Producer { generation, mailbox: mailbox.clone(), starting, running: OnceCell::new() })
+        let (started, starting) = mpsc::channel();
+        let wanted = Arc::new(());
+        let (cluster, reports, is_wanted) = (cluster.clone(), mailbox.clone(), Arc::downgrade(&wanted));
+        worker::spawn("kafka-start", move || match create() {
+            Ok(poller) => {
+                // If the producer was closed meanwhile, this drops it.
+                let _ =
+                    RunningProducer::connect(poller, &cluster, &is_wanted).map(|running| started.send(running).is_ok());
+                reports.put(|_| {});
+            }
+            Err(error) => {
+                tracing::warn!(%error, "could not create a Kafka producer; retrying");
+                reports.put(|inbox| inbox.error = Some(Diagnosis::new(error.to_string(), "")));
+            }
+        })?;
+        let (mailbox, running) = (mailbox.clone(), OnceCell::new());
+        Ok(Producer { generation, mailbox, credentials, credentials_version, starting, _wanted: wanted, running })
     }
 
     fn running(&self) -> Result<&RunningProducer, TryRecvError> {
@@ -87,6 +135,7 @@ impl Producer {
 impl RecordProducer for Producer {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         match self.running() {
+            Ok(running) if running.has_changed_cluster() => Err(OTHER_CLUSTER),
             Ok(running) => running.topics.borrow_mut().produce(ticket, record, partition.cast_signed()),
             // This error makes the sink offer the record again.
             Err(TryRecvError::Empty) => Err(Code::QueueFull),
@@ -94,31 +143,32 @@ impl RecordProducer for Producer {
         }
     }
 
-    fn has_started(&self) -> bool {
-        self.running().is_ok()
+    fn cluster_id(&self) -> Option<&str> {
+        self.running().ok().map(|running| &*running.cluster_id)
     }
 
     fn fatal_error(&self) -> Option<Code> {
         match self.running() {
+            Ok(running) if running.has_changed_cluster() => Some(OTHER_CLUSTER),
             Ok(running) => running.poller.producer().client().fatal_error().map(|(code, _)| code),
             Err(error) => (error == TryRecvError::Disconnected).then_some(Code::Fail),
         }
     }
 
     fn is_outdated(&self) -> bool {
-        self.running().is_ok_and(|running| running.poller.is_outdated())
+        self.credentials_version != self.credentials.version()
     }
 
     fn purge_queue(&self) {
         let Ok(RunningProducer { poller, .. }) = self.running() else { return };
-        poller.producer().context().purging.store(true, Ordering::Relaxed);
+        poller.producer().context().muted.store(true, Ordering::Relaxed);
         // A blocking purge waits for each of librdkafka's threads, and one may be resolving a broker's name.
         poller.producer().purge(PurgeConfig::default().queue().non_blocking());
     }
 
     fn close(self: Box<Self>) {
         if let Ok(RunningProducer { poller, .. }) = self.running() {
-            poller.producer().context().purging.store(true, Ordering::Relaxed);
+            poller.producer().context().muted.store(true, Ordering::Relaxed);
         }
         let generation = self.generation;
         let mailbox = self.mailbox.clone();

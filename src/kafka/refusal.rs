@@ -5,8 +5,11 @@
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::cluster::OTHER_CLUSTER_REMEDY;
 
 pub const TOO_LARGE: &str = "too_large";
+/// The error of a client that has reached another cluster than the sink's.
+pub const OTHER_CLUSTER: Code = Code::Conflict;
 /// The broker's message for the valid records of a rejected batch contains this text.
 const PART_OF_A_BATCH: &str = "part of a batch which had";
 
@@ -72,7 +75,8 @@ pub fn is_denied(code: Code) -> bool {
 }
 
 pub fn is_unreachable(code: Code) -> bool {
-    matches!(code, Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve)
+    code == OTHER_CLUSTER
+        || matches!(code, Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve)
 }
 
 fn is_unsupported(code: Code) -> bool {
@@ -143,6 +147,7 @@ impl TopicProblem {
                  rejects timestamps further from its broker's time than message.timestamp.after.max.ms and \
                  message.timestamp.before.max.ms allow"
             ),
+            (_, OTHER_CLUSTER) => OTHER_CLUSTER_REMEDY.to_owned(),
             (_, Code::PolicyViolation) => format!("change the broker's policy for {topic:?}, or the record"),
             (_, Code::UnsupportedForMessageFormat) => format!(
                 "raise message.format.version of the topic {topic:?} to 0.11.0 or later, which idempotence and headers \

@@ -34,15 +34,19 @@ mod decisions;
 mod deduplication;
 mod failures;
 mod held;
+mod losses;
 mod partitions;
 mod pending;
 mod pool;
 mod pool_sizer;
 mod producers;
 mod producing;
+mod proof;
 mod topics;
 #[cfg(test)]
 mod component_tests;
+#[cfg(all(test, feature = "simulation"))]
+mod proof_tests;
 #[cfg(test)]
 mod scripted_tests;
 
@@ -50,6 +54,7 @@ use batching::BacklogBatching;
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
 use held::HoldQueueId;
+use losses::{LossReport, LossWatch};
 use pending::PendingRecords;
 use producers::Producers;
 use topics::Topics;
@@ -65,6 +70,9 @@ pub struct KafkaSink {
     producers: Producers,
     topics: Topics,
     deduplication: Deduplication,
+    losses: LossWatch,
+    /// The number of acknowledged records that were found to be lost since [`KafkaSink::take_lost`].
+    lost: u64,
     brokers: BrokerWatch,
     advice: ConnectionDiagnoser,
     batching: BacklogBatching,
@@ -118,6 +126,8 @@ impl KafkaSink {
             producers,
             topics,
             deduplication: Deduplication::new(config),
+            losses: LossWatch::default(),
+            lost: 0,
             brokers: BrokerWatch::new(Instant::now()),
             advice: ConnectionDiagnoser::new(config),
             batching: BacklogBatching::new(config, Instant::now()),
@@ -160,6 +170,11 @@ impl KafkaSink {
     /// Returns the sum of the delays that brokers have imposed since the last call.
     pub fn take_throttled(&mut self) -> Duration {
         std::mem::take(&mut self.throttled)
+    }
+
+    /// Returns how many acknowledged records were found to be lost since the last call.
+    pub fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.lost)
     }
 
     /// Returns the number of producers in use.
@@ -205,9 +220,9 @@ impl KafkaSink {
         self.brokers.under_min_isr.as_ref()
     }
 
-    /// Starts a session at the confirmed position.
-    pub fn begin(&mut self, confirmed: Lsn) {
-        self.deduplication.begin(confirmed);
+    /// Starts a session at the confirmed position. The clock of Postgres is `clock_ahead_ms` ahead of the local one.
+    pub fn begin(&mut self, confirmed: Lsn, clock_ahead_ms: i64) {
+        self.deduplication.begin(confirmed, clock_ahead_ms);
     }
 
     /// Notes that the server sent the latest row this long after its commit.
@@ -271,7 +286,12 @@ impl KafkaSink {
         }
         for response in inbox.metadata.drain(..) {
             match response {
-                MetadataWorkerReply::Cluster(identity) => self.brokers.on_cluster(identity, now),
+                MetadataWorkerReply::Cluster(identity) => {
+                    if let Ok(cluster) = &identity {
+                        self.producers.require_cluster(&cluster.id);
+                    }
+                    self.brokers.on_cluster(identity, now);
+                }
                 MetadataWorkerReply::Probe(result) => self.on_probe(result, now),
                 MetadataWorkerReply::Topic { name, info } => {
                     let topic = self.topics.id(&name);
@@ -310,11 +330,14 @@ impl KafkaSink {
     fn on_delivered(&mut self, report: DeliveredReport, now: Instant, deliveries: &mut Vec<Delivery>) {
         let Some(entry) = self.pending.on_report(report.ticket, report.generation) else { return };
         self.pending.settle(report.ticket);
-        let acknowledged = self.producers.on_delivery(&entry, &report, now);
-        if let Some(before) = acknowledged.higher_offset_before {
-            self.topics.warn_of_lost_records(entry.topic, entry.partition, before, report.offset);
+        if let Some(loss) = self.losses.on_acknowledgement(entry.topic, entry.partition, report.offset, entry.committed)
+        {
+            self.lost = self.lost.saturating_add(loss.records());
+            let report = LossReport { topic: self.topics.name(entry.topic), partition: entry.partition, loss };
+            tracing::error!(topic = &*report.topic, partition = report.partition, "{report}");
         }
-        for (topic, partition) in acknowledged.next_turn.into_iter().chain([(entry.topic, entry.partition)]) {
+        let next_turn = self.producers.on_delivery(&entry, &report, now);
+        for (topic, partition) in next_turn.into_iter().chain([(entry.topic, entry.partition)]) {
             self.pending.held.wake(HoldQueueId::Partition(topic, partition));
         }
         deliveries.push(entry.delivery(report.ticket, report.at));

@@ -98,10 +98,21 @@ impl AckTracker {
     /// Returns the position of a ticket's row, or None if the ticket is not in the window.
     pub fn position(&self, ticket: Ticket) -> Option<StreamPosition> {
         let row = self.rows.get(ticket.0.checked_sub(self.oldest)?)?;
-        let of =
-            self.transactions.partition_point(|transaction| transaction.end.is_some_and(|(end, _)| end <= ticket.0));
-        let commit_lsn = self.transactions.get(of)?.commit_lsn;
-        Some(StreamPosition { commit_lsn, ordinal: row.ordinal })
+        Some(StreamPosition { commit_lsn: self.transaction(ticket)?.commit_lsn, ordinal: row.ordinal })
+    }
+
+    /// Returns the commit time of a ticket's row, or None if its record does not come from the stream.
+    pub fn commit_time(&self, ticket: Ticket) -> Option<SystemTime> {
+        self.transaction(ticket).filter(|it| it.commit_lsn != Lsn::INVALID).map(|it| it.commit_time)
+    }
+
+    fn transaction(&self, ticket: Ticket) -> Option<&PendingTransaction> {
+        let is_before = |transaction: &PendingTransaction| transaction.end.is_some_and(|(end, _)| end <= ticket.0);
+        // A row that has just been read needs no search.
+        if self.transactions.iter().rev().nth(1).is_none_or(is_before) {
+            return self.transactions.back().filter(|last| !is_before(last));
+        }
+        self.transactions.get(self.transactions.partition_point(is_before))
     }
 
     /// Ends the open transaction. `end_lsn` is the end of its commit record, because confirming the commit LSN itself

@@ -280,9 +280,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
+        let committed = self.tracker.commit_time(ticket).filter(|_| matches!(self.source, RowSource::Stream { .. }));
         if self.topic_gate.is_some() && !self.passes_gate(ticket, &record, now) {
             self.pending = Some((ticket, record));
-        } else if let Err(SinkBusy(record)) = self.sink.send(ticket, record, now) {
+        } else if let Err(SinkBusy(record)) = self.sink.send(ticket, record, committed, now) {
             self.pending = Some((ticket, record));
         }
     }

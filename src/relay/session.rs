@@ -77,6 +77,7 @@ impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
+        sink.begin(confirmed, start.clock_ahead_ms);
         let source = RowSource::Stream { epoch };
         let metrics = PublishMetricsRecorder::new(config, telemetry, topics);
         let mut publisher =
@@ -119,7 +120,6 @@ impl<'a, S: Transport> Session<'a, S> {
     /// Runs until the session is over, then releases the producer.
     pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
-        self.publisher.sink_mut().begin(self.checkpoint_tracker.confirmed);
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
         let Session { telemetry, stream, control, mut gate, mut history, publisher, checkpoint_tracker, .. } = self;
         history.advance(gate.read_to);
@@ -376,6 +376,7 @@ impl<'a, S: Transport> Session<'a, S> {
         self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
         self.reporter.unreadable.take_if(|_| self.checkpoint_tracker.has_progressed());
         let sink = self.publisher.sink_mut();
+        self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
         self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
         self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
         if self.publisher.tracker().is_idle() {

@@ -411,11 +411,13 @@ impl SessionStarter {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.until = Some(catalog::identity(&control).await?.flush_lsn);
         }
+        let clock_ahead_ms = catalog::clock_ahead_ms(&control).await?;
         Ok(SessionStart {
             stream,
             protocol,
             control: ControlConnection::start(self.connector.clone(), control, duties),
             epoch: epoch.unsigned_abs(),
+            clock_ahead_ms,
             confirmed,
             remembered: self.resume_state.remembered().clone(),
             history: self.resume_state.history(),

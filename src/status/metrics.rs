@@ -89,6 +89,7 @@ pub struct Metrics {
     pub messages_early: IntCounter,
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
+    pub kafka_records_lost: IntCounter,
     changes_ignored: IntCounterVec,
     streamed_transactions: IntCounterVec,
     retries: IntCounterVec,
@@ -221,6 +222,10 @@ impl Metrics {
             receipts_dropped: counter(
                 "walpost_receipts_dropped_total",
                 "Receipts that could not be written. Their rows are in Kafka, but may stay in the outbox.",
+            ),
+            kafka_records_lost: counter(
+                "walpost_kafka_records_lost_total",
+                "Records that Kafka has lost after acknowledging them. The log names their rows.",
             ),
             changes_ignored: counters(
                 "walpost_changes_ignored_total",

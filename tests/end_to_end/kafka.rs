@@ -3,6 +3,7 @@
 mod broker_faults;
 mod cluster_move;
 mod hosted;
+mod leader_election;
 mod many_topics;
 mod outage;
 mod producer_pool;

@@ -10,6 +10,7 @@ use crate::plan::SeedPlan;
 use crate::world::{SharedWorld, WorldState};
 
 pub mod answers;
+pub mod bootstrap;
 pub mod broker;
 pub mod client;
 pub mod producer;
@@ -42,6 +43,8 @@ pub struct SimulatedKafka {
 pub enum KafkaEvent {
     /// The producer checks whether it has something to send.
     Serve(usize),
+    /// A new producer receives its first response, from the cluster with this id.
+    Bootstrapped(usize, &'static str),
     /// The producer receives its id, or a new epoch.
     Identified(usize),
     LinkUp(usize, usize),
@@ -124,6 +127,7 @@ impl WorldState {
         }
         match event {
             KafkaEvent::Serve(producer) => self.serve(producer, now),
+            KafkaEvent::Bootstrapped(producer, cluster) => self.bootstrapped(producer, cluster, now),
             KafkaEvent::Identified(producer) => self.identified(producer, now),
             KafkaEvent::LinkUp(producer, broker) => self.link_up(producer, broker),
             KafkaEvent::Arrives(request) => self.arrives(request, now),

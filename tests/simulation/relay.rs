@@ -396,6 +396,7 @@ impl RelayProcess {
             stream: Stream::new(socket, bytes::BytesMut::new()),
             control: control::start(&self.world, holder, again.identity, epoch),
             epoch: epoch.unsigned_abs(),
+            clock_ahead_ms: 0,
             confirmed,
             remembered: self.resume_state.remembered().clone(),
             history: self.resume_state.history(),

@@ -1,15 +1,16 @@
 //! Runs one seed in three phases. Faults are injected for a while, then the relays must deliver and confirm every row,
 //! and finally they are restarted gracefully, which must cause no duplicates.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
 use walpost::injected_bug::{Bug, inject};
 use walpost::relay::protocol::PgoutputMode;
-use walpost::relay::session::DrainResult;
 use walpost::status::State as RelayState;
 
 use crate::faults;
@@ -130,7 +131,9 @@ async fn supervise_relay(world: SharedWorld) {
         let kill_switch = Arc::new(KillSwitch::default());
         let (number, stopped) = relay::new(&world, &kill_switch);
         let life = relay::live(world.clone(), number, stopped.clone());
-        let ended: Option<Option<DrainResult>> = Killable::new(life, kill_switch).await;
+        let Ok(ended) = AssertUnwindSafe(Killable::new(life, kill_switch)).catch_unwind().await else {
+            return world.lock().violated(format!("relay {number} panics, because an invariant is broken"));
+        };
         let pause = {
             let mut state = world.lock();
             state.note(|| format!("relay {number}: has exited: {ended:?}"));

@@ -62,6 +62,10 @@ pub struct WorldState {
     pub relays: Vec<ObservedRelay>,
     /// A separate generator for the topic misconfiguration, so that it does not affect the seed's other choices.
     pub topic_rng: Rng,
+    /// A separate generator for the connections of new Kafka clients.
+    pub bootstrap_rng: Rng,
+    /// Whether a new Kafka client may fail to connect, or reach another cluster.
+    pub has_unreliable_bootstrap: bool,
     /// Whether `route.topic` yields a valid topic name.
     pub names_topics: bool,
     /// Whether fault injection has ended.
@@ -91,6 +95,8 @@ impl SimulatedEnvironment {
             // Only parked rows can wait for a corrected configuration.
             names_topics: plan.on_poison != OnPoison::Park || !topic_rng.percent(15),
             topic_rng,
+            bootstrap_rng: Rng::of(seed.rotate_left(32) ^ 1),
+            has_unreliable_bootstrap: seed.is_multiple_of(5),
             faults_stopped: false,
             violation: None,
             trace,

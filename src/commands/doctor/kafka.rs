@@ -13,6 +13,7 @@ use crate::kafka::sample::{self, SampleSize, TopicSample};
 use crate::units::counted;
 
 mod access;
+mod election;
 
 use access::TopicPattern;
 
@@ -110,6 +111,7 @@ trait TopicCheckKafkaCalls {
     /// Returns recent records, or an empty sample if the topic cannot be read.
     fn sample(&self, config: &Config, topic: &str) -> TopicSample;
     fn access(&self, topic: &str) -> TopicAccess;
+    fn defaults_to_unclean_election(&self) -> bool;
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
 }
 
@@ -124,6 +126,10 @@ impl TopicCheckKafkaCalls for AdminClient {
 
     fn access(&self, topic: &str) -> TopicAccess {
         AdminClient::access(self, topic)
+    }
+
+    fn defaults_to_unclean_election(&self) -> bool {
+        AdminClient::defaults_to_unclean_election(self)
     }
 
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
@@ -143,6 +149,9 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafka
     let may_be_created = config.topics.create != TopicsCreate::Never && (!names.is_literal || ours.is_empty());
     let obstacle = || brokers.validate_creation(&future, config.topics.create).err();
     let uncreated = || access::to_create(config, &names, &obstacle()?).filter(|_| may_be_created);
+    let has_future_topics = !names.is_literal || ours.is_empty();
+    let future_election =
+        || has_future_topics.then(|| election::of_future_topics(config, || brokers.defaults_to_unclean_election()))?;
     if ours.is_empty() {
         if let Some(check) = access::of_none(config, &names, brokers.access(&future)).or_else(uncreated) {
             return vec![check];
@@ -151,7 +160,7 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafka
             "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
             _ => format!("no topic that walpost's principal can see matches {template} yet"),
         };
-        return vec![match config.topics.create {
+        let check = match config.topics.create {
             TopicsCreate::Create { partitions, replication } => CheckResult::ok(
                 "kafka.topics",
                 format!(
@@ -172,13 +181,15 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafka
                 "a row for a missing topic is blocked, and eventually blocks all later rows",
                 "create the topics before the application writes the first row",
             ),
-        }];
+        };
+        return [check].into_iter().chain(future_election()).collect();
     }
     let mut checks = Vec::new();
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
         match brokers.describe(topic) {
             Ok(info) => {
                 checks.push(topic_check(topic, &info, &AdminCommands::new(config)));
+                checks.extend(election::of_topic(config, topic, &info));
                 if index < READ_MAX {
                     checks.extend(super::placement::check(config, topic, &brokers.sample(config, topic)));
                 }
@@ -198,6 +209,7 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafka
         ours.iter().take(TOPICS_MAX).map(|topic| ((*topic).clone(), brokers.access(topic))).collect();
     checks.extend(access::of_topics(config, &names, &seen));
     checks.extend(uncreated());
+    checks.extend(future_election());
     if ours.len() > TOPICS_MAX {
         let rest = counted((ours.len() - TOPICS_MAX) as u64, "more topic");
         checks.push(CheckResult::skip("kafka.topics", format!("{rest} matching {template}")));
@@ -250,7 +262,13 @@ mod tests {
     use crate::commands::doctor::CheckSeverity;
 
     fn info(replication: usize, least: Option<usize>) -> TopicInfo {
-        TopicInfo { partitions: 6, replication, max_message_bytes: Some(1_048_588), min_insync_replicas: least }
+        TopicInfo {
+            partitions: 6,
+            replication,
+            max_message_bytes: Some(1_048_588),
+            min_insync_replicas: least,
+            unclean_election: false,
+        }
     }
 
     /// The access that every topic reports.
@@ -271,6 +289,10 @@ mod tests {
 
         fn access(&self, _: &str) -> TopicAccess {
             self.access
+        }
+
+        fn defaults_to_unclean_election(&self) -> bool {
+            self.info.unclean_election
         }
 
         fn validate_creation(&self, _: &str, _: TopicsCreate) -> Result<(), TopicProblem> {
@@ -296,6 +318,22 @@ mod tests {
         assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, CheckSeverity::Ok);
         let unlisted = topic_check("orders", &info(0, Some(1)), &AdminCommands::default());
         assert!(unlisted.outcome == CheckSeverity::Ok && unlisted.saw.contains("replication unknown"), "{unlisted:?}");
+    }
+
+    #[test]
+    fn unclean_leader_election_causes_a_warning_for_existing_and_future_topics() {
+        let unclean = TopicInfo { unclean_election: true, ..info(3, Some(2)) };
+        let brokers = ScriptedTopicRequests { info: unclean, ..brokers(TopicAccess::Unknown) };
+        let warnings = |config: &Config, existing: &[&str]| {
+            let checks = topics(config, &cluster(existing), &brokers).into_iter();
+            checks.filter(|check| check.outcome == CheckSeverity::Warn && check.saw.contains("unclean")).count()
+        };
+        let mut config = Config::default();
+        assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [1, 2]);
+        config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
+        assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [0, 1]);
+        config.topics.config.insert("unclean.leader.election.enable".to_owned(), "true".to_owned());
+        assert_eq!(warnings(&config, &[]), 1);
     }
 
     #[test]

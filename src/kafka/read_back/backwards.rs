@@ -5,8 +5,7 @@
 //! commit order, so nothing before that record matters. The chunk's lowest LSN would not work: an outdated process may
 //! append a few old records at the very end, which would hide everything before them.
 
-use crate::kafka::read_back::identity::RowIdentity;
-use crate::kafka::read_back::{PartitionTailHashes, TailTruncation, digest};
+use crate::kafka::read_back::{FoundRecord, PartitionTailHashes, TailTruncation};
 use crate::units::Lsn;
 
 /// The length of the first chunk if there are few partitions. Most tails are short, and the first response shows how
@@ -31,7 +30,7 @@ pub struct BackwardScan {
     allowed: u64,
     /// The commit LSN of the first record in the chunk that walpost wrote.
     oldest: Option<Lsn>,
-    known: Vec<u128>,
+    known: Vec<FoundRecord>,
     state: ScanState,
 }
 
@@ -80,7 +79,7 @@ impl BackwardScan {
     }
 
     /// Processes a record. Records must arrive in offset order.
-    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> ChunkStatus {
+    pub fn record(&mut self, offset: i64, own: Option<FoundRecord>) -> ChunkStatus {
         if self.state != ScanState::Reading {
             return ChunkStatus::Complete;
         }
@@ -93,9 +92,9 @@ impl BackwardScan {
         if offset < self.until {
             self.allowed = self.allowed.saturating_sub(1);
             if let Some(own) = own {
-                self.oldest.get_or_insert(own.commit_lsn);
-                if own.commit_lsn >= self.confirmed {
-                    self.known.push(digest(own.message_id, own.commit_lsn));
+                self.oldest.get_or_insert(own.commit_lsn());
+                if own.commit_lsn() >= self.confirmed {
+                    self.known.push(own);
                 }
             }
         }
@@ -149,14 +148,15 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::kafka::read_back::RecordIdentity;
 
     const ALL: u64 = u64::MAX;
 
     /// The records of a partition. The offsets ascend with gaps, and walpost's records have a commit LSN.
     type Log = Vec<(i64, Option<u64>)>;
 
-    fn id(offset: i64) -> String {
-        format!("m{offset}")
+    fn found(offset: i64, lsn: u64) -> FoundRecord {
+        FoundRecord::new(RecordIdentity { commit_lsn: Lsn(lsn), digest: [0; 15], epoch: 1 }, offset)
     }
 
     /// Reads `log` as a broker serves it, and counts chunks.
@@ -166,8 +166,7 @@ mod tests {
             chunks += 1;
             assert!(low <= chunk.from && chunk.from < chunk.until && chunk.until <= high, "{chunk:?}");
             for (offset, lsn) in log.iter().filter(|(offset, _)| *offset >= chunk.from) {
-                let id = id(*offset);
-                let own = lsn.map(|lsn| RowIdentity { message_id: id.as_bytes(), commit_lsn: Lsn(lsn) });
+                let own = lsn.map(|lsn| found(*offset, lsn));
                 if plan.record(*offset, own) == ChunkStatus::Complete {
                     break;
                 }
@@ -189,7 +188,7 @@ mod tests {
     /// Offsets of the records that the tail holds.
     fn held(log: &Log, tail: &PartitionTailHashes) -> Vec<i64> {
         let holds = |(offset, lsn): &&(i64, Option<u64>)| {
-            lsn.is_some_and(|lsn| tail.contains(id(*offset).as_bytes(), Lsn(lsn)))
+            lsn.is_some_and(|lsn| tail.records().binary_search(&found(*offset, lsn)).is_ok())
         };
         log.iter().filter(holds).map(|(offset, _)| *offset).collect()
     }
@@ -258,14 +257,11 @@ mod tests {
     #[test]
     fn a_partition_log_that_was_replaced_during_the_scan_is_not_trusted() {
         let mut plan = BackwardScan::new(0, 100, 1, ALL, Lsn(0));
-        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), ChunkStatus::More);
-        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), ChunkStatus::Complete);
+        assert_eq!(plan.record(84, Some(found(84, 5))), ChunkStatus::More);
+        assert_eq!(plan.record(0, Some(found(0, 5))), ChunkStatus::Complete);
         plan.next_chunk(ALL);
         assert_eq!(plan.chunk(), None);
-        assert_eq!(
-            plan.into_tail(),
-            PartitionTailHashes { known: Box::default(), truncation: Some(TailTruncation::Replaced) }
-        );
+        assert_eq!(plan.into_tail(), PartitionTailHashes::new(Vec::new(), Some(TailTruncation::Replaced)));
     }
 
     #[test]

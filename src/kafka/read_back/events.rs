@@ -10,13 +10,13 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::identity::{IdentityHeaders, RowIdentity};
+use super::{FoundRecord, IdentityHeaders};
 use crate::kafka::ffi::{self, OwnedPointer};
 use crate::kafka::reader::Consumer;
 
 /// A record or an error that a consumer has received.
 pub enum ConsumerEvent<'e> {
-    Record { topic: &'e [u8], partition: i32, offset: i64, bytes: usize, row: Option<RowIdentity<'e>> },
+    Record { topic: &'e [u8], partition: i32, offset: i64, bytes: usize, row: Option<FoundRecord> },
     Error { code: Code, partition: Option<(String, i32)> },
 }
 
@@ -46,12 +46,16 @@ impl<'c> EventQueue<'c> {
             match native::rd_kafka_event_type(event) {
                 native::RD_KAFKA_EVENT_FETCH => {
                     let pointer = native::rd_kafka_event_message_next(event);
-                    let &native::rd_kafka_message_t { rkt, partition, offset, len, key_len, .. } = pointer.as_ref()?;
+                    let &native::rd_kafka_message_t { rkt, partition, offset, payload, len, key, key_len, .. } =
+                        pointer.as_ref()?;
                     let topic = CStr::from_ptr(native::rd_kafka_topic_name(rkt)).to_bytes();
                     let headers = ffi::headers(pointer);
                     let sizes = headers.clone().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
                     let bytes = len + key_len + sizes.sum::<usize>();
-                    Some(ConsumerEvent::Record { topic, partition, offset, bytes, row: names.identify(headers) })
+                    let identity = names.identify(ffi::bytes(key, key_len), ffi::bytes(payload, len), headers);
+                    let timestamp_ms = native::rd_kafka_message_timestamp(pointer, ptr::null_mut());
+                    let row = identity.map(|identity| FoundRecord::new(identity, timestamp_ms));
+                    Some(ConsumerEvent::Record { topic, partition, offset, bytes, row })
                 }
                 native::RD_KAFKA_EVENT_ERROR => {
                     let code = native::rd_kafka_event_error(event).into();

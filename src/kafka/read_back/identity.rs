@@ -1,55 +1,80 @@
-//! Recognizes walpost's streamed records. They have exactly one valid token, a message id, and no origin header,
-//! because republished rows are not in commit order. This module does no I/O.
+//! Identifies walpost's streamed records by their content. They have exactly one valid token and no origin header,
+//! because republished rows are not in commit order. A message id identifies nothing, because users may repeat it. This
+//! module does no I/O.
+
+use openssl::sha::Sha256;
 
 use crate::config::Headers;
-use crate::message::router::PositionToken;
+use crate::kafka::ffi::RawHeader;
+use crate::message::router::{PositionToken, Record};
 use crate::units::Lsn;
 
-/// The names of the headers that identify a row.
+/// The first 120 bits of a SHA-256.
+pub(super) type Digest = [u8; 15];
+
+/// The names of the headers that mark a streamed record.
 #[derive(Clone, Debug)]
 pub struct IdentityHeaders {
-    id: String,
     token: String,
     /// The header that marks republished rows. It is empty if that header is disabled.
     origin: String,
 }
 
-/// Identifies a streamed row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RowIdentity<'a> {
-    pub message_id: &'a [u8],
-    pub commit_lsn: Lsn,
+/// Identifies a streamed record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecordIdentity {
+    pub(super) commit_lsn: Lsn,
+    /// This covers the ordinal, the key, the value and all headers except the token.
+    pub(super) digest: Digest,
+    pub(super) epoch: u64,
 }
 
 impl IdentityHeaders {
-    /// The error names the header that is disabled, `id` or `token`.
-    pub fn of(headers: &Headers) -> Result<IdentityHeaders, &'static str> {
-        for (setting, name) in [("id", &headers.id), ("token", &headers.token)] {
-            if name.is_empty() {
-                return Err(setting);
-            }
-        }
-        Ok(IdentityHeaders { id: headers.id.clone(), token: headers.token.clone(), origin: headers.origin.clone() })
+    /// Returns `None` if the token is disabled. Two rows may then have equal records.
+    pub fn of(headers: &Headers) -> Option<IdentityHeaders> {
+        let names = IdentityHeaders { token: headers.token.clone(), origin: headers.origin.clone() };
+        (!names.token.is_empty()).then_some(names)
+    }
+
+    /// Identifies a record that is about to be produced.
+    pub fn identify_record(&self, record: &Record) -> Option<RecordIdentity> {
+        let headers = record.headers.iter().map(|header| (header.name.as_bytes(), header.value.as_deref()));
+        self.identify(record.key.as_deref(), record.value.as_deref(), headers)
     }
 
     /// Returns `None` for a republished row, or for another producer's record, whose header names may be any bytes.
-    pub fn identify<'a>(&self, headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Option<RowIdentity<'a>> {
-        let mut id = None;
+    pub(super) fn identify<'a>(
+        &self,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        headers: impl Iterator<Item = RawHeader<'a>> + Clone,
+    ) -> Option<RecordIdentity> {
+        let PositionToken { epoch, commit_lsn, ordinal } = self.token(headers.clone())?;
+        let mut sha = Sha256::new();
+        sha.update(&ordinal.to_be_bytes());
+        // Each part is preceded by its length, so that different records hash different bytes.
+        let mut add = |part: Option<&[u8]>| {
+            sha.update(&part.map_or(u64::MAX, |bytes| bytes.len() as u64).to_be_bytes());
+            sha.update(part.unwrap_or_default());
+        };
+        add(key);
+        add(value);
+        for (name, value) in headers.filter(|(name, _)| *name != self.token.as_bytes()) {
+            add(Some(name));
+            add(value);
+        }
+        Some(RecordIdentity { commit_lsn, digest: *sha.finish().first_chunk()?, epoch })
+    }
+
+    fn token<'a>(&self, headers: impl Iterator<Item = RawHeader<'a>>) -> Option<PositionToken> {
         let mut token = None;
         for (name, value) in headers {
-            if name == self.origin.as_bytes() && !self.origin.is_empty() {
-                return None;
-            }
-            // walpost writes the id first, and neither of them as null. `headers.columns` may repeat the name of the
-            // id.
-            if name == self.id.as_bytes() && id.is_none() {
-                id = Some(value?);
-            } else if name == self.token.as_bytes() && token.replace(value?).is_some() {
+            let is_republished = name == self.origin.as_bytes() && !self.origin.is_empty();
+            if is_republished || name == self.token.as_bytes() && token.replace(value?).is_some() {
                 return None;
             }
         }
-        let token: PositionToken = std::str::from_utf8(token?).ok()?.parse().ok()?;
-        Some(RowIdentity { message_id: id?, commit_lsn: token.commit_lsn })
+        std::str::from_utf8(token?).ok()?.parse().ok()
     }
 }
 
@@ -60,31 +85,45 @@ mod tests {
 
     const TOKEN: &str = "1750000000-00000016B374D848-000000FF";
 
-    fn own(headers: &[(&str, Option<&str>)]) -> Option<(String, Lsn)> {
-        let names = IdentityHeaders { id: "id".into(), token: "token".into(), origin: "origin".into() };
+    fn names() -> IdentityHeaders {
+        IdentityHeaders { token: "token".into(), origin: "origin".into() }
+    }
+
+    fn identity(key: Option<&str>, value: Option<&str>, headers: &[(&str, Option<&str>)]) -> Option<RecordIdentity> {
         let headers = headers.iter().map(|(name, value)| (name.as_bytes(), value.map(str::as_bytes)));
-        let own = names.identify(headers)?;
-        Some((String::from_utf8_lossy(own.message_id).into_owned(), own.commit_lsn))
+        names().identify(key.map(str::as_bytes), value.map(str::as_bytes), headers)
     }
 
     #[test]
-    fn a_walpost_record_is_identified_by_its_token_and_id_headers() {
-        let ours = Some(("m1".to_owned(), Lsn(0x16_B374_D848)));
-        assert_eq!(own(&[("id", Some("m1")), ("eventType", Some("x")), ("token", Some(TOKEN)), ("a", None)]), ours);
-        assert_eq!(own(&[("token", Some(TOKEN)), ("id", Some("m1"))]), ours);
-        assert_eq!(own(&[("id", Some("m1")), ("token", Some(TOKEN)), ("id", Some("7"))]), ours);
+    fn records_that_differ_in_any_part_have_different_identities() {
+        let (id, token) = (("id", Some("m")), ("token", Some(TOKEN)));
+        let records = [
+            identity(Some("k"), Some("v"), &[id, token]),
+            identity(Some("l"), Some("v"), &[id, token]),
+            identity(Some("k"), Some("w"), &[id, token]),
+            identity(Some("kv"), Some(""), &[id, token]),
+            identity(Some("kv"), None, &[id, token]),
+            identity(Some("k"), Some("v"), &[token]),
+            identity(Some("k"), Some("v"), &[("id", Some("n")), token]),
+            identity(Some("k"), Some("v"), &[id, token, ("eventType", Some("Placed"))]),
+            identity(Some("k"), Some("v"), &[id, ("token", Some("1750000000-00000016B374D848-000000FE"))]),
+            identity(Some("k"), Some("v"), &[id, ("token", Some("1750000000-00000016B374D849-000000FF"))]),
+        ];
+        let distinct =
+            std::collections::BTreeSet::from_iter(records.iter().flatten().map(|it| (it.commit_lsn, it.digest)));
+        assert_eq!(distinct.len(), records.len());
+        let later = identity(Some("k"), Some("v"), &[id, ("token", Some("1750000001-00000016B374D848-000000FF"))]);
+        assert_eq!(later, records[0].map(|first| RecordIdentity { epoch: 1_750_000_001, ..first }));
     }
 
     #[test]
-    fn all_other_records_are_skipped() {
+    fn republished_and_foreign_records_have_no_identity() {
         let id = ("id", Some("m1"));
         let token = ("token", Some(TOKEN));
         let others: &[&[(&str, Option<&str>)]] = &[
             &[],
             &[id],
-            &[token],
             &[id, ("token", None)],
-            &[("id", None), token],
             &[id, token, ("origin", Some("recover"))],
             &[("origin", None), id, token],
             &[id, token, token],
@@ -93,29 +132,27 @@ mod tests {
             &[("ID", Some("m1")), ("Token", Some(TOKEN))],
         ];
         for headers in others {
-            assert_eq!(own(headers), None, "{headers:?}");
+            assert_eq!(identity(None, None, headers), None, "{headers:?}");
         }
     }
 
     #[test]
-    fn the_configured_header_names_are_used() {
+    fn the_configured_header_name_is_used() {
         let mut headers = crate::config::Config::default().headers;
-        headers.id = "message_id".into();
         headers.token = "stream-token".into();
-        let names = IdentityHeaders::of(&headers).expect("both are on");
-        let written: [(&[u8], Option<&[u8]>); 2] =
-            [(b"message_id", Some(b"m1")), (b"stream-token", Some(TOKEN.as_bytes()))];
-        assert!(names.identify(written.into_iter()).is_some());
-        headers.id = String::new();
-        assert_eq!(IdentityHeaders::of(&headers).err(), Some("id"));
+        let names = IdentityHeaders::of(&headers).expect("the token is on");
+        let written: [RawHeader; 1] = [(b"stream-token", Some(TOKEN.as_bytes()))];
+        assert!(names.identify(None, None, written.into_iter()).is_some());
+        headers.token = String::new();
+        assert!(IdentityHeaders::of(&headers).is_none());
     }
 
     proptest! {
         #[test]
         fn every_token_that_walpost_writes_is_read(epoch: u64, lsn: u64, ordinal: u32) {
-            let token = PositionToken { epoch, commit_lsn: Lsn(lsn), ordinal }.to_bytes();
-            let text = std::str::from_utf8(&token).expect("text");
-            prop_assert_eq!(own(&[("id", Some("m")), ("token", Some(text))]), Some(("m".to_owned(), Lsn(lsn))));
+            let token = PositionToken { epoch, commit_lsn: Lsn(lsn), ordinal }.to_string();
+            let found = identity(None, None, &[("token", Some(&token))]);
+            prop_assert_eq!(found.map(|it| (it.epoch, it.commit_lsn)), Some((epoch, Lsn(lsn))));
         }
 
         #[test]
@@ -126,8 +163,7 @@ mod tests {
                 0..5,
             ),
         ) {
-            let names = IdentityHeaders { id: "id".into(), token: "token".into(), origin: "origin".into() };
-            names.identify(headers.iter().map(|(name, value)| (name.as_slice(), value.as_deref())));
+            names().identify(None, None, headers.iter().map(|(name, value)| (name.as_slice(), value.as_deref())));
         }
     }
 }

@@ -242,7 +242,7 @@ impl TailScan<'_> {
         }));
         // The topics of a batch share these two limits.
         let starved = |(_, tail): &(u32, PartitionTailHashes)| {
-            matches!(tail.truncation, Some(TailTruncation::Time | TailTruncation::Bytes))
+            matches!(tail.truncation(), Some(TailTruncation::Time | TailTruncation::Bytes))
         };
         (alone || !tails.iter().any(starved)).then_some(Ok(tails))
     }

@@ -55,8 +55,8 @@ impl ReadBackFixture {
     fn reader(&self, limits: Option<TailLimits>) -> TailReader {
         let mailbox = self.mailbox.clone();
         match limits {
-            None => TailReader::start(&self.config, mailbox),
-            Some(limits) => TailReader::start_with(&self.config, mailbox, limits),
+            None => TailReader::start(&self.config, Arc::default(), mailbox),
+            Some(limits) => TailReader::start_with(&self.config, Arc::default(), mailbox, limits),
         }
         .expect("a reader")
     }
@@ -84,7 +84,7 @@ fn id(lsn: u64) -> String {
 
 /// Returns the LSNs below `below` whose records the tail contains.
 fn held(tail: &PartitionTailHashes, below: u64) -> Vec<u64> {
-    (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
+    tail.records().iter().map(|record| record.commit_lsn().0).filter(|lsn| *lsn < below).collect()
 }
 
 const LIMITS: TailLimits = TailLimits { records: 100_000, bytes: 1 << 30, within: Duration::from_secs(10) };
@@ -151,7 +151,7 @@ fn a_response_carries_the_id_of_its_request() {
 fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
         properties::tail(&fixture.config).create_with_context(LastErrorContext::default()).expect("a client");
-    let names = IdentityHeaders::of(&fixture.config.headers).expect("both headers are on");
+    let names = IdentityHeaders::of(&fixture.config.headers).expect("the token is on");
     let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
         topic: (*topic).into(),
         partitions: partitions.to_vec(),

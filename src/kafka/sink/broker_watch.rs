@@ -31,6 +31,8 @@ pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
     pub error: Option<Diagnosis>,
+    /// This is set while the producer that the relay needs reaches another cluster.
+    pub other_cluster: Option<Diagnosis>,
     /// Suppresses repeated errors. The errors of several brokers alternate, and each change would otherwise be logged.
     recent_errors: RepeatFilter,
     /// A connection that a broker closed before it had answered, or while records were in flight.
@@ -54,6 +56,7 @@ impl BrokerWatch {
         BrokerWatch {
             cluster: None,
             error: None,
+            other_cluster: None,
             recent_errors: RepeatFilter::default(),
             disconnect: None,
             throttled_until: None,
@@ -69,7 +72,9 @@ impl BrokerWatch {
 
     pub fn is_connected(&self, idle: bool, now: Instant) -> bool {
         let timeout = if self.error.is_some() { FAILING_AFTER } else { STALL_TIMEOUT };
-        self.connected && (idle || now <= self.after_throttling(self.silent_since) + timeout)
+        self.connected
+            && self.other_cluster.is_none()
+            && (idle || now <= self.after_throttling(self.silent_since) + timeout)
     }
 
     /// A broker does not read from a connection that it throttles, so that time does not count.
@@ -105,7 +110,7 @@ impl BrokerWatch {
     /// Returns the latest connection error, or else what can be concluded without one. The result has a remedy only if
     /// the cause is known.
     pub fn problem(&self, advice: &ConnectionDiagnoser) -> Option<Diagnosis> {
-        match (&self.error, &self.disconnect) {
+        match (self.other_cluster.as_ref().or(self.error.as_ref()), &self.disconnect) {
             (Some(error), _) => Some(error.clone()),
             (None, Some(connection)) if self.has_answered() => Some(Diagnosis::new(
                 format!("the broker closed the connection while records were in flight ({connection})"),

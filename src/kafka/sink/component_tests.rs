@@ -12,11 +12,12 @@ use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::ProducerFailureMode;
-use crate::kafka::read_back::{PartitionTailHashes, TailRequest, TailResponse};
+use crate::kafka::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
 use crate::message::router::{Header, PositionToken};
 
 const TOPIC: TopicIndex = TopicIndex(0);
+pub(super) const CLUSTER: &str = "kafka";
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -48,6 +49,10 @@ impl RecordProducer for AcceptingProducer {
         Ok(())
     }
 
+    fn cluster_id(&self) -> Option<&str> {
+        Some(CLUSTER)
+    }
+
     fn fatal_error(&self) -> Option<Code> {
         None
     }
@@ -65,7 +70,13 @@ pub(super) fn record(lsn: u64) -> Record {
 }
 
 fn info(partitions: u32) -> TopicInfo {
-    TopicInfo { partitions, replication: 3, max_message_bytes: None, min_insync_replicas: None }
+    TopicInfo {
+        partitions,
+        replication: 3,
+        max_message_bytes: None,
+        min_insync_replicas: None,
+        unclean_election: false,
+    }
 }
 
 #[test]
@@ -96,13 +107,14 @@ fn sink_with_backlog(replication: usize) -> (KafkaSink, Instant) {
     let mailbox = Arc::<Mailbox>::default();
     let now = Instant::now();
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
+    sink.producers.require_cluster(CLUSTER);
     let topic = sink.topics.id(&"t".into());
     let info = TopicInfo { replication, max_message_bytes: Some(300_000), ..info(100) };
     sink.topics.on_response(topic, Ok(info), true, now);
     sink.batching.topics_min = 1;
-    sink.send(Ticket(0), record(0), now).unwrap();
+    sink.send(Ticket(0), record(0), None, now).unwrap();
     sink.on_lag(10 * SECOND);
-    (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), now).unwrap());
+    (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), None, now).unwrap());
     mailbox.acknowledged(1, 0, 0, None, || record(0));
     sink.run_iteration(now, &mut Vec::new());
     (sink, now)
@@ -122,7 +134,9 @@ fn a_backlog_is_released_by_time_and_by_whatever_waits_for_it() {
         |sink, _| sink.on_window_full(),
         |sink, _| sink.flush_topic(&"t".into()),
         |sink, _| sink.freeze(Ticket(4)),
-        |sink, now| sink.send(Ticket(4), Record { value: Some(vec![0; 300_000].into()), ..record(1) }, *now).unwrap(),
+        |sink, now| {
+            sink.send(Ticket(4), Record { value: Some(vec![0; 300_000].into()), ..record(1) }, None, *now).unwrap()
+        },
     ];
     for (number, event) in events.into_iter().enumerate() {
         let (mut sink, mut now) = sink_with_backlog(1);
@@ -139,9 +153,10 @@ fn the_publish_latency_includes_the_wait_for_a_partition() {
     let mailbox = Arc::<Mailbox>::default();
     let start = Instant::now();
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
+    sink.producers.require_cluster(CLUSTER);
     let topic = sink.topics.id(&"t".into());
     sink.topics.on_response(topic, Ok(info(1)), true, start);
-    (0..2).for_each(|ticket| sink.send(Ticket(ticket), record(1), start).unwrap());
+    (0..2).for_each(|ticket| sink.send(Ticket(ticket), record(1), None, start).unwrap());
     sink.run_iteration(start + SECOND, &mut Vec::new());
     assert_eq!(sink.pending.in_flight_count(), 1, "the second record waits for the first");
     mailbox.acknowledged(1, 0, 0, None, || record(1));
@@ -154,6 +169,7 @@ fn the_publish_latency_includes_the_wait_for_a_partition() {
 #[test]
 fn producers_send_nothing_beside_an_oversize_record() {
     let mut producers = Producers::new(&Config::default(), Instant::now());
+    producers.require_cluster(CLUSTER);
     let client = Calls::default();
     producers.restart(100, &client).unwrap();
     for ticket in [1, 2] {
@@ -171,6 +187,7 @@ fn producers_send_nothing_beside_an_oversize_record() {
 #[test]
 fn producers_isolate_for_a_thousand_deliveries() {
     let mut producers = Producers::new(&Config::default(), Instant::now());
+    producers.require_cluster(CLUSTER);
     producers.set_isolation(true);
     producers.restart(100, &Calls::default()).unwrap();
     assert!(producers.survives_poison() && producers.accept_records(true) && !producers.accept_records(false));
@@ -218,15 +235,17 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
     let mut deduplication = Deduplication::new(&Config::default());
     let client = Calls::default();
     for _ in 0..2 {
-        deduplication.begin(Lsn(1));
-        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
+        deduplication.begin(Lsn(1), 0);
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
     }
     for TailRequest { topic, id, .. } in client.tails.take() {
-        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
-        let tail = PartitionTailHashes::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
+        let names = IdentityHeaders::of(&Config::default().headers).unwrap();
+        let found = [1, 3].map(|lsn| FoundRecord::new(names.identify_record(&record(lsn)).unwrap(), 0));
+        let tail = PartitionTailHashes::new(found.into(), None);
         deduplication.on_response(TOPIC, TailResponse { topic, id, tails: Ok(vec![(0, tail)]) });
     }
-    let found = [1, 2, 3].map(|lsn| deduplication.lookup(TOPIC, 0, 1, &record(lsn), &client));
+    let found = [1, 2, 3].map(|lsn| deduplication.lookup(TOPIC, 0, 1, &record(lsn), None, &client));
     assert_eq!(found, [DuplicateLookup::Duplicate, DuplicateLookup::New, DuplicateLookup::New]);
 }
 
@@ -259,16 +278,17 @@ fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
 fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
     let config = Config { read_back: false, ..Config::default() };
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, Arc::default()).unwrap();
+    sink.producers.require_cluster(CLUSTER);
     let now = Instant::now();
     let topic = sink.topics.id(&"t".into());
     let of_one_key = || Record { partition_hash: 2, ..record(1) };
     sink.topics.on_response(topic, Ok(info(2)), true, now);
-    sink.send(Ticket(0), of_one_key(), now).unwrap();
-    sink.send(Ticket(1), of_one_key(), now).unwrap();
+    sink.send(Ticket(0), of_one_key(), None, now).unwrap();
+    sink.send(Ticket(1), of_one_key(), None, now).unwrap();
     let report = DeliveredReport { generation: 1, ticket: 0, offset: 0, broker: None, at: now };
     sink.on_delivered(report, now, &mut Vec::new());
     sink.topics.on_response(topic, Ok(info(3)), true, now);
-    sink.send(Ticket(2), of_one_key(), now).unwrap();
+    sink.send(Ticket(2), of_one_key(), None, now).unwrap();
     sink.run_iteration(now, &mut Vec::new());
     let in_flight = Vec::from_iter(sink.pending.in_flight().map(|(ticket, entry)| (ticket, entry.partition)));
     assert_eq!(in_flight, [(1, 2)]);

@@ -1,26 +1,30 @@
 //! Skips rows that their topics already contain. With the first record for a topic in each session, the tails of its
 //! partitions are read back to the confirmed position.
 //!
-//! A row is a duplicate only if a record with **its own message id and commit LSN** was read, and **the first row that
-//! is not found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A higher LSN
-//! proves nothing: LSNs repeat after a failover or a restore, and keys move when partitions are added. So the worst
-//! case is a duplicate, never a lost row.
+//! A row is a duplicate only if **its own record** was read: one with the same position, key, value and headers. **The
+//! first row that is not found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A
+//! higher LSN proves nothing: LSNs repeat after a failover or a restore, and keys move when partitions are added. So the
+//! worst case is a duplicate, never a lost row.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use crate::config::Config;
 use crate::kafka::TopicIndex;
 use crate::kafka::client::Client;
-use crate::kafka::read_back::{IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse, TailTruncation};
+use crate::kafka::read_back::{
+    CommitTime, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse, TailTruncation,
+};
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
 
 /// The records that the read-back has found at the end of each partition.
 pub struct Deduplication {
-    /// This is `None` if the read-back, or a header that it needs, is disabled.
+    /// This is `None` if the read-back, or the token that it needs, is disabled.
     headers: Option<IdentityHeaders>,
     confirmed: Lsn,
+    clock_ahead_ms: i64,
     last_request: u64,
     /// A partition without an entry has no more duplicates.
     topics: HashMap<TopicIndex, HashMap<u32, TailState>>,
@@ -44,13 +48,21 @@ pub enum DuplicateLookup {
 
 impl Deduplication {
     pub fn new(config: &Config) -> Deduplication {
-        let headers = IdentityHeaders::of(&config.headers).ok().filter(|_| config.read_back);
-        Deduplication { headers, confirmed: Lsn::INVALID, last_request: 0, topics: HashMap::new(), warned: false }
+        let headers = IdentityHeaders::of(&config.headers).filter(|_| config.read_back);
+        Deduplication {
+            headers,
+            confirmed: Lsn::INVALID,
+            clock_ahead_ms: 0,
+            last_request: 0,
+            topics: HashMap::new(),
+            warned: false,
+        }
     }
 
     /// Starts a session. The topics may have grown since they were read.
-    pub fn begin(&mut self, confirmed: Lsn) {
+    pub fn begin(&mut self, confirmed: Lsn, clock_ahead_ms: i64) {
         self.confirmed = confirmed;
+        self.clock_ahead_ms = clock_ahead_ms;
         self.topics.clear();
     }
 
@@ -61,6 +73,7 @@ impl Deduplication {
         partition: u32,
         count: u32,
         record: &Record,
+        committed: Option<SystemTime>,
         client: &dyn Client,
     ) -> DuplicateLookup {
         let Some(names) = &self.headers else { return DuplicateLookup::New };
@@ -68,15 +81,17 @@ impl Deduplication {
             self.request_tails(topic, &record.topic, (0..count).collect(), client);
             return DuplicateLookup::Loading;
         };
-        let tail = match partitions.get(&partition) {
+        let tail = match partitions.get_mut(&partition) {
             None => return DuplicateLookup::New,
             Some(TailState::Requested(_)) => return DuplicateLookup::Loading,
             Some(TailState::Loaded(tail)) => tail,
         };
-        let headers = record.headers.iter().map(|header| (header.name.as_bytes(), header.value.as_deref()));
         // A republished row is outside the commit order, so it does not end skipping.
-        let Some(row) = names.identify(headers) else { return DuplicateLookup::New };
-        let found = tail.contains(row.message_id, row.commit_lsn) && !injected_bug!(ReadsNothingBack);
+        let Some(row) = names.identify_record(record) else { return DuplicateLookup::New };
+        // A timestamp that comes from the row does not show when a record was written.
+        let committed = committed.filter(|_| record.timestamp.is_none());
+        let committed = committed.map(|at| CommitTime { at, clock_ahead_ms: self.clock_ahead_ms });
+        let found = tail.take(&row, committed) && !injected_bug!(ReadsNothingBack);
         if found || injected_bug!(TakesAnythingForTheRow) {
             return DuplicateLookup::Duplicate;
         }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::held::HoldQueueId;
 use super::pending::PendingRecords;
+use super::proof::FailedProof;
 use super::{KafkaSink, SinkPhase, backoff};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
@@ -23,6 +24,8 @@ const PURGE_EVERY: Duration = Duration::from_millis(20);
 /// The time limit of a drain. It is longer than librdkafka's socket timeout, so that requests to a live broker are
 /// never cut off.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
+/// How long a drain waits for the first producer to deliver its records, before it replaces that producer too.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the sink waits for the records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a producer with outdated credentials may take to deliver its queue. The broker may no longer accept them.
@@ -67,6 +70,7 @@ impl KafkaSink {
                 let detail = report.detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
                 let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
                 self.drain(classify(report.code, true, None).label(), text, true, now);
+                self.producers.spare_first(now);
             }
             // A record has failed during a planned restart. Without a purge, the records behind it may never return.
             SinkPhase::Draining { purge_at, .. } => {
@@ -74,6 +78,9 @@ impl KafkaSink {
             }
             SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
+        let cause = classify(report.code, true, report.detail.as_deref());
+        let concerns_all = !matches!(cause, FailureCause::Transient | FailureCause::NotAtFault);
+        self.producers.on_failure(report.generation, concerns_all);
         self.pending.failed.push(Box::new(report));
     }
 
@@ -116,12 +123,15 @@ impl KafkaSink {
                 self.mode = SinkPhase::Broken(format!("a producer closed without a delivery report for {count}"));
             }
             SinkPhase::Draining { since, purge_at, .. } => {
+                if now > *since + SPARE_TIMEOUT {
+                    self.producers.stop_waiting_for_first();
+                }
                 if self.producers.is_open() && purge_at.is_some_and(|at| now >= at) {
                     self.producers.purge_queues();
                     *purge_at = Some(now + PURGE_EVERY);
                 }
                 if now > *since + DRAIN_TIMEOUT {
-                    self.producers.close();
+                    self.producers.close_drained();
                 }
             }
             SinkPhase::Producing { not_before } => {
@@ -129,6 +139,7 @@ impl KafkaSink {
                 if !self.producers.is_open() && not_before.is_none() {
                     self.restart_producer(now);
                 }
+                self.check_connecting(now);
             }
             SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
@@ -195,9 +206,26 @@ impl KafkaSink {
         if transient {
             self.back_off(now);
         }
-        // A producer is kept only after poison, and never after a stall.
-        if !poison || transient || !self.producers.survives_poison() {
+        // A producer that has failed is kept only after poison, and never after a stall.
+        let is_kept = self.producers.keep_first(now) || poison && !transient && self.producers.survives_poison();
+        if !is_kept {
             self.restart_producer(now);
+        }
+    }
+
+    /// Replaces a producer that the relay needs, and that has not reached the cluster.
+    fn check_connecting(&mut self, now: Instant) {
+        match self.producers.check_connecting(now) {
+            None => {}
+            Some(Ok(())) => self.brokers.other_cluster = None,
+            Some(Err(failure)) => {
+                let other = if let FailedProof::OtherCluster(other) = failure { Some(other) } else { None };
+                if let Some(other) = other.as_ref().filter(|_| self.brokers.other_cluster.is_none()) {
+                    tracing::warn!("{other}");
+                }
+                self.brokers.other_cluster = other;
+                self.back_off(now);
+            }
         }
     }
 
@@ -224,6 +252,7 @@ impl KafkaSink {
     pub async fn release(&mut self, deliveries: &mut Vec<Delivery>) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         self.mode = SinkPhase::Released;
+        self.producers.stop_sparing_first();
         while !self.pending.is_idle() && Instant::now() < until && self.producers.is_open() {
             self.producers.purge_queues();
             let _ = tokio::time::timeout(PURGE_EVERY, self.mailbox.woken()).await;
@@ -263,12 +292,17 @@ impl KafkaSink {
             self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it has been deleted"), now);
             self.drain("route", format!("the topic {topic:?} has been deleted"), true, now);
         }
-        if result.healthy
+        // If new clients cannot connect, only the first producer shows that the cluster works.
+        let has_alternative = result.healthy || !result.reachable && self.producers.can_spare_first(now);
+        if has_alternative
+            && matches!(self.mode, SinkPhase::Producing { .. })
             && let Some(silence) = self.brokers.take_stall(self.producers.silent_since(), now)
         {
             let seconds = silence.as_secs();
-            let text = format!("it has had no answer for {seconds} s, although the brokers answer a new client");
+            let other = if result.healthy { "a new client" } else { "another producer" };
+            let text = format!("it has had no answer for {seconds} s, although the brokers answer {other}");
             self.drain("stalled", text, true, now);
+            self.producers.spare_first(now);
         }
     }
 }

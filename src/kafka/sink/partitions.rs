@@ -37,7 +37,6 @@ pub struct PartitionState {
     pub next_owner: Option<ProducerAssignment>,
     /// The generation of each producer that has opened the partition, with the time of its latest acknowledgement.
     opened_by: Vec<(u32, Instant)>,
-    last_offset: Option<i64>,
 }
 
 /// The choice of a producer for a partition. It is out of date once the pool has changed its size.
@@ -56,6 +55,8 @@ pub struct Ownership {
     pub broker: Option<i32>,
     pub since: Instant,
     pub in_flight: usize,
+    /// The newest record that is in flight.
+    pub last_ticket: usize,
     pub burst: OpenBatchEstimate,
     /// Whether the record in flight is the producer's first in this partition.
     pub is_opening: bool,
@@ -90,6 +91,7 @@ impl PartitionState {
             broker: self.leader,
             since: now,
             in_flight: 0,
+            last_ticket: 0,
             burst: OpenBatchEstimate::starting_at(now),
             is_opening: !self.is_open_for(assignment.generation, now),
         }
@@ -101,18 +103,15 @@ impl PartitionState {
         })
     }
 
-    /// Notes an acknowledgement, and returns the previous offset if that was not lower. Acknowledgements arrive in
-    /// offset order, so the partition has then lost records.
-    pub fn on_acknowledgement(&mut self, generation: u32, offset: i64, now: Instant) -> Option<i64> {
+    pub fn on_acknowledgement(&mut self, generation: u32, now: Instant) {
         match self.opened_by.iter_mut().find(|(opener, _)| *opener == generation) {
             Some((_, at)) => *at = now,
             None => self.opened_by.push((generation, now)),
         }
-        self.last_offset.replace(offset).filter(|before| offset <= *before)
     }
 }
 
-fn grown_to<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
+pub fn grown_to<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
     if list.len() <= index {
         list.resize_with(index + 1, T::default);
     }
@@ -124,18 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offset_that_does_not_ascend_reveals_lost_records_across_producers() {
-        let mut partition = PartitionState::default();
-        let reports = [(1, 0), (1, 1), (2, 17), (3, 3), (3, 4), (3, 0)];
-        let lost = reports.map(|(generation, offset)| partition.on_acknowledgement(generation, offset, Instant::now()));
-        assert_eq!(lost, [None, None, None, Some(17), None, Some(4)]);
-    }
-
-    #[test]
     fn a_partition_is_open_only_for_its_opener_and_for_a_limited_time() {
         let mut partition = PartitionState::default();
         let now = Instant::now();
-        partition.on_acknowledgement(1, 0, now);
+        partition.on_acknowledgement(1, now);
         assert!(partition.is_open_for(1, now + REOPEN_AFTER));
         assert!(!partition.is_open_for(2, now));
         assert!(!partition.is_open_for(1, now + REOPEN_AFTER + Duration::from_secs(1)));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroI64;
+use std::time::SystemTime;
 
 use tokio::time::Instant;
 
@@ -36,6 +37,8 @@ pub struct PendingRecord {
     pub partition: u32,
     pub partition_hash: u32,
     pub timestamp: Option<NonZeroI64>,
+    /// The commit time of a streamed row.
+    pub committed: Option<SystemTime>,
     pub bytes: usize,
     /// The time at which the record was handed to a producer, or began to wait for its partition.
     pub sent_at: Instant,
@@ -56,11 +59,20 @@ enum RecordState {
 impl PendingRecord {
     pub fn new(topic: TopicIndex, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
         let state = RecordState::Unsent;
-        PendingRecord { topic, partition: 0, partition_hash, timestamp: None, bytes, sent_at: now, state }
+        PendingRecord {
+            topic,
+            partition: 0,
+            partition_hash,
+            timestamp: None,
+            committed: None,
+            bytes,
+            sent_at: now,
+            state,
+        }
     }
 
-    pub fn with_timestamp(self, timestamp: Option<NonZeroI64>) -> PendingRecord {
-        PendingRecord { timestamp, ..self }
+    pub fn with_times(self, timestamp: Option<NonZeroI64>, committed: Option<SystemTime>) -> PendingRecord {
+        PendingRecord { timestamp, committed, ..self }
     }
 
     pub fn delivery(&self, ticket: usize, at: Instant) -> Delivery {
@@ -80,6 +92,10 @@ impl PendingRecords {
 
     pub fn get_mut(&mut self, ticket: usize) -> Option<&mut PendingRecord> {
         self.entries.get_mut(ticket.checked_sub(self.first_ticket)?)
+    }
+
+    pub fn committed(&self, ticket: usize) -> Option<SystemTime> {
+        self.entries.get(ticket.checked_sub(self.first_ticket)?)?.committed
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {

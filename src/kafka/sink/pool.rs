@@ -15,6 +15,7 @@ use super::burst::LingerAndBatchSize;
 use super::connection_load::{ConnectionPartitions, PartitionId};
 use super::partitions::{PartitionState, PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
+use super::proof::{FailedProof, RequiredCluster};
 use crate::kafka::TopicIndex;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::DeliveredReport;
@@ -22,6 +23,8 @@ use crate::message::router::Record;
 
 /// A new producer requests its id after half a second, and a record would have to wait for that.
 const WARM_UP: Duration = Duration::from_millis(750);
+/// An additional producer is closed if it has not reached the cluster within this time.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Producers are started this far apart, because some services limit the rate of new connections.
 const START_EVERY: Duration = Duration::from_millis(100);
 /// With this many records in flight, a partition starts no further request. The broker would serve that only after the
@@ -31,6 +34,8 @@ const PIPELINED_RECORDS: usize = 2;
 /// The producers that are in use, and the partitions that each of them owns.
 #[derive(Default)]
 pub struct ProducerPool {
+    pub cluster: RequiredCluster,
+    /// The first member is never retired.
     members: Vec<PoolMember>,
     partitions: PartitionStates,
     limits: LingerAndBatchSize,
@@ -78,21 +83,12 @@ pub struct Placement {
     pub competitors: usize,
 }
 
-/// What follows from an acknowledgement.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AckEffects {
-    /// The partition's previous offset, if it shows that the partition has lost records.
-    pub higher_offset_before: Option<i64>,
-    /// A partition that has been waiting for the connection.
-    pub next_turn: Option<PartitionId>,
-}
-
 /// Why the pool has not sent a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotSent {
     /// Records that are in flight must be acknowledged first, of the same partition or on the same connection.
     PartitionBusy,
-    /// The pool is empty, or the producer has returned this error.
+    /// The pool has no proven producer, or the producer has returned this error.
     Producer(Code),
 }
 
@@ -121,7 +117,7 @@ impl PoolMember {
 }
 
 impl ProducerPool {
-    /// Adds the first producer to an empty pool. It accepts records immediately.
+    /// Adds the first producer to an empty pool. It accepts records as soon as it is proven.
     pub fn open(
         &mut self,
         producer: Box<dyn RecordProducer>,
@@ -139,6 +135,14 @@ impl ProducerPool {
         self.partitions.close_all();
     }
 
+    /// Closes all producers but the first. Their remaining records are reported as failed.
+    pub fn close_additional(&mut self) {
+        for member in self.members.drain(self.members.len().min(1)..) {
+            member.producer.close();
+            self.resizes = self.resizes.wrapping_add(1);
+        }
+    }
+
     /// Makes each partition be opened again. Failed records are not counted off, so this must follow every drain.
     pub fn reset(&mut self) {
         self.partitions.close_all();
@@ -150,6 +154,15 @@ impl ProducerPool {
 
     pub fn producers(&self) -> impl Iterator<Item = &dyn RecordProducer> {
         self.members.iter().map(|member| &*member.producer)
+    }
+
+    pub fn is_first(&self, generation: u32) -> bool {
+        self.members.first().is_some_and(|first| first.generation == generation)
+    }
+
+    /// Returns since when the first producer has waited for an acknowledgement.
+    pub fn first_silent_since(&self) -> Option<Instant> {
+        self.members.first().filter(|first| first.in_flight > 0).map(|first| first.silent_since)
     }
 
     /// Returns the number of producers that accept new partitions.
@@ -169,6 +182,9 @@ impl ProducerPool {
         destination: Destination,
         now: Instant,
     ) -> Result<Placement, NotSent> {
+        if !self.members.first().is_some_and(|first| self.cluster.is_reached_by(&*first.producer)) {
+            return Err(NotSent::Producer(Code::QueueFull));
+        }
         let id = (destination.topic, destination.partition);
         let partition = self.partitions.get_mut(destination.topic, destination.partition);
         if injected_bug!(MovesAPartitionInFlight) {
@@ -198,12 +214,19 @@ impl ProducerPool {
             partition.next_owner = Some(assignment);
             return Err(NotSent::PartitionBusy);
         }
+        debug_assert!(self.cluster.is_reached_by(&*member.producer), "only a proven producer gets records");
+        debug_assert!(
+            partition.owner.is_none_or(|owner| owner.assignment.generation == member.generation),
+            "all records of a partition that are in flight belong to one producer"
+        );
         member.producer.send(ticket, record, destination.partition).map_err(NotSent::Producer)?;
 
         let mut owner = partition.owner.unwrap_or_else(|| {
             connection.begin_turn(id, ticket, now);
             partition.ownership_for(assignment, now)
         });
+        debug_assert!(owner.last_ticket <= ticket, "a record never overtakes an earlier record of its partition");
+        owner.last_ticket = ticket;
         owner.in_flight += 1;
         owner.burst.add(bytes, self.limits, now);
         partition.owner = Some(owner);
@@ -216,10 +239,9 @@ impl ProducerPool {
         Ok(Placement { generation: member.generation, member: index, competitors })
     }
 
-    pub fn on_delivery(&mut self, id: PartitionId, report: &DeliveredReport, now: Instant) -> AckEffects {
-        let Some(member) = self.members.iter_mut().find(|member| member.generation == report.generation) else {
-            return AckEffects::default();
-        };
+    /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.
+    pub fn on_delivery(&mut self, id: PartitionId, report: &DeliveredReport, now: Instant) -> Option<PartitionId> {
+        let member = self.members.iter_mut().find(|member| member.generation == report.generation)?;
         let partition = self.partitions.get_mut(id.0, id.1);
         member.in_flight = member.in_flight.saturating_sub(1);
         member.silent_since = now;
@@ -232,8 +254,8 @@ impl ProducerPool {
                 partition.owner = None;
             }
         }
-        let higher_offset_before = partition.on_acknowledgement(report.generation, report.offset, now);
-        AckEffects { higher_offset_before, next_turn }
+        partition.on_acknowledgement(report.generation, now);
+        next_turn
     }
 
     /// Whether the pool should get another producer now, to reach `size`.
@@ -248,10 +270,17 @@ impl ProducerPool {
         self.members.push(PoolMember::new(producer, generation, requests, MemberState::Starting(now), now));
     }
 
-    /// Whether a producer has failed before it got a record.
-    pub fn has_failed_start(&self) -> bool {
-        let mut starting = self.members.iter().filter(|member| matches!(member.state, MemberState::Starting(_)));
-        starting.any(|member| member.producer.fatal_error().is_some())
+    /// Closes the new producers that cannot be used, and returns the reason for one of them.
+    pub fn close_failed_starts(&mut self, now: Instant) -> Option<FailedProof> {
+        let mut failure = None;
+        let has_failed = |member: &mut PoolMember| {
+            let MemberState::Starting(since) = member.state else { return false };
+            let unproven = self.cluster.failure(&*member.producer, since, CONNECT_WITHIN, now);
+            let own = unproven.or_else(|| member.producer.fatal_error().map(|_| FailedProof::NotConnected));
+            own.map(|own| failure = Some(own)).is_some()
+        };
+        self.members.extract_if(.., has_failed).for_each(|member| member.producer.close());
+        failure
     }
 
     /// Retires the producers beyond `size`, closes the retired ones that are idle, and activates the new ones.
@@ -270,7 +299,7 @@ impl ProducerPool {
         }
         // New producers are activated together, because each change makes the busy partitions wait.
         let is_ready = |member: &&mut PoolMember| match member.state {
-            MemberState::Starting(at) => now >= at + WARM_UP && member.producer.has_started(),
+            MemberState::Starting(at) => now >= at + WARM_UP && self.cluster.is_reached_by(&*member.producer),
             MemberState::Active => true,
             MemberState::Retiring => false,
         };

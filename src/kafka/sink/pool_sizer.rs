@@ -9,15 +9,16 @@ use super::pool::Placement;
 
 /// The length of a sample.
 const PERIOD: Duration = Duration::from_millis(200);
-/// Below this number of records per second, the pool has one producer.
+/// Below this number of records per second, the pool does not grow.
 const RATE_MIN: f64 = 20.0;
 /// A sample shows queueing if a record shares its connection with this many other partitions on average.
 const COMPETITORS_MIN: f64 = 0.05;
 /// The pool grows after this many consecutive samples with queueing, so that a single burst does not count.
 const QUEUEING_SAMPLES: u32 = 3;
-/// A producer is closed if it has sent less than this fraction of the records during this time.
+/// A producer is closed if it has sent less than this fraction of the records during this time. The time is long, because
+/// brokers keep state for each producer id for a day, and every burst would otherwise use new ids.
 const SHARE_MIN: f64 = 0.002;
-const SHARE_PERIOD: Duration = Duration::from_secs(30);
+const SHARE_PERIOD: Duration = Duration::from_secs(600);
 /// A throttled pool is halved at this interval.
 const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// The additional connections may be the cause of a failure that occurs this soon after the pool has grown.
@@ -56,12 +57,9 @@ impl Sample {
     /// Returns the mean number of other partitions that were busy on a record's connection, if it shows queueing.
     fn queueing(&self, now: Instant) -> Option<f64> {
         let mean = self.competitors as f64 / self.sent.max(1) as f64;
-        (is_busy(self.sent, now - self.start) && mean >= COMPETITORS_MIN).then_some(mean)
+        let is_busy = self.sent as f64 >= RATE_MIN * (now - self.start).as_secs_f64();
+        (is_busy && mean >= COMPETITORS_MIN).then_some(mean)
     }
-}
-
-fn is_busy(records: u64, time: Duration) -> bool {
-    records as f64 >= RATE_MIN * time.as_secs_f64()
 }
 
 impl PoolSizer {
@@ -137,7 +135,7 @@ impl PoolSizer {
     fn drop_unused(&mut self, now: Instant) {
         let total: u64 = self.shares.iter().sum();
         let used = self.shares.iter().filter(|share| **share as f64 > total as f64 * SHARE_MIN).count();
-        self.set_size(if is_busy(total, now - self.resized_at) { used.max(1) } else { 1 }, now);
+        self.set_size(used.max(1), now);
     }
 
     fn set_size(&mut self, size: usize, now: Instant) {
@@ -197,8 +195,8 @@ mod tests {
 
     #[test]
     fn the_pool_grows_in_one_step_and_keeps_the_producers_that_it_uses() {
-        assert_eq!(Fixture::new(16).run(100, SimulatedLoad { busy_partitions: 3, ..QUEUEING }), [1, 6, 3]);
-        assert_eq!(Fixture::new(6).run(100, QUEUEING), [1, 6]);
+        assert_eq!(Fixture::new(16).run(700, SimulatedLoad { busy_partitions: 3, ..QUEUEING }), [1, 6, 3]);
+        assert_eq!(Fixture::new(6).run(700, QUEUEING), [1, 6]);
         assert_eq!(Fixture::new(1).run(100, QUEUEING), [1]);
     }
 
@@ -229,13 +227,23 @@ mod tests {
     fn the_pool_shrinks_when_it_is_unused_quiet_or_throttled() {
         let loads: [(SimulatedLoad, &[usize]); 3] = [
             (SimulatedLoad { busy_partitions: 1, ..QUEUEING }, &[8, 1]),
-            (SimulatedLoad { records: 15, ..QUEUEING }, &[8, 1]),
+            (SimulatedLoad { records: 1, busy_partitions: 1, ..QUEUEING }, &[8, 1]),
             (SimulatedLoad { is_throttled: true, ..QUEUEING }, &[8, 4, 2, 1]),
         ];
         for (load, sizes) in loads {
             let mut fixture = Fixture::new(8);
             fixture.run(10, QUEUEING);
-            assert_eq!(fixture.run(70, load), sizes);
+            assert_eq!(fixture.run(1_300, load), sizes);
+        }
+    }
+
+    #[test]
+    fn repeated_bursts_use_the_same_producers() {
+        let mut fixture = Fixture::new(8);
+        assert_eq!(fixture.run(2, QUEUEING), [1, 8]);
+        for _ in 0..10 {
+            assert_eq!(fixture.run(300, SimulatedLoad { records: 1, busy_partitions: 1, ..QUEUEING }), [8]);
+            assert_eq!(fixture.run(2, QUEUEING), [8]);
         }
     }
 

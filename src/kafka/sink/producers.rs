@@ -6,17 +6,23 @@
 //! A separate producer sends records above their topic's size limit. Only the broker knows whether such a record fits,
 //! because the limit applies after compression and may have changed, and each rejection would cost a restart of the
 //! pool. Nothing else is in flight meanwhile, which preserves the order.
+//!
+//! A failure normally replaces all producers. If only an additional producer has failed, the first one is *spared*,
+//! because new connections may be impossible while its own still work.
 
 use std::time::Duration;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
+use super::backoff;
 use super::burst::LingerAndBatchSize;
+use super::connection_load::PartitionId;
 use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
-use super::pool::{AckEffects, Destination, NotSent, ProducerPool};
+use super::pool::{Destination, NotSent, ProducerPool};
 use super::pool_sizer::PoolSizer;
+use super::proof::FailedProof;
 use crate::config::Config;
 use crate::kafka::client::{Client, RecordProducer};
 use crate::kafka::mailbox::DeliveredReport;
@@ -25,6 +31,11 @@ use crate::message::router::Record;
 
 /// The number of deliveries after which isolation ends and batching resumes.
 const ISOLATED_DELIVERIES: usize = 1_000;
+/// The time within which the first producer or the oversize producer must reach the cluster. It doubles with each
+/// replacement, because the relay cannot continue without them however slow their connections are.
+const CONNECT_WITHIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(80));
+/// The first producer counts as working if it has not waited longer for an acknowledgement.
+const WORKING_WITHIN: Duration = Duration::from_secs(3);
 
 /// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
 pub struct Producers {
@@ -40,6 +51,12 @@ pub struct Producers {
     oversize: Option<(Box<dyn RecordProducer>, u32)>,
     /// The ticket and the generation of the oversize record that is in flight.
     oversize_in_flight: Option<(usize, u32)>,
+    /// The time since which the first producer or the oversize producer has been connecting.
+    connecting_since: Option<Instant>,
+    /// The number of consecutive producers that have not reached the cluster in time.
+    connect_timeouts: u32,
+    /// Whether the current drain leaves the first producer running.
+    spares_first: bool,
     last_generation: u32,
     /// The number of deliveries until batching resumes.
     isolated_left: usize,
@@ -73,6 +90,9 @@ impl Producers {
             kind: None,
             oversize: None,
             oversize_in_flight: None,
+            connecting_since: None,
+            connect_timeouts: 0,
+            spares_first: false,
             last_generation: 0,
             isolated_left: 0,
             #[cfg(feature = "simulation")]
@@ -93,6 +113,7 @@ impl Producers {
         let limits = LingerAndBatchSize { linger: self.linger, bytes: batch_size };
         self.pool.open(producer, generation, self.first_requests, limits);
         self.kind = Some(kind);
+        self.connecting_since = Some(Instant::now());
         Ok(())
     }
 
@@ -107,6 +128,8 @@ impl Producers {
 
     pub fn close(&mut self) {
         self.kind = None;
+        self.connecting_since = None;
+        self.spares_first = false;
         self.pool.close();
         self.oversize_in_flight = None;
         if let Some((producer, _)) = self.oversize.take() {
@@ -114,10 +137,43 @@ impl Producers {
         }
     }
 
+    /// Sets the cluster that all producers must reach.
+    pub fn require_cluster(&mut self, id: &str) {
+        self.pool.cluster.set(id);
+    }
+
+    /// Checks the first producer and the oversize producer while they connect, and closes one that has failed to. Returns
+    /// `None` unless that has been decided just now.
+    pub fn check_connecting(&mut self, now: Instant) -> Option<Result<(), FailedProof>> {
+        let since = self.connecting_since?;
+        let cluster = &self.pool.cluster;
+        let oversize = self.oversize.as_ref().map(|(producer, _)| &**producer);
+        let mut essential = self.pool.producers().take(1).chain(oversize).enumerate();
+        let unproven = essential.find(|(_, producer)| !cluster.is_reached_by(*producer));
+        drop(essential);
+        let Some((index, producer)) = unproven else {
+            (self.connecting_since, self.connect_timeouts) = (None, 0);
+            return Some(Ok(()));
+        };
+        let failure = cluster.failure(producer, since, backoff(CONNECT_WITHIN, self.connect_timeouts), now)?;
+        self.connect_timeouts = self.connect_timeouts.saturating_add((failure == FailedProof::NotConnected).into());
+        self.connecting_since = None;
+        match self.oversize.take_if(|_| index > 0) {
+            Some((producer, _)) => producer.close(),
+            None => self.close(),
+        }
+        Some(Err(failure))
+    }
+
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
     pub fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
         let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
-        if self.pool.has_failed_start() {
+        if let Some(failure) = self.pool.close_failed_starts(now) {
+            let why = match failure {
+                FailedProof::OtherCluster(other) => other.reason,
+                FailedProof::NotConnected => "it could not connect to a broker".to_owned(),
+            };
+            tracing::warn!("walpost continues without an additional Kafka producer, and tries again later: {why}");
             self.sizer.fall_back(self.pool.active_count(), now);
         }
         let size = self.sizer.size(self.pool.active_count(), is_throttled, now);
@@ -145,8 +201,53 @@ impl Producers {
     }
 
     pub fn purge_queues(&self) {
-        self.pool.producers().for_each(RecordProducer::purge_queue);
+        // A purge leaves a gap in a producer's sequence numbers, so a spared producer delivers its queue.
+        self.pool.producers().skip(self.spares_first.into()).for_each(RecordProducer::purge_queue);
         self.oversize.iter().for_each(|(producer, _)| producer.purge_queue());
+    }
+
+    /// Whether there are additional producers, and the first one works.
+    pub fn can_spare_first(&self, now: Instant) -> bool {
+        self.pool.producers().count() > 1
+            && self.pool.producers().next().is_some_and(|first| first.fatal_error().is_none())
+            && self.pool.first_silent_since().is_none_or(|since| now < since + WORKING_WITHIN)
+            && self.oversize_in_flight.is_none()
+    }
+
+    /// Decides whether the drain that begins now leaves the first producer running.
+    pub fn spare_first(&mut self, now: Instant) {
+        self.spares_first = self.can_spare_first(now);
+    }
+
+    /// Notes a failed record. The first producer is not spared if it was its own, or if the cause concerns all producers.
+    pub fn on_failure(&mut self, generation: u32, concerns_all: bool) {
+        self.spares_first &= !concerns_all && !self.pool.is_first(generation);
+    }
+
+    pub fn stop_sparing_first(&mut self) {
+        self.spares_first = false;
+    }
+
+    /// Stops sparing the first producer if it still has records in flight, because all other records wait for them.
+    pub fn stop_waiting_for_first(&mut self) {
+        self.spares_first &= self.pool.first_silent_since().is_none();
+    }
+
+    /// Closes the producers that a drain replaces.
+    pub fn close_drained(&mut self) {
+        if self.spares_first { self.pool.close_additional() } else { self.close() }
+    }
+
+    /// Ends a drain by reducing the pool to its first producer. Returns false if that one must be replaced, too.
+    pub fn keep_first(&mut self, now: Instant) -> bool {
+        let is_spared = std::mem::take(&mut self.spares_first);
+        if is_spared {
+            self.pool.close_additional();
+            self.sizer.fall_back(1, now);
+            // The drain has purged this producer, too.
+            self.oversize.take().into_iter().for_each(|(producer, _)| producer.close());
+        }
+        is_spared && self.fatal_error().is_none()
     }
 
     pub fn is_open(&self) -> bool {
@@ -191,8 +292,14 @@ impl Producers {
         partition: u32,
         client: &dyn Client,
     ) -> KafkaResult<SendResult> {
+        if self.oversize.is_none() {
+            self.connecting_since.get_or_insert_with(Instant::now);
+        }
         let oversize = self.oversize.take().map_or_else(|| self.create(ProducerFailureMode::Isolating, client), Ok)?;
         let (producer, generation) = self.oversize.insert(oversize);
+        if !self.pool.cluster.is_reached_by(&**producer) {
+            return Ok(SendResult::Wait(HoldQueueId::Main));
+        }
         let sent = producer.send(ticket, record, partition);
         self.oversize_in_flight = sent.is_ok().then_some((ticket, *generation));
         Ok(sent.map_or_else(result_of_error, |()| SendResult::InFlight { partition, generation: *generation }))
@@ -203,9 +310,15 @@ impl Producers {
         self.oversize_in_flight.take_if(|own| *own == (ticket, generation)).is_some()
     }
 
-    pub fn on_delivery(&mut self, record: &PendingRecord, report: &DeliveredReport, now: Instant) -> AckEffects {
+    /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.
+    pub fn on_delivery(
+        &mut self,
+        record: &PendingRecord,
+        report: &DeliveredReport,
+        now: Instant,
+    ) -> Option<PartitionId> {
         if self.on_oversize_report(report.ticket, report.generation) {
-            return AckEffects::default();
+            return None;
         }
         self.pool.on_delivery((record.topic, record.partition), report, now)
     }

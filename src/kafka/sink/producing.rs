@@ -1,6 +1,7 @@
 //! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use tokio::time::Instant;
 
@@ -19,8 +20,15 @@ use crate::message::router::Record;
 const NO_GENERATION: u32 = 0;
 
 impl KafkaSink {
-    /// Accepts a record or returns it. Tickets must ascend without gaps.
-    pub fn send(&mut self, ticket: Ticket, record: Record, now: Instant) -> Result<(), SinkBusy> {
+    /// Accepts a record or returns it. Tickets must ascend without gaps. `committed` is the commit time of a streamed
+    /// row.
+    pub fn send(
+        &mut self,
+        ticket: Ticket,
+        record: Record,
+        committed: Option<SystemTime>,
+        now: Instant,
+    ) -> Result<(), SinkBusy> {
         if !self.may_produce(now) || self.holds_all_records() {
             return Err(SinkBusy(record));
         }
@@ -30,13 +38,14 @@ impl KafkaSink {
             SendResult::Wait(HoldQueueId::Topic(topic))
         } else {
             // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
-            self.produce(ticket.0, topic, &record, now.max(Instant::now()))
+            self.produce(ticket.0, topic, &record, committed, now.max(Instant::now()))
         };
         if result == SendResult::Wait(HoldQueueId::Main) {
             self.batching.suspend();
             return Err(SinkBusy(record));
         }
-        let entry = PendingRecord::new(topic, record.partition_hash, bytes, now).with_timestamp(record.timestamp);
+        let entry =
+            PendingRecord::new(topic, record.partition_hash, bytes, now).with_times(record.timestamp, committed);
         self.pending.push(ticket.0, entry);
         let record = if matches!(result, SendResult::Wait(_)) { detached(record) } else { record };
         self.apply(result, ticket.0, topic, record, now);
@@ -87,7 +96,14 @@ impl KafkaSink {
 
     /// Tries to produce a record. The caller must ensure that no earlier record of the same topic is in the main queue
     /// or in the topic's queue.
-    fn produce(&mut self, ticket: usize, topic: TopicIndex, record: &Record, now: Instant) -> SendResult {
+    fn produce(
+        &mut self,
+        ticket: usize,
+        topic: TopicIndex,
+        record: &Record,
+        committed: Option<SystemTime>,
+        now: Instant,
+    ) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,
             Err(TopicUnavailable::NotReady) => return SendResult::Wait(HoldQueueId::Topic(topic)),
@@ -107,7 +123,7 @@ impl KafkaSink {
         if held.first(queue).is_some_and(|first| first < ticket) && !injected_bug!(OvertakesItsPartition) {
             return SendResult::Wait(queue);
         }
-        match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
+        match self.deduplication.lookup(topic, partition, info.partitions, record, committed, &*self.client) {
             DuplicateLookup::Loading => SendResult::Wait(HoldQueueId::Topic(topic)),
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
@@ -169,7 +185,7 @@ impl KafkaSink {
             let result = if self.pending.held.has(HoldQueueId::Topic(topic)) {
                 SendResult::Wait(HoldQueueId::Topic(topic))
             } else {
-                self.produce(ticket, topic, &record, now)
+                self.produce(ticket, topic, &record, self.pending.committed(ticket), now)
             };
             self.apply(result, ticket, topic, record, now);
             if matches!(result, SendResult::Wait(HoldQueueId::Main) | SendResult::Duplicate | SendResult::Rejected(_)) {
@@ -181,7 +197,7 @@ impl KafkaSink {
     /// If the first record of the queue moves to a wider queue, the records behind it must follow.
     fn produce_queue(&mut self, queue: HoldQueueId, now: Instant) {
         while let Some((ticket, topic, record)) = self.take_first(queue, now) {
-            let result = self.produce(ticket, topic, &record, now);
+            let result = self.produce(ticket, topic, &record, self.pending.committed(ticket), now);
             self.apply(result, ticket, topic, record, now);
             match result {
                 SendResult::Rejected(_) => return,

@@ -54,7 +54,7 @@ impl SinkFixture {
                     left -= 1;
                 }
                 while self.next < until {
-                    if self.sink.send(Ticket(self.next), record(self.next), Instant::now()).is_err() {
+                    if self.sink.send(Ticket(self.next), record(self.next), None, Instant::now()).is_err() {
                         break;
                     }
                     self.next += 1;
@@ -138,7 +138,7 @@ async fn a_row_that_later_ones_of_its_partition_have_passed_is_never_fed_behind_
                 fixture.broker.refuse(Produce, &[NOT_STORED]);
             }
             while fixture.next < refused + 20
-                && fixture.sink.send(Ticket(fixture.next), record(fixture.next), Instant::now()).is_ok()
+                && fixture.sink.send(Ticket(fixture.next), record(fixture.next), None, Instant::now()).is_ok()
             {
                 fixture.next += 1;
             }

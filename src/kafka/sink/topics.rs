@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::client::Client;
-use crate::kafka::metadata::{MetadataRequest, TopicInfo};
+use crate::kafka::metadata::{MetadataRequest, TopicInfo, UNCLEAN_ELECTION};
 use crate::kafka::refusal::{FailureCause, TopicProblem, classify};
 use crate::kafka::{BlockedTopic, TopicIndex, properties};
 use crate::units::counted;
@@ -158,17 +158,6 @@ impl Topics {
         self.failing.clear();
     }
 
-    pub fn warn_of_lost_records(&self, id: TopicIndex, partition: u32, before: i64, offset: i64) {
-        let topic = &*self.name(id);
-        tracing::warn!(
-            topic,
-            partition,
-            "the topic {topic:?} has lost records that it had confirmed: partition {partition} continued at offset \
-             {offset} after {before}. It was deleted and recreated, or a broker without them became its leader. Rows \
-             that are still in the table can be published again: `walpost replay`"
-        );
-    }
-
     pub fn on_response(&mut self, id: TopicIndex, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
         let topic = &mut self.list[id.0 as usize];
         _ = if info.is_ok() { self.unresolved.remove(&id) } else { self.unresolved.insert(id) };
@@ -272,6 +261,12 @@ impl Topic {
             tracing::info!(topic, partitions, "the topic {topic:?} exists, with {count}");
             if info.replication == 1 {
                 tracing::warn!(topic, "the topic {topic:?} has a single replica: a disk failure loses its records");
+            } else if info.unclean_election {
+                tracing::warn!(
+                    topic,
+                    "the topic {topic:?} has {UNCLEAN_ELECTION}=true: it loses acknowledged records if its in-sync \
+                     replicas fail together"
+                );
             }
         }
         self.state = TopicState::Known(info);

@@ -40,6 +40,8 @@ pub struct SessionStart<S = Socket> {
     pub protocol: PgoutputMode,
     pub control: ControlConnection,
     pub epoch: u64,
+    /// How far the server's clock is ahead of the local one.
+    pub clock_ahead_ms: i64,
     pub confirmed: Lsn,
     pub remembered: DeliveredRows,
     pub history: HistoryCheck,

@@ -1,5 +1,4 @@
-//! After a crash, a relay reads its topics back and skips exactly those rows for which it finds a record with the same
-//! message id and commit LSN.
+//! After a crash, a relay reads its topics back and skips exactly those rows whose own records it finds.
 
 use crate::kit::*;
 
@@ -145,7 +144,7 @@ fn a_route_changed_after_a_kill_loses_no_row() {
     assert!(there == Vec::from_iter(51..=150) || there == Vec::from_iter(1..=150), "{there:?}");
 }
 
-/// Two relays with separate slots publish one table to one topic, so each recognizes the other's records. Whichever
+/// Two relays with separate slots publish one table to one topic, so each may find the other's records. Whichever
 /// relay is killed, every row arrives, and the first copies are in order.
 #[test]
 fn two_slots_publishing_to_one_topic_lose_and_reorder_nothing() {
@@ -171,4 +170,99 @@ fn two_slots_publishing_to_one_topic_lose_and_reorder_nothing() {
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();
     println!("{} rows, {} records", expected.len(), report.seen);
+}
+
+/// The relay stops between rows of one transaction that have the same message id. The last one also has the key and the
+/// payload of the first.
+#[test]
+fn a_record_does_not_stand_for_other_rows_with_its_message_id() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id text default 'request-1'");
+    outbox.set("ON_POISON", "stop").run("setup");
+    outbox.sql.execute("begin");
+    outbox.add("same");
+    outbox.add_too_large();
+    outbox.add("same");
+    outbox.sql.execute("commit");
+    assert_ne!(outbox.walpost("run --until-caught-up").output(seconds(60)).code, 0);
+    assert_eq!(outbox.published(), "same");
+    Kafka::shared().alter_topic(&outbox.name, &[("max.message.bytes", "100000")]);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "same large same");
+}
+
+#[test]
+fn a_record_does_not_stand_for_a_row_of_another_outbox() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.sql.execute(&format!("create table billing (id bigserial primary key, {EVENT_COLUMNS})"));
+    let billing = |arguments: &str| {
+        let command = outbox.walpost(arguments).args("--table billing --publication billing");
+        command.slot(&format!("{}_billing", outbox.name)).succeeds(seconds(60))
+    };
+    outbox.run("setup");
+    billing("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (payload) values ('placed'); insert into billing (payload) values ('invoiced')",
+    );
+    outbox.catch_up();
+    billing("run --until-caught-up");
+    assert_eq!(outbox.published(), "placed invoiced");
+}
+
+/// Restarts Postgres in a later second, so that the next relay begins a new epoch. With `disk`, its data is reset.
+fn restart(postgres: &mut Postgres, outbox: &mut ShortPayloadOutbox, disk: Option<&std::path::Path>) {
+    let now = outbox.sql.value("select now()");
+    wait_for(seconds(10), "a later second", || {
+        outbox.sql.is_true(&format!("select now() > '{now}'::timestamptz + '1 s'"))
+    });
+    postgres.stop(ShutdownMode::Fast, seconds(30));
+    disk.into_iter().for_each(|disk| postgres.put_back(disk));
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
+}
+
+/// A test database is reset from a copy of its data directory, and the same test runs again. The new row has the id, the
+/// LSN and the content of the old one.
+#[test]
+fn a_record_from_before_a_restore_does_not_stand_for_an_equal_new_row() {
+    let mut postgres = Postgres::builder(MAJOR).conf("autovacuum = off").start();
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.catch_up();
+    let disk = postgres.keep_disk();
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
+    // In the last round, the row commits before the relay's epoch begins.
+    for restarts_again in [false, false, true] {
+        restart(&mut postgres, &mut outbox, Some(&disk));
+        outbox.sql.execute("select pg_switch_wal(); insert into outbox_messages (payload) values ('same')");
+        if restarts_again {
+            restart(&mut postgres, &mut outbox, None);
+        }
+        outbox.catch_up();
+    }
+    assert_eq!(outbox.published(), "same same same");
+    let tokens = Vec::from_iter(outbox.records().iter().filter_map(|record| record.header("token")));
+    let positions = Vec::from_iter(tokens.iter().filter_map(|token| Some(token.split_once('-')?.1)));
+    assert!(positions[0] == positions[1] || positions[1] == positions[2], "no LSN was repeated: {tokens:?}");
+}
+
+#[test]
+fn a_row_is_found_in_an_earlier_epoch_and_without_the_id_header() {
+    let mut postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("ON_POISON", "stop").set("HEADERS_ID", "").run("setup");
+    outbox.sql.execute("begin");
+    outbox.add("first");
+    outbox.add_too_large();
+    outbox.sql.execute("commit");
+    assert_ne!(outbox.walpost("run --until-caught-up").output(seconds(60)).code, 0);
+    Kafka::shared().alter_topic(&outbox.name, &[("max.message.bytes", "100000")]);
+    restart(&mut postgres, &mut outbox, None);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "first large");
+    let epochs =
+        Vec::from_iter(outbox.records().iter().filter_map(|record| Some(record.header("token")?[..10].to_owned())));
+    assert_ne!(epochs[0], epochs[1]);
 }

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use ::walpost::config::{Config, Secret};
 use ::walpost::kafka::mailbox::{Mailbox, MailboxContents};
 use ::walpost::kafka::read_back::{
-    PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
+    IdentityHeaders, PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
 };
-use ::walpost::message::router::PositionToken as StreamToken;
+use ::walpost::message::router::{self, PositionToken as StreamToken, Record};
 use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
@@ -34,7 +34,7 @@ struct ReadBackClient {
 impl ReadBackClient {
     fn new(config: &Config) -> ReadBackClient {
         let mailbox = Arc::new(Mailbox::default());
-        let reader = TailReader::start(config, mailbox.clone()).expect("a reader");
+        let reader = TailReader::start(config, Arc::default(), mailbox.clone()).expect("a reader");
         ReadBackClient { mailbox, reader }
     }
 
@@ -86,7 +86,7 @@ fn id(lsn: u64) -> String {
 
 /// Returns the LSNs smaller than `below` for which the tail contains a record.
 fn held(tail: &PartitionTailHashes, below: u64) -> Vec<u64> {
-    (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
+    tail.records().iter().map(|record| record.commit_lsn().0).filter(|lsn| *lsn < below).collect()
 }
 
 fn headers(lsn: u64) -> OwnedHeaders {
@@ -140,17 +140,29 @@ fn records_that_a_relay_wrote_are_found() {
     let expected = workload.run();
     fixture.catch_up(seconds(60));
     let client = ReadBackClient::plain(kafka);
+    let names = IdentityHeaders::of(&Config::default().headers).expect("the token is on");
     let mut known = 0;
     for topic in workload.topics() {
         let partitions = kafka.partition_count(&topic) as u32;
-        let tails = client.tails(&topic, partitions, 1);
+        let mut tails = client.tails(&topic, partitions, 1);
         known += tails.iter().map(PartitionTailHashes::len).sum::<usize>();
         for record in kafka.read(&[&topic]) {
-            let token: StreamToken = record.header("token").expect("a token").parse().expect("walpost's form");
-            let id = record.header("id").expect("an id");
-            let tail = &tails[record.partition as usize];
-            assert!(tail.contains(id.as_bytes(), token.commit_lsn), "{record:?}");
-            assert!(!tail.contains(id.as_bytes(), Lsn(token.commit_lsn.0 + 1)), "{record:?}");
+            let tail = &mut tails[record.partition as usize];
+            let header = |(name, value): (String, Option<Vec<u8>>)| router::Header {
+                name: name.into(),
+                value: value.map(Into::into),
+            };
+            let record = Record {
+                topic: topic.as_str().into(),
+                key: record.key.map(Into::into),
+                value: record.value.map(Into::into),
+                headers: record.headers.into_iter().map(header).collect(),
+                partition_hash: 0,
+                timestamp: None,
+            };
+            let mut is_found = |record: &Record| tail.take(&names.identify_record(record).expect("a token"), None);
+            assert!(!is_found(&Record { value: Some("another".into()), ..record.clone() }), "{record:?}");
+            assert!(is_found(&record), "{record:?}");
         }
     }
     assert_eq!(known, expected.len());

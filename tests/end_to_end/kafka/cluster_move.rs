@@ -60,3 +60,36 @@ fn a_relay_moves_to_another_cluster_and_no_row_is_left_between_them() {
 fn ids(records: &[ConsumedRecord]) -> HashSet<String> {
     records.iter().filter_map(|record| record.header("id")).collect()
 }
+
+/// A reconnection to Postgres replaces the producer and reads the topics back, so every kind of client bootstraps again.
+#[test]
+fn new_clients_stay_with_the_cluster_when_the_bootstrap_address_fails_or_leads_elsewhere() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let other = Kafka::builder().cluster_id("d2FscG9zdC10ZXN0LTAwMg").heap("256m").start();
+    let port =
+        |kafka: &Kafka| kafka.bootstrap().rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("a port");
+    let bootstrap = Proxy::before(port(kafka));
+    let mut outbox = NumberedOutbox::new(&postgres, kafka);
+    other.create_topic(&outbox.topic, 1, &[]);
+    outbox.fixture.brokers = format!("127.0.0.1:{}", bootstrap.port);
+    let relay = outbox.fixture.walpost("run").spawn();
+    let reconnect_and_insert = |upstream: u16, number: u64| {
+        bootstrap.lead_to(upstream);
+        let walsender = postgres.walsender(&outbox.fixture.name).expect("a walsender");
+        outbox.sql.execute(&format!("select pg_terminate_backend({walsender}, 10000)"));
+        outbox.insert([number]);
+    };
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+
+    // Nothing listens on this port.
+    reconnect_and_insert(free_port(), 2);
+    outbox.wait_arrived(&[1, 2]);
+
+    reconnect_and_insert(port(&other), 3);
+    wait_for(seconds(60), "a stall with its remedy", || relay.readyz().1.contains("setup --adopt"));
+    bootstrap.lead_to(port(kafka));
+    outbox.wait_arrived(&[1, 2, 3]);
+    relay.stop();
+    assert_eq!(other.count(&[&outbox.topic]), 0);
+}

@@ -85,6 +85,10 @@ fn a_deleted_and_recreated_topic_receives_later_rows() {
     relay.wait_published(400, seconds(90));
     assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
     relay.wait_log("has lost records", seconds(10));
+    assert!(relay.log().contains("`walpost replay --since "), "{}", relay.log_tail());
+    wait_for(seconds(10), "the lost records to be counted", || {
+        relay.metric("walpost_kafka_records_lost_total", "") == Some(200.0)
+    });
     relay.stop();
     kafka.verify(&workload, &expected).assert_exactly_once();
 }

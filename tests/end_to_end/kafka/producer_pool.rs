@@ -19,7 +19,7 @@ fn producers(relay: &Walpost) -> u64 {
 }
 
 #[test]
-fn the_pool_grows_to_its_limit_and_shrinks_without_duplicates_or_reordering() {
+fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
     let kafka = delayed(Kafka::builder().brokers(2).heap("256m").proxied().start());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -42,8 +42,9 @@ fn the_pool_grows_to_its_limit_and_shrinks_without_duplicates_or_reordering() {
     let acknowledgement = relay.status()["recent"]["acknowledgement_p50_seconds"].as_f64();
     assert!(acknowledgement.is_some_and(|seconds| seconds >= 0.05), "the proxies delay each round trip by 50 ms");
 
-    wait_for(seconds(120), "an idle relay to return to one producer", || producers(&relay) == 1);
-    assert_eq!(relay.metric("walpost_kafka_producers", ""), Some(1.0));
+    // The next burst needs no new producer ids.
+    hold(seconds(2), "an idle relay keeps its producers", || producers(&relay) == 3);
+    assert_eq!(relay.metric("walpost_kafka_producers", ""), Some(3.0));
     relay.stop();
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();

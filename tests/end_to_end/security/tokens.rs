@@ -88,3 +88,38 @@ fn tokens_are_renewed_under_load_without_a_stall_and_an_outage_of_their_source_i
     let log = relay.log();
     assert!(!issued().lines().chain(["planted-"]).any(|token| log.contains(token)), "a token was logged");
 }
+
+/// The broker never asks a client to log in again, so a connection keeps the principal of its first token.
+#[test]
+fn a_denial_on_a_connection_with_an_old_token_is_not_believed() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let builder = Kafka::builder().secure(authority.issue(&["localhost"]), &authority);
+    let kafka = builder.property(OAUTHBEARER).property(AUTHORIZER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = NumberedOutbox::new(&postgres, &kafka);
+    let token = new_dir("tokens").join("token");
+    let issue = |principal: &str| {
+        let part = |json: &str| {
+            let text = openssl::base64::encode_block(json.as_bytes());
+            text.replace('=', "").replace('+', "-").replace('/', "_")
+        };
+        let now = std::time::UNIX_EPOCH.elapsed().expect("a time").as_secs();
+        let claims = format!(r#"{{"sub":"{principal}","iat":{now},"exp":{}}}"#, now + 3_600);
+        fs::write(&token, format!("{}.{}.", part(r#"{"alg":"none"}"#), part(&claims))).expect("a writable folder");
+    };
+    let rights = format!("--operation All --topic {}", outbox.topic);
+    kafka.acl(&format!("--add --allow-principal User:old --allow-principal User:new {rights}"));
+    issue("old");
+    let run = outbox.fixture.walpost("run").env("WALPOST_BROKERS", kafka.secure_bootstrap());
+    let run =
+        run.env_path("WALPOST_KAFKA_SSL_CA_LOCATION", &authority.path).env_path("WALPOST_KAFKA_TOKEN_FILE", &token);
+    let relay = run.env("WALPOST_ON_ROUTE_ERROR", "stop").spawn();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    issue("new");
+    kafka.acl(&format!("--remove --force --allow-principal User:old {rights}"));
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    assert_eq!(relay.metric("walpost_retries_total", r#"reason="route""#).map(|denials| denials > 0.0), Some(true));
+    relay.stop();
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
+use walpost::kafka::mailbox::FailedReport;
 use walpost::kafka::properties::ProducerFailureMode;
 
 use super::broker::ProduceResponse;
@@ -105,6 +106,37 @@ impl WorldState {
                 self.note(|| format!("producer {number}: row {row} is reported as stored, without an offset"));
             }
         }
+    }
+
+    /// Reports a failure. As in librdkafka, the returned record lacks its partition hash.
+    pub fn report_failure(&mut self, number: usize, message: QueuedRecord, code: Code, detail: Option<String>) {
+        let producer = &self.kafka.producers[number];
+        let QueuedRecord { ticket, possibly_stored, mut record, row, .. } = message;
+        record.partition_hash = 0;
+        let report = FailedReport {
+            generation: producer.generation,
+            ticket,
+            code,
+            detail,
+            possibly_persisted: possibly_stored,
+            without_offset: false,
+            record,
+        };
+        let lost = self.plan.rates.lost_reports;
+        if self.happens(lost) {
+            self.note(|| format!("producer {number}: the report of row {row} is lost"));
+            return;
+        }
+        self.note(|| format!("producer {number}: row {row} failed: {code}, possibly stored: {possibly_stored}"));
+        let producer = &self.kafka.producers[number];
+        let window = &mut self.relays[producer.process as usize].window;
+        window.failed(ticket, code);
+        if self.ledger.parked_rows.contains(&row) {
+            // The row was published from the parked table, where it may stay if an earlier one of its queue was
+            // rejected.
+            window.elsewhere(row);
+        }
+        producer.mailbox.put(|inbox| inbox.failed.push(report));
     }
 
     fn out_of_order(&mut self, request: ProduceRequest, next: u64) {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::producer::ProduceRequest;
+use super::producer::{ProduceRequest, RecordInRequest};
 use super::{KafkaEvent, keep_newest};
 use crate::ledger::StoredRecordOrigin;
-use crate::log::{RowId, RowKind, topic_name};
+use crate::log::{RowKind, topic_name};
 use crate::plan::{Fault, SeedPlan};
 use crate::world::WorldState;
 
@@ -34,8 +34,8 @@ pub struct Topic {
 #[derive(Default)]
 pub struct Partition {
     offset: i64,
-    /// The stored rows in order, each with whether it was streamed rather than read from the parked table.
-    pub records: Vec<(RowId, bool)>,
+    /// The stored records in order.
+    pub records: Vec<RecordInRequest>,
     /// The state of each producer that the partition knows.
     known: BTreeMap<usize, ProducerSequence>,
     pub no_leader_until: Option<Instant>,
@@ -169,8 +169,7 @@ impl WorldState {
             return refused(Code::MessageSizeTooLarge, None);
         }
         let letters = self.is_dead_letter_topic(request.topic);
-        let invalid =
-            |record: &super::producer::RecordInRequest| !letters && self.log.rows[record.row].kind == RowKind::Invalid;
+        let invalid = |record: &RecordInRequest| !letters && self.log.rows[record.row].kind == RowKind::Invalid;
         if let Some(culprit) = request.records.iter().position(invalid) {
             let named = self.plan.broker_names_culprit;
             if alone || named {
@@ -219,7 +218,7 @@ impl WorldState {
         }
         known.last = last;
         keep_newest(&mut known.batches, (request.first, last, offset), REMEMBERED_BATCHES);
-        partition.records.extend(request.records.iter().map(|record| (record.row, record.streamed)));
+        partition.records.extend(&request.records);
         self.check_takeover_order(request);
         let letters = self.is_dead_letter_topic(request.topic);
         let process = self.kafka.producers[request.producer].process;

@@ -2,20 +2,22 @@
 //! time.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
+use walpost::config::Config;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
 use walpost::kafka::properties::ProducerFailureMode;
-use walpost::kafka::read_back::TailRequest;
+use walpost::kafka::read_back::{FoundRecord, IdentityHeaders, TailRequest};
 use walpost::kafka::refusal::TopicProblem;
 use walpost::message::router::{PositionToken, Record};
 
 use super::KafkaEvent;
+use super::bootstrap::CLUSTER;
 use super::producer::{PartitionQueue, Producer, QueuedRecord};
 use super::tails::ReadBackWorker;
 use crate::world::{SharedWorld, WorldState};
@@ -23,6 +25,8 @@ use crate::world::{SharedWorld, WorldState};
 /// These are the real worker's timeouts for a response and for the creation of a topic.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CREATED_WITHIN: Duration = Duration::from_secs(3);
+
+static NAMES: LazyLock<Option<IdentityHeaders>> = LazyLock::new(|| IdentityHeaders::of(&Config::default().headers));
 
 /// The simulated Kafka client of one relay process. It replaces librdkafka behind the sink's [`Client`] trait.
 pub struct SimulatedKafkaClient {
@@ -87,6 +91,10 @@ impl RecordProducer for ProducerHandle {
         sent
     }
 
+    fn cluster_id(&self) -> Option<&str> {
+        self.world.lock().kafka.producers[self.number].cluster
+    }
+
     fn fatal_error(&self) -> Option<Code> {
         self.world.lock().kafka.producers[self.number].dead.then_some(Code::GaplessGuarantee)
     }
@@ -111,6 +119,7 @@ impl Drop for ProducerHandle {
 impl WorldState {
     /// Queues a record as librdkafka does, or rejects it immediately.
     fn take_record(&mut self, number: usize, ticket: usize, record: &Record, partition: usize) -> Result<(), Code> {
+        self.check_proof(number);
         let rate = self.plan.rates.queue_full;
         let full = self.happens(rate);
         let process = self.kafka.producers[number].process;
@@ -148,7 +157,7 @@ impl WorldState {
         self.check_ownership(number, topic, partition);
         let streamed = record.header("origin").is_none();
         if streamed && !self.is_dead_letter_topic(topic) {
-            self.check_read_back(process as usize, (topic, partition), row);
+            self.check_read_back(process as usize, (topic, partition), (row, token.epoch));
         }
         let producer = &mut self.kafka.producers[number];
         producer.session = session;
@@ -162,6 +171,7 @@ impl WorldState {
             bytes: wire_bytes(record),
             record: record.clone(),
             streamed,
+            found: NAMES.as_ref().and_then(|names| names.identify_record(record)).map(|it| FoundRecord::new(it, 0)),
             possibly_stored: false,
             batch_ends: None,
         });
@@ -239,14 +249,16 @@ impl WorldState {
         let answer = match request {
             MetadataRequest::Cluster if is_healthy => {
                 let brokers = self.kafka.brokers.len();
-                MetadataWorkerReply::Cluster(Ok(ClusterIdentity { id: "kafka".to_owned(), brokers }))
+                MetadataWorkerReply::Cluster(Ok(ClusterIdentity { id: CLUSTER.to_owned(), brokers }))
             }
             MetadataRequest::Cluster => MetadataWorkerReply::Cluster(Err("Local: Broker transport failure".to_owned())),
             MetadataRequest::Probe(names) => {
+                let is_healthy = is_healthy && self.cluster_of_new_client() == Some(CLUSTER);
                 let exists =
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
                 let missing = names.iter().find(|name| is_healthy && !exists(name)).cloned();
                 MetadataWorkerReply::Probe(TopicHealthReport {
+                    reachable: is_healthy,
                     healthy: is_healthy && missing.is_none(),
                     missing,
                     under_min_isr: None,
@@ -290,6 +302,7 @@ impl WorldState {
                 replication,
                 max_message_bytes: Some(topic.limit_bytes),
                 min_insync_replicas: Some(replication.min(2)),
+                unclean_election: false,
             };
             for producer in &mut self.kafka.producers {
                 // New metadata clears the topic's error.

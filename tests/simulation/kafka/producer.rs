@@ -8,8 +8,9 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 use walpost::diagnosis::Diagnosis;
-use walpost::kafka::mailbox::{FailedReport, Mailbox};
+use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::properties::ProducerFailureMode;
+use walpost::kafka::read_back::FoundRecord;
 use walpost::message::router::Record;
 
 use super::KafkaEvent;
@@ -30,6 +31,8 @@ pub struct Producer {
     pub generation: u32,
     pub kind: ProducerFailureMode,
     pub mailbox: Arc<Mailbox>,
+    /// The cluster that has responded to it.
+    pub cluster: Option<&'static str>,
     pub identified: bool,
     pub epoch: u16,
     /// Every partition must be drained before the new epoch begins.
@@ -92,6 +95,8 @@ pub struct QueuedRecord {
     pub record: Record,
     /// Whether the record was streamed rather than read from the parked table.
     pub streamed: bool,
+    /// The record as the read-back would find it.
+    pub found: Option<FoundRecord>,
     pub possibly_stored: bool,
     /// If the record begins a batch that has been sent, this is the batch's last record. A retry sends the same batch.
     pub batch_ends: Option<u64>,
@@ -105,6 +110,7 @@ pub struct RecordInRequest {
     /// The epoch in the record's token.
     pub epoch: u64,
     pub streamed: bool,
+    pub found: Option<FoundRecord>,
 }
 
 /// A simulated Kafka produce request, which carries one batch for one partition.
@@ -146,6 +152,7 @@ impl WorldState {
             generation,
             kind,
             mailbox,
+            cluster: None,
             identified: false,
             epoch: 0,
             bumping: false,
@@ -159,6 +166,7 @@ impl WorldState {
             serve_at: None,
         });
         self.note(|| format!("relay {process}: producer {number}, {kind:?}"));
+        self.bootstrap(number);
         let takes = IDENTIFIED_AFTER + self.rng.within(0..=10);
         self.kafka.after(Duration::from_millis(takes), KafkaEvent::Identified(number));
         number
@@ -286,6 +294,7 @@ impl WorldState {
             bytes: message.bytes,
             epoch: message.epoch,
             streamed: message.streamed,
+            found: message.found,
         };
         Some(ProduceRequest {
             producer: number,
@@ -412,37 +421,6 @@ impl WorldState {
             let place = part.queue.partition_point(|queued| queued.number < message.number);
             part.queue.insert(place, message);
         }
-    }
-
-    /// Reports a failure. As in librdkafka, the returned record lacks its partition hash.
-    pub fn report_failure(&mut self, number: usize, message: QueuedRecord, code: Code, detail: Option<String>) {
-        let producer = &self.kafka.producers[number];
-        let QueuedRecord { ticket, possibly_stored, mut record, row, .. } = message;
-        record.partition_hash = 0;
-        let report = FailedReport {
-            generation: producer.generation,
-            ticket,
-            code,
-            detail,
-            possibly_persisted: possibly_stored,
-            without_offset: false,
-            record,
-        };
-        let lost = self.plan.rates.lost_reports;
-        if self.happens(lost) {
-            self.note(|| format!("producer {number}: the report of row {row} is lost"));
-            return;
-        }
-        self.note(|| format!("producer {number}: row {row} failed: {code}, possibly stored: {possibly_stored}"));
-        let producer = &self.kafka.producers[number];
-        let window = &mut self.relays[producer.process as usize].window;
-        window.failed(ticket, code);
-        if self.ledger.parked_rows.contains(&row) {
-            // The row was published from the parked table, where it may stay if an earlier one of its queue was
-            // rejected.
-            window.elsewhere(row);
-        }
-        producer.mailbox.put(|inbox| inbox.failed.push(report));
     }
 
     /// Returns all unsent records.

@@ -16,6 +16,9 @@ use crate::world::WorldState;
 
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
+/// A row, and the epoch in the token of its record.
+type RowInEpoch = (RowId, u64);
+
 /// The simulated worker that reads the newest records of partitions for one relay process, so that the relay can skip
 /// rows that are already in Kafka.
 pub struct ReadBackWorker {
@@ -23,7 +26,7 @@ pub struct ReadBackWorker {
     requests: VecDeque<TailRequest>,
     /// For each topic and partition, the newest request and the rows that a complete response has reported. The entry
     /// is removed when the first row is produced.
-    told: BTreeMap<(usize, usize), (u64, BTreeSet<RowId>)>,
+    told: BTreeMap<(usize, usize), (u64, BTreeSet<RowInEpoch>)>,
 }
 
 impl ReadBackWorker {
@@ -95,8 +98,8 @@ impl WorldState {
         let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else {
             return PartitionTailHashes::default();
         };
-        let streamed = partition.records.iter().filter(|(_, streamed)| *streamed).map(|(row, _)| *row);
-        let mut rows: Vec<RowId> = streamed.filter(|row| log.rows[*row].commit_lsn >= from).collect();
+        let streamed = partition.records.iter().filter(|record| record.streamed);
+        let mut rows = Vec::from_iter(streamed.filter(|record| log.rows[record.row].commit_lsn >= from));
         if cut {
             // The newest are read first.
             let kept = rng.below(rows.len() as u64 + 1) as usize;
@@ -104,22 +107,19 @@ impl WorldState {
         } else if let Some((newest, told)) = self.kafka.tails[process].told.get_mut(&at).filter(|told| told.0 == asked)
         {
             debug_assert_eq!(*newest, asked);
-            told.extend(rows.iter().copied());
+            told.extend(rows.iter().map(|record| (record.row, record.epoch)));
         }
-        for row in &rows {
-            self.relays[process].window.elsewhere(*row);
+        for record in &rows {
+            self.relays[process].window.elsewhere(record.row);
         }
-        let ids: Vec<(String, Lsn)> = rows.iter().map(|row| (row.to_string(), log.rows[*row].commit_lsn)).collect();
-        PartitionTailHashes::of(
-            ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)),
-            cut.then_some(TailTruncation::Records),
-        )
+        let found = rows.iter().filter_map(|record| record.found).collect();
+        PartitionTailHashes::new(found, cut.then_some(TailTruncation::Records))
     }
 
-    /// Checks that the first row produced to a partition is not one that the read-back found there.
-    pub fn check_read_back(&mut self, process: usize, at: (usize, usize), row: RowId) {
+    /// Checks that the first row produced to a partition is not one that the read-back found there in the same epoch.
+    pub fn check_read_back(&mut self, process: usize, at: (usize, usize), (row, epoch): RowInEpoch) {
         let told = self.kafka.tails[process].told.remove(&at);
-        if told.is_some_and(|(_, told)| told.contains(&row)) {
+        if told.is_some_and(|(_, told)| told.contains(&(row, epoch))) {
             self.violated(format!("relay {process} duplicates row {row} although the read-back found it"));
         }
     }

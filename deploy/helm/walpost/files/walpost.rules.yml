@@ -216,6 +216,17 @@ groups:
           runbook: docs/alerts.md#walpostmessagesfail
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostmessagesfail'
 
+      - alert: WalpostKafkaLostRecords
+        expr: increase(walpost_kafka_records_lost_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Kafka has lost records that it had acknowledged to {{ $labels.instance }}"
+          description: >-
+            A topic was recreated, or a broker without these records became a partition's leader. The relay's log
+            names the rows, and the `walpost replay` command that publishes them again before cleanup deletes them.
+          runbook: docs/alerts.md#walpostkafkalostrecords
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostkafkalostrecords'
+
       - alert: WalpostSlow
         expr: >-
           histogram_quantile(0.99, sum without (topic) (rate(walpost_end_to_end_latency_seconds_bucket[5m]))) > 10

@@ -1,6 +1,6 @@
 //! Tests the pool with producers that accept every record.
 
-use super::super::component_tests::{AcceptingProducer, record};
+use super::super::component_tests::{AcceptingProducer, CLUSTER, record};
 use super::*;
 
 const TOPIC: TopicIndex = TopicIndex(0);
@@ -23,6 +23,7 @@ impl Fixture {
     fn with_partitions(count: u32) -> Fixture {
         let mut fixture =
             Fixture { pool: ProducerPool::default(), now: Instant::now(), next_ticket: 0, is_replicated: true };
+        fixture.pool.cluster.set(CLUSTER);
         fixture.pool.open(Box::new(AcceptingProducer), 1, REQUESTS, LIMITS);
         for partition in 0..count {
             assert_eq!(fixture.send(partition), Ok(1));
@@ -57,7 +58,7 @@ impl Fixture {
     fn acknowledge(&mut self, partition: u32, generation: u32) -> Option<u32> {
         let broker = Some(partition.cast_signed() % 2);
         let report = DeliveredReport { generation, ticket: 0, offset: 0, broker, at: self.now };
-        self.pool.on_delivery((TOPIC, partition), &report, self.now).next_turn.map(|(_, next)| next)
+        self.pool.on_delivery((TOPIC, partition), &report, self.now).map(|(_, next)| next)
     }
 }
 

@@ -1,0 +1,184 @@
+//! Tests which producers get records, with a client whose producers connect as the test says.
+
+use std::sync::{Mutex, MutexGuard};
+
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
+
+use super::component_tests::{CLUSTER, record};
+use super::*;
+use crate::kafka::client::RecordProducer;
+use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
+use crate::kafka::properties::ProducerFailureMode;
+use crate::kafka::read_back::TailRequest;
+
+const PARTITIONS: u32 = 24;
+const STEP: Duration = Duration::from_millis(20);
+
+#[derive(Default)]
+struct Cluster {
+    /// The cluster that new producers reach.
+    bootstrap: Option<&'static str>,
+    /// Whether only the first producer gets acknowledgements.
+    mutes_additional: bool,
+    producers: u32,
+    /// The generation, ticket and record of everything that is not reported yet.
+    queued: Vec<(u32, usize, Record)>,
+    /// The generation of each producer that has had a record.
+    used: Vec<u32>,
+    is_probed: bool,
+}
+
+#[derive(Clone, Default)]
+struct ScriptedClient(Arc<Mutex<Cluster>>, Arc<Mailbox>);
+
+struct ScriptedProducer {
+    client: ScriptedClient,
+    generation: u32,
+    cluster: Option<&'static str>,
+}
+
+impl ScriptedClient {
+    fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.0.lock().unwrap()
+    }
+}
+
+impl Client for ScriptedClient {
+    fn producer(&self, _: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+        self.cluster().producers += 1;
+        Ok(Box::new(ScriptedProducer { client: self.clone(), generation, cluster: self.cluster().bootstrap }))
+    }
+
+    fn request(&self, request: MetadataRequest) {
+        self.cluster().is_probed |= matches!(request, MetadataRequest::Probe(_));
+    }
+
+    fn read_tails(&self, _: TailRequest) {}
+}
+
+impl RecordProducer for ScriptedProducer {
+    fn send(&self, ticket: usize, record: &Record, _: u32) -> Result<(), Code> {
+        assert_eq!(self.cluster, Some(CLUSTER), "producer {} is not proven", self.generation);
+        let mut cluster = self.client.cluster();
+        cluster.queued.push((self.generation, ticket, record.clone()));
+        if !cluster.used.contains(&self.generation) {
+            cluster.used.push(self.generation);
+        }
+        Ok(())
+    }
+
+    fn cluster_id(&self) -> Option<&str> {
+        self.cluster
+    }
+
+    fn fatal_error(&self) -> Option<Code> {
+        None
+    }
+
+    fn purge_queue(&self) {
+        for (generation, ticket, record) in self.client.cluster().queued.extract_if(.., |it| it.0 == self.generation) {
+            self.client
+                .1
+                .put(|inbox| inbox.failed.push(FailedReport::new(generation, ticket, Code::PurgeQueue, record)));
+        }
+    }
+
+    fn close(self: Box<Self>) {
+        self.purge_queue();
+    }
+}
+
+struct Fixture {
+    client: ScriptedClient,
+    sink: KafkaSink,
+    sent: usize,
+    delivered: usize,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let client = ScriptedClient::default();
+        client.cluster().bootstrap = Some(CLUSTER);
+        let config = Config { read_back: false, ..Config::default() };
+        let mut sink = KafkaSink::over(Box::new(client.clone()), &config, client.1.clone()).unwrap();
+        sink.producers.require_cluster(CLUSTER);
+        let topic = sink.topics.id(&"t".into());
+        let info = TopicInfo {
+            partitions: PARTITIONS,
+            replication: 3,
+            max_message_bytes: Some(300_000),
+            min_insync_replicas: None,
+            unclean_election: false,
+        };
+        sink.topics.on_response(topic, Ok(info), true, Instant::now());
+        Fixture { client, sink, sent: 0, delivered: 0 }
+    }
+
+    /// Offers records of this size at a rate that makes the pool grow, and returns how many are delivered.
+    async fn run(&mut self, seconds: u32, records_per_step: usize, bytes: usize) -> usize {
+        let before = self.delivered;
+        for _ in 0..seconds * 50 {
+            tokio::time::advance(STEP).await;
+            let mut cluster = self.client.cluster();
+            let muted = cluster.mutes_additional;
+            for (generation, ticket, record) in cluster.queued.extract_if(.., |it| it.0 == 1 || !muted) {
+                self.client.1.acknowledged(generation, ticket, ticket as i64, Some(1), || record);
+            }
+            if std::mem::take(&mut cluster.is_probed) {
+                self.client
+                    .1
+                    .put(|inbox| inbox.metadata.push(MetadataWorkerReply::Probe(TopicHealthReport::default())));
+            }
+            drop(cluster);
+            let mut deliveries = Vec::new();
+            self.sink.run_iteration(Instant::now(), &mut deliveries);
+            self.delivered += deliveries.len();
+            for _ in 0..records_per_step {
+                let record =
+                    Record { partition_hash: self.sent as u32, value: Some(vec![0; bytes].into()), ..record(1) };
+                self.sent += usize::from(self.sink.send(Ticket(self.sent), record, None, Instant::now()).is_ok());
+            }
+        }
+        self.delivered - before
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_producer_continues_alone_while_new_ones_fail_their_proof() {
+    for bootstrap in [None, Some("other")] {
+        let mut fixture = Fixture::new();
+        fixture.client.cluster().bootstrap = bootstrap;
+        assert_eq!(fixture.run(20, 4, 1).await + fixture.run(1, 0, 1).await, 4_000);
+        let Cluster { used, producers, .. } = &*fixture.client.cluster();
+        assert!(*used == [1] && (2..30).contains(producers), "{producers} producers, of which {used:?} were used");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_additional_producer_returns_its_partitions_to_the_first() {
+    let mut fixture = Fixture::new();
+    fixture.run(5, 4, 1).await;
+    assert!(fixture.client.cluster().used.len() > 1);
+    fixture.client.cluster().bootstrap = None;
+    fixture.client.cluster().mutes_additional = true;
+    fixture.run(20, 4, 1).await;
+    fixture.run(2, 0, 1).await;
+    assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (fixture.sent, vec!["stalled"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_and_the_oversize_producer_wait_for_the_right_cluster() {
+    for (bytes, bootstrap) in [(1, None), (1, Some("other")), (400_000, None), (400_000, Some("other"))] {
+        let mut fixture = Fixture::new();
+        fixture.client.cluster().bootstrap = bootstrap;
+        if bytes == 1 {
+            fixture.sink.release(&mut Vec::new()).await;
+        }
+        assert_eq!(fixture.run(3, 1, bytes).await, 0);
+        let names_the_cluster = fixture.sink.connection().1.is_some_and(|why| why.reason.contains("cluster other"));
+        assert_eq!(names_the_cluster, bootstrap.is_some());
+        fixture.client.cluster().bootstrap = Some(CLUSTER);
+        assert!(fixture.run(10, 1, bytes).await > 0);
+        assert_eq!(fixture.sink.connection(), (true, None));
+    }
+}
