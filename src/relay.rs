@@ -81,8 +81,9 @@ pub struct RunOptions {
 /// The reason why a relay has ended without an error.
 #[derive(Debug)]
 pub enum RunOutcome {
-    /// The relay was asked to stop, or has caught up.
-    Done,
+    /// The relay was asked to stop. With `until_caught_up`, it had not caught up yet.
+    Stopped,
+    CaughtUp,
     /// The outbox is sharded, and this relay's slot does not belong to any shard.
     Divided(ShardLayout),
     /// A new shard layout has taken over, and this relay's slot was dropped.
@@ -168,7 +169,7 @@ impl Relay {
             never = slot_watch::run(&connector, &config, &telemetry) => match never {},
         };
         if !has_kafka {
-            return Ok(RunOutcome::Done);
+            return Ok(RunOutcome::Stopped);
         }
         // From here on, the sessions report the slot. If the outbox is sharded, each shard reports its own.
         session::show_slot(&self.telemetry, None);
@@ -177,7 +178,7 @@ impl Relay {
                 self.sink.cluster().and_then(|cluster| cluster.as_ref().ok()).map(|cluster| cluster.id.clone());
             let started = tokio::select! {
                 biased;
-                () = self.shutdown.asked() => return Ok(RunOutcome::Done),
+                () = self.shutdown.asked() => return Ok(RunOutcome::Stopped),
                 started = alive(&self.telemetry, self.starter.start(cluster.as_deref())) => started,
             };
             if let Some(slot) = self.starter.take_seen_slot() {
@@ -191,6 +192,8 @@ impl Relay {
                     self.waiting_since = None;
                     self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
                     let config = self.starter.config();
+                    // The rows that follow those of a closing slot are in other slots.
+                    let until = start.until.filter(|_| start.closes_at.is_none());
                     let context = SessionContext {
                         config: &config,
                         telemetry: &self.telemetry,
@@ -206,10 +209,13 @@ impl Relay {
                         self.backoff = backoff();
                     }
                     self.detect_repeated_failure(&end, result.progressed, result.confirmed);
+                    let has_caught_up = until.is_some_and(|until| result.confirmed >= until);
                     self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
-                        None => return Ok(RunOutcome::Done),
+                        None if has_caught_up => return Ok(RunOutcome::CaughtUp),
+                        // The next iteration handles a request to stop, or else closes the slot.
+                        None => Duration::ZERO,
                     }
                 }
                 Err(StartBlocked::Divided(division)) => return Ok(RunOutcome::Divided(division)),
@@ -238,7 +244,7 @@ impl Relay {
                 }
             };
             if !self.pause(pause).await {
-                return Ok(RunOutcome::Done);
+                return Ok(RunOutcome::Stopped);
             }
         }
     }

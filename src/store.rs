@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod checkpoint;
+pub mod closing;
 pub mod receipts;
 pub mod shard_layout;
 pub mod definition;

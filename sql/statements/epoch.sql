@@ -9,7 +9,3 @@ FROM (SELECT floor(extract(epoch FROM pg_postmaster_start_time()))::int8 AS star
 WHERE c.slot_name = $1::text AND c.epoch = $2::int8 AND c.state <> 'recovering'
   AND c.epoch < server.started AND c.holder IS DISTINCT FROM $3::text
 RETURNING c.epoch
-
--- name: advance_parked
--- $1 slot, $2 the old epoch, $3 the new one.
-UPDATE walpost.parked_messages SET epoch = $3::int8 WHERE slot_name = $1::text AND epoch = $2::int8

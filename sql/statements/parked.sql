@@ -166,6 +166,7 @@ FROM (
     SELECT p.id, p.topic, p.key, p.row, p.value_bytes, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
     FROM walpost.parked_messages p
     WHERE p.slot_name = $1::text AND p.id > $2::int8 AND p.row IS NOT NULL AND coalesce(strpos(p.topic, ' '), 0) = 0
+      AND p.value IS NULL
     ORDER BY p.id
     LIMIT $3::int8
 ) found
@@ -188,3 +189,9 @@ WHERE p.slot_name = $1::text AND p.id = n.id
 SELECT message_id, CASE WHEN value IS NOT NULL THEN sha256(value)
                         WHEN strpos(row::text, '"in_table"') = 0 THEN sha256(convert_to(row::text, 'UTF8')) END
 FROM walpost.parked_messages WHERE slot_name = $1::text
+
+-- name: advance_epoch
+-- Messages from another server's WAL keep their epoch, because their LSNs may exceed those of this server. $1 slot, $2
+-- system identifier, $3 the slot's epoch.
+UPDATE walpost.parked_messages SET epoch = $3::int8
+WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8

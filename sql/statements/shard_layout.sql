@@ -56,3 +56,10 @@ ON CONFLICT (slot_name) DO NOTHING
 -- Sets the end of a closing shard. Any position after the change of its publication is valid. $1 slot.
 UPDATE walpost.shards SET closes_at = pg_current_wal_insert_lsn(), updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'closing' AND closes_at IS NULL
+
+-- name: follow_epoch
+-- No relay streams from the open shards yet, because they wait for the closing one. $1 outbox, $2 the closing slot.
+UPDATE walpost.checkpoint c SET epoch = former.epoch + 1, updated_at = clock_timestamp()
+FROM walpost.shards s, walpost.checkpoint former
+WHERE s.slot_name = c.slot_name AND s.outbox = $1::text AND s.state = 'open'
+  AND former.slot_name = $2::text AND c.epoch <= former.epoch

@@ -229,6 +229,17 @@ async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catal
             "run `walpost parked list` to see the causes, and then `walpost parked retry` or `walpost parked discard`",
         ));
     }
+    let former = parked::left_behind::all(session).await.unwrap_or_default();
+    let former = former.iter().filter(|former| former.slot != *slot);
+    let former: Vec<String> = former.map(|former| format!("{} in slot {}", former.messages, former.slot)).collect();
+    if !former.is_empty() {
+        checks.push(CheckResult::warn(
+            "slot.former",
+            format!("parked messages of slots that no longer exist: {}", former.join(", ")),
+            "these messages are not in Kafka, and no relay publishes them",
+            "run `walpost setup`, which takes over the messages of this outbox and says what to do with the others",
+        ));
+    }
     if let Some(table) = table
         && let Ok(Some(rows)) = backlog::of_slot(session, config, table).await
     {

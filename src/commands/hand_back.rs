@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use super::teardown::{self, TeardownArgs};
-use super::{CommandError, CommandResult, Console, exit, outbox};
+use super::{CommandError, CommandResult, Console, exit, outbox, shards};
 use crate::catalog::slot;
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
@@ -24,9 +24,9 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
 use crate::store::checkpoint::{self, HoldingCommand, LastHolderState};
+use crate::store::definition;
 use crate::store::receipts::{self, BATCH_ROWS};
 use crate::store::shard_layout::{self, ShardState};
-use crate::store::{definition, parked};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::reader::TableReader;
 use crate::table::receipts::ReceiptScan;
@@ -202,7 +202,7 @@ async fn require_idle(session: &SqlSession, config: &Config) -> CommandResult {
         None => return refuse(format!("there is no slot {name}"), "see `walpost status`"),
         slot => require_free(slot.as_ref())?,
     }
-    let parked @ 1.. = parked::size(session, name).await?.messages else { return Ok(()) };
+    let parked @ 1.. = shards::count_parked(session, config).await? else { return Ok(()) };
     let reason = format!("the outbox has {} parked", counted(parked, "message"));
     refuse(reason, "first retry or discard the parked messages while a relay is running; see `walpost parked list`")
 }

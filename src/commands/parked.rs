@@ -10,7 +10,9 @@ use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
 use crate::postgres::{QueryError, SqlSession};
+use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
+use crate::store::shards::is_slot_of;
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// The subcommands of `walpost parked`.
@@ -72,8 +74,17 @@ pub struct ParkedSelection {
 impl ParkedCommand {
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
         let (_, session) = connect::postgres(config, "walpost parked").await?;
-        let shards = shards::of(&session, config).await?;
-        let slots: &Vec<String> = &shards.into_iter().map(|shard| shard.postgres.slot).collect();
+        let slots = &shards::with_parked_messages(&session, config).await?;
+        for FormerSlot { slot, messages } in left_behind::all(&session).await? {
+            if is_slot_of(&config.postgres.slot, &slot) {
+                tracing::warn!(
+                    "slot {slot} no longer exists, so its parked messages can be retried or discarded only after \
+                     `walpost setup`, by a running relay"
+                );
+            } else {
+                tracing::warn!("{}", describe_former(&slot, messages));
+            }
+        }
         match self {
             ParkedCommand::List { all, limit, json } => {
                 let entries = parked::list(&session, slots, *all, *limit).await.map_err(missing)?;
@@ -98,6 +109,15 @@ impl ParkedCommand {
             }
         }
     }
+}
+
+/// Describes the messages that a slot of another name has left behind.
+pub(super) fn describe_former(slot: &str, messages: u64) -> String {
+    format!(
+        "the former slot {slot} has left {} behind, which no relay publishes. See `walpost parked list --slot {slot}`; \
+         if this outbox replaces that slot, run `walpost setup --adopt-parked {slot}` before you start the relay",
+        counted(messages, "parked message")
+    )
 }
 
 async fn find(session: &SqlSession, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {

@@ -64,7 +64,10 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
 pub async fn run(mut config: Config, options: RunOptions, events: Events) -> CommandResult {
     let limit = config.shutdown.timeout;
-    let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1))).map_err(CommandError::signals)?;
+    let until_caught_up = options.until_caught_up;
+    let forced_exit = if until_caught_up { exit::TEMPORARY } else { exit::DONE };
+    let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1)), forced_exit);
+    let shutdown = shutdown.map_err(CommandError::signals)?;
     // The relay gets less than the full timeout, so that it has time left to close.
     config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
@@ -94,13 +97,9 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
     let cleanup = CleanupThreads::start(&config, &status, &shutdown)?;
-    let until_caught_up = options.until_caught_up;
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {
-        if shutdown.is_asked() {
-            tracing::warn!("a signal stopped walpost, so it may not have caught up; run the command again");
-        }
         cleanup.finish().await;
     }
     systemd::stopping();
@@ -110,7 +109,11 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     if let Some(admin) = admin {
         admin.stop().await;
     }
-    outcome
+    if !outcome? && until_caught_up {
+        let reason = "a signal stopped walpost before it had caught up, so rows may be unpublished";
+        return Err(CommandError::new(exit::TEMPORARY, reason, "run this command again"));
+    }
+    Ok(())
 }
 
 fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {

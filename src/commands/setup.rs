@@ -22,6 +22,7 @@ mod existing_rows;
 mod failover;
 mod gap;
 mod install;
+mod parked;
 mod print;
 mod reshard;
 mod slot;
@@ -70,6 +71,9 @@ pub struct SetupArgs {
     /// Take over the checkpoint of another relay or Kafka cluster
     #[arg(long)]
     pub adopt: bool,
+    /// Take over the parked messages that a slot with another name has left behind when it was torn down
+    #[arg(long, value_name = "SLOT", conflicts_with = "print")]
+    pub adopt_parked: Option<String>,
     /// Continue after a lost slot or a gap without recovering, and print which rows may be missing
     #[arg(long)]
     pub accept_gap: bool,
@@ -166,6 +170,7 @@ impl Setup<'_> {
             self.enable_failover(config).await?;
         }
         if !self.args.print {
+            self.inherit_parked(config).await?;
             for config in &config.tables() {
                 self.finish_table(config, keeps_first_row).await?;
             }

@@ -1,7 +1,10 @@
 //! Lists the shards for a command that works on one slot at a time. `--shard` restricts the list to one shard.
 
+use super::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::postgres::{Client, Connector, QueryError};
+use crate::store::closing::{self, CloseOutcome};
+use crate::store::parked::{self, left_behind};
 use crate::store::shard_layout::{self, ShardState};
 
 /// Returns the settings of each open or closing shard. It returns the outbox's own settings if the outbox is not
@@ -23,4 +26,41 @@ pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryEr
     let used = layout.places.iter().filter(|shard| matches!(shard.state, ShardState::Open | ShardState::Closing));
     let selected = used.filter(|shard| config.shard.is_none_or(|only| shard.index == only));
     Ok(selected.map(|shard| shard.config(config)).collect())
+}
+
+/// Returns the slots in which the outbox may have parked messages, including former ones.
+pub async fn with_parked_messages(client: &Client, config: &Config) -> Result<Vec<String>, QueryError> {
+    let mut slots: Vec<String> = of(client, config).await?.into_iter().map(|shard| shard.postgres.slot).collect();
+    for former in left_behind::of_outbox(client, config.postgres.outbox()).await? {
+        if !slots.contains(&former.slot) {
+            slots.push(former.slot);
+        }
+    }
+    Ok(slots)
+}
+
+/// Counts the messages of [`with_parked_messages`].
+pub async fn count_parked(client: &Client, config: &Config) -> Result<u64, QueryError> {
+    let mut messages = 0;
+    for slot in with_parked_messages(client, config).await? {
+        messages += parked::size(client, &slot).await?.messages;
+    }
+    Ok(messages)
+}
+
+/// Prepares the slot of `config` for publishing rows from the table, which must not overtake the rows of earlier slots.
+/// It closes those slots, and takes over their parked messages.
+pub async fn follow_earlier_slots(client: &Client, config: &Config) -> CommandResult {
+    let outbox = config.postgres.outbox();
+    let layout = shard_layout::read(client, outbox).await?;
+    if let shard_layout::ShardRelayNextStep::Wait { former } = layout.duty(&config.postgres.slot) {
+        for slot in &former {
+            if !matches!(closing::close_if_drained(client, config, outbox, slot).await?, CloseOutcome::Closed) {
+                let reason = format!("the outbox was resharded, and the old slot {slot} must send its rows first");
+                let remedy = "run the relay until it has dropped that slot, and then run this command again";
+                return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
+            }
+        }
+    }
+    Ok(left_behind::inherit(client, config, outbox).await?)
 }

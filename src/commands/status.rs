@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
 use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
+use crate::store::shards::index_in_name;
 
 /// The timeout for reading the slot's state from Postgres.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
@@ -27,17 +28,19 @@ pub struct StatusArgs {
 
 impl StatusArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        let is_ready = run(config, self.json, read_slot(config), console).await?;
+        let is_ready = run(config, self.json, read_slot(config), count_parked(config), console).await?;
         if self.check && !is_ready { Err(CommandError::reported(exit::CHECK_FAILED)) } else { Ok(()) }
     }
 }
 
 /// Prints the status to `out`, and returns whether the configured relay responded and both it and its leader are ready.
-/// `slot_lookup` reads the slot and its lag from Postgres, and is awaited only if no relay responds.
+/// `slot_lookup` reads the slot and its lag from Postgres, and `parked_lookup` counts the parked messages. They are
+/// awaited only if no relay responds.
 async fn run(
     config: &Config,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
+    parked_lookup: impl Future<Output = Option<u64>>,
     out: &mut dyn Write,
 ) -> io::Result<bool> {
     match request_status(&config.http, TIMEOUT).await {
@@ -55,8 +58,10 @@ async fn run(
             Ok(is_ready)
         }
         Err(error) => {
-            let slot = tokio::time::timeout(SLOT_WITHIN, slot_lookup).await.unwrap_or(None);
-            let status = without_relay(config, &error, slot);
+            let lookups = futures_util::future::join(slot_lookup, parked_lookup);
+            let (slot, parked) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
+            let mut status = without_relay(config, &error, slot);
+            status.parked.messages = parked;
             if json { print_json(&status, out) } else { print_text(&status, None, &installed_runbook(), out) }?;
             Ok(false)
         }
@@ -83,11 +88,8 @@ fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
 
 /// Whether `slot` is the configured slot or one of its shards, whose names end with a generation and an index.
 fn is_configured(config: &Config, slot: &str) -> bool {
-    let shard_index = || {
-        let (generation, index) = slot.strip_prefix(&config.postgres.slot)?.strip_prefix('_')?.split_once('_')?;
-        generation.parse::<u32>().and(index.parse::<u32>()).ok()
-    };
-    slot == config.postgres.slot || shard_index().is_some_and(|index| config.shard.is_none_or(|own| own == index))
+    let index = index_in_name(&config.postgres.slot, slot);
+    slot == config.postgres.slot || index.is_some_and(|index| config.shard.is_none_or(|own| own == index))
 }
 
 fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
@@ -175,6 +177,12 @@ async fn read_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
     Some((slot_status(worst), worst.lag_bytes()))
 }
 
+/// Returns `None` if nothing is parked, or if Postgres is unavailable.
+async fn count_parked(config: &Config) -> Option<u64> {
+    let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
+    shards::count_parked(&session, config).await.ok().filter(|messages| *messages > 0)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
@@ -199,7 +207,7 @@ mod tests {
 
     async fn printed(config: &Config, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
         let mut out = Vec::new();
-        run(config, json, async { slot }, &mut out).await.unwrap();
+        run(config, json, async { slot }, async { None }, &mut out).await.unwrap();
         String::from_utf8(out).unwrap()
     }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
-use crate::commands::{CommandError, CommandResult, connect, exit};
+use crate::commands::{CommandError, CommandResult, connect, exit, outbox};
 use crate::config::Config;
 use crate::kafka::sample;
 use crate::names::TableName;
@@ -19,6 +19,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, SqlSession};
+use crate::relay::session::KnownTables;
 use crate::relay::shutdown::Shutdown;
 use crate::store::definition;
 use crate::store::shard_layout::{self, ShardState};
@@ -92,6 +93,11 @@ impl TailArgs {
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
+        let mut tables = vec![table.clone()];
+        for other in config.tables().iter().skip(1) {
+            tables.push(outbox::find_table(&control, other).await?);
+        }
+        let tables = KnownTables::of(config, &tables);
         let for_kafka = config.clone();
         let has_brokers = config.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {
@@ -115,7 +121,7 @@ impl TailArgs {
         let mut tail = TailSession {
             stream,
             decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
-            previewer: Previewer::new(config, partitions.await.ok().flatten().unwrap_or_default())?,
+            previewer: Previewer::new(config, tables, partitions.await.ok().flatten().unwrap_or_default())?,
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,
@@ -278,8 +284,10 @@ impl TailSession {
                 }
                 Some(SourceEvent::Row(row)) => {
                     let Some(place) = &mut self.place else { continue };
-                    let view = self.previewer.view(&row, place)?;
+                    let view = self.previewer.view(&row, *place);
                     place.ordinal += 1;
+                    let view = view.map_err(|problem| CommandError::diagnosed(exit::CONFIGURATION, problem))?;
+                    let Some(view) = view else { continue };
                     self.shown += 1;
                     self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
                     self.records.iter_mut().for_each(|records| records.add(&view));
@@ -301,7 +309,8 @@ impl TailSession {
 
     /// Prints the results of the comparisons. Returns false if one has found a difference.
     async fn compare(&mut self, control: &SqlSession, args: &TailArgs) -> CommandResult<bool> {
-        let marks = self.compare_marks(control, args).await?;
+        let mut marks = self.compare_marks(control, args).await?;
+        marks.iter_mut().for_each(|marks| marks.is_optional = args.records);
         let records = match self.records.take() {
             Some(records) => Some(records.report().await?),
             None => None,

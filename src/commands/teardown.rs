@@ -5,7 +5,7 @@
 use std::io::Write;
 
 use super::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
-use super::{CommandError, CommandResult, Console};
+use super::{CommandError, CommandResult, Console, shards};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
@@ -14,6 +14,7 @@ use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
 use crate::store::{backlog, checkpoint, first_rows, receipts, shard_layout, steps};
+use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -38,6 +39,15 @@ impl TeardownArgs {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
         let outbox = &config.postgres.slot;
         let layout = shard_layout::read(client, outbox).await?;
+        // Without the table, nothing is parked.
+        if let Ok(messages @ 1..) = shards::count_parked(client, &Config { shard: None, ..config.clone() }).await {
+            writeln!(
+                console,
+                "warning: the outbox has {}, which Kafka has not received (see `walpost parked list`). A teardown \
+                 keeps them in walpost.parked_messages, where no relay publishes them until the next `walpost setup`",
+                counted(messages, "parked message")
+            )?;
+        }
         if !layout.is_divided() {
             return self.one_slot(client, config, console).await;
         }

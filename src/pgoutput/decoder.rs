@@ -219,7 +219,10 @@ impl Decoder {
     /// `written_by` is the transaction or subtransaction that a row in a streamed block names.
     #[inline]
     fn on_row(&mut self, written_by: Option<u32>, row: Row) -> Result<Option<SourceEvent>, DecodeError> {
-        let (Some(xid), Some(held)) = (self.block, &mut self.held) else { return Ok(Some(SourceEvent::Row(row))) };
+        let (Some(xid), Some(held)) = (self.block, &mut self.held) else {
+            debug_assert!(self.open.is_some(), "only the rows of a committed transaction are passed on");
+            return Ok(Some(SourceEvent::Row(row)));
+        };
         if written_by != Some(xid) && !injected_bug!(HoldsRowsOfSubtransactions) {
             return Err(StreamingFallbackReason::Subtransaction { xid }.into());
         }

@@ -96,6 +96,7 @@ impl HeldTransactions {
         }
         self.bytes += bytes;
         transaction.bytes += bytes;
+        debug_assert!(self.bytes <= self.budget, "the held rows never exceed their budget");
         Ok(transaction)
     }
 }

@@ -245,6 +245,11 @@ impl AckTracker {
         self.transactions.front().map(|transaction| transaction.commit_time)
     }
 
+    /// Returns the commit LSN of that transaction, if it comes from the stream.
+    pub fn oldest_commit_lsn(&self) -> Option<Lsn> {
+        self.transactions.front().map(|transaction| transaction.commit_lsn).filter(|lsn| *lsn != Lsn::INVALID)
+    }
+
     /// Returns the delivered rows for the next session, which starts at the checkpoint and may read them again.
     pub fn into_remembered(self) -> DeliveredRows {
         let mut transactions = BTreeMap::new();

@@ -26,6 +26,8 @@ pub(super) struct CheckpointTracker {
     pub(super) committed: Lsn,
     /// The position that status updates report as flushed.
     pub(super) confirmed: Lsn,
+    /// The last position that was confirmed without a checkpoint, because the write was overdue.
+    unsaved: Lsn,
     writing: Option<Lsn>,
     requested_at: Instant,
     overdue: bool,
@@ -38,6 +40,7 @@ impl CheckpointTracker {
             start,
             committed: Lsn::INVALID,
             confirmed: start,
+            unsaved: Lsn::INVALID,
             writing: None,
             requested_at: now.checked_sub(CHECKPOINT_EVERY).unwrap_or(now),
             overdue: false,
@@ -79,6 +82,7 @@ impl CheckpointTracker {
             );
         }
         self.confirmed = self.confirmed.max(writing).max(confirmable);
+        self.unsaved = self.confirmed;
     }
 
     pub(super) fn on_committed(&mut self, lsn: Lsn) {
@@ -88,6 +92,11 @@ impl CheckpointTracker {
         self.writing = None;
         self.committed = self.committed.max(lsn);
         self.confirmed = self.confirmed.max(lsn);
+    }
+
+    /// Returns whether the confirmed position is in the checkpoint, or was confirmed while the checkpoint was overdue.
+    pub(super) fn is_backed(&self) -> bool {
+        self.confirmed <= self.start.max(self.committed).max(self.unsaved)
     }
 
     pub(super) fn is_up_to_date(&self, confirmable: Lsn) -> bool {

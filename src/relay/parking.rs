@@ -56,6 +56,7 @@ impl ParkingBuffer {
         if let Some(scope) = message.scope() {
             self.queues.hold(scope, message.position);
         }
+        debug_assert!(self.enabled, "nothing is parked without a table for it");
         self.outgoing_bytes += message.bytes();
         let index = self.outgoing.partition_point(|(earlier, _)| *earlier < ticket);
         self.outgoing.insert(index, (ticket, message));

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::config::{Config, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
@@ -20,7 +20,7 @@ use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::receipts::ReceiptIssuer;
-use crate::store::parked_queues::reference::LargeRowReference;
+use crate::store::parked_queues::reference::{KEPT_BYTES_MAX, LargeRowReference};
 use crate::store::parked_queues::{ParkingCause, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
@@ -90,6 +90,8 @@ pub(super) struct Publisher<'a, O> {
     topic_gate: Option<TopicGate>,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRowReference>,
+    /// The other rows in flight, if their records may be parked because of a wrong topic.
+    source_rows: BTreeMap<Ticket, Row>,
     /// The reason why no more rows are accepted until the user acts.
     stopped: Option<Diagnosis>,
     last_delivery: Instant,
@@ -122,6 +124,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             receipts: ReceiptIssuer::default(),
             topic_gate: None,
             large_rows: BTreeMap::new(),
+            source_rows: BTreeMap::new(),
             stopped: None,
             last_delivery: Instant::now(),
             rows_settled: false,
@@ -229,7 +232,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             }
             Ok(PublishOrSkip::Publish(record)) => {
                 let ticket = self.ticket(row, position);
-                self.remember_if_large(ticket, row, mapping);
+                self.remember_row(ticket, row, mapping);
                 self.observer.sent(ticket, &record);
                 self.sink.on_row(weight(row), now);
                 self.send(ticket, record, now);
@@ -261,21 +264,31 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn ticket(&mut self, row: &Row, position: StreamPosition) -> Ticket {
+        debug_assert!(self.tracker.window_messages() < self.config.window.messages, "the window is bounded");
+        debug_assert!(self.tracker.window_bytes() < self.config.window.bytes, "the window is bounded");
         let ticket = self.tracker.row(position.ordinal, weight(row));
         self.receipts.hold(ticket, row);
         ticket
     }
 
-    fn remember_if_large(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
+    /// Keeps what is needed in addition to the record if the row has to be parked.
+    fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
         if let Some(large) = LargeRowReference::of(row, mapping, self.config) {
             self.large_rows.insert(ticket, large);
+        } else if self.config.on_route_error == OnRouteError::Park && row.frame.len() <= KEPT_BYTES_MAX {
+            self.source_rows.insert(ticket, row.clone());
         }
+    }
+
+    fn forget_row(&mut self, ticket: Ticket) {
+        self.large_rows.remove(&ticket);
+        self.source_rows.remove(&ticket);
     }
 
     /// Settles a ticket whose record Kafka has stored, and returns the commit time of its transaction.
     fn on_stored(&mut self, ticket: Ticket) -> Option<SystemTime> {
         self.receipts.issue(ticket, || ReceiptOutcome::Published);
-        self.large_rows.remove(&ticket);
+        self.forget_row(ticket);
         self.tracker.delivered(ticket)
     }
 
@@ -355,7 +368,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     fn abandon(&mut self, ticket: Ticket) {
         self.take_back(ticket);
         self.receipts.withdraw(ticket);
-        self.large_rows.remove(&ticket);
+        self.forget_row(ticket);
         self.tracker.delivered(ticket);
     }
 

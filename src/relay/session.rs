@@ -38,8 +38,8 @@ pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, S
 use metrics::PublishMetricsRecorder;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
-pub use tables::KnownTables;
 use tables::row_mapper::RowMapper;
+pub use tables::{KnownTables, StreamMappings};
 
 /// The interval at which the loop yields to the other tasks on its thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
@@ -258,6 +258,11 @@ impl<'a, S: Transport> Session<'a, S> {
             self.checkpoint_tracker.on_rows_settled();
         }
         let confirmable = self.confirmable();
+        debug_assert!(confirmable >= self.checkpoint_tracker.confirmed, "the watermark never moves back");
+        debug_assert!(
+            self.publisher.tracker().oldest_commit_lsn().is_none_or(|unsettled| confirmable <= unsettled),
+            "the checkpoint is never ahead of an unsettled row"
+        );
         // If the relay counts as a synchronous standby, confirming without a checkpoint would release commits that no
         // real standby has received.
         if !self.server.counts_us_as_standby {
@@ -299,7 +304,9 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
                 self.room_again = true
             }
-            ControlConnectionEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
+            ControlConnectionEvent::Resolved(messages) => {
+                publisher.on_resolved(messages, &self.mapper.mappings.known, now)
+            }
             ControlConnectionEvent::Settled { gone, empty } => {
                 // The relay can reach the parking limits during a round.
                 self.room_again |= publisher.parking().full && gone.messages > 0;
@@ -335,6 +342,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn send_status(&mut self, reply_requested: bool) -> Result<(), StreamError> {
+        debug_assert!(self.checkpoint_tracker.is_backed(), "the confirmed LSN is never ahead of the checkpoint");
         let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpoint_tracker.confirmed);
         let update = StandbyStatusUpdate { reply_requested, ..update };
         self.stream.send_status(&update).await?;
@@ -427,7 +435,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let publisher = &self.publisher;
         let settled =
             || publisher.is_idle() && self.gate.may_stop(publisher.parking().is_passed(self.stream.received()));
-        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() && publisher.parking().queues.is_empty() {
+        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() {
             return Some(SessionEnd::Closed);
         }
         let Some(deadline) = self.gate.draining_until else {

@@ -16,6 +16,9 @@ use tokio::time::sleep;
 
 use crate::status::logging;
 
+/// The exit code of a command that a signal has ended before its work was done. It is the code for a temporary failure.
+pub const INTERRUPTED: u8 = 75;
+
 /// Notifies its holder that the relay should stop. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
@@ -30,15 +33,16 @@ impl Shutdown {
 
     /// Starts listening for SIGTERM and SIGINT. This fails if the signal handlers cannot be installed.
     pub fn on_signals() -> io::Result<Shutdown> {
-        Shutdown::listen(None)
+        Shutdown::listen(None, INTERRUPTED)
     }
 
-    /// Listens for signals, and ends the process `limit` after the first one even if something still hangs.
-    pub fn on_signals_within(limit: Duration) -> io::Result<Shutdown> {
-        Shutdown::listen(Some(limit))
+    /// Listens for signals, and ends the process with `exit_code` at the second signal, or `limit` after the first one
+    /// even if something still hangs.
+    pub fn on_signals_within(limit: Duration, exit_code: u8) -> io::Result<Shutdown> {
+        Shutdown::listen(Some(limit), exit_code)
     }
 
-    fn listen(limit: Option<Duration>) -> io::Result<Shutdown> {
+    fn listen(limit: Option<Duration>, exit_code: u8) -> io::Result<Shutdown> {
         let (sender, asked) = watch::channel(false);
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let mut signals = {
@@ -63,7 +67,7 @@ impl Shutdown {
                 "{why}: walpost is exiting immediately; rows that were delivered but not confirmed remain in the WAL, \
                  and the next start reads them again"
             );
-            leave(0)
+            leave(exit_code)
         };
         thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(listen))?;
         Ok(Shutdown { asked })

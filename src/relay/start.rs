@@ -32,7 +32,7 @@ use crate::relay::session::{KnownTables, SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, Telemetry};
 use crate::store::checkpoint::{self, Checkpoint, CheckpointWriter};
 use crate::store::leader;
-use crate::store::parked::ParkedStore;
+use crate::store::parked::{ParkedStore, TopicCorrection, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
 use crate::store::{backlog, definition, shard_layout};
@@ -78,6 +78,8 @@ pub struct SessionStarter {
     predates_publication: bool,
     /// The id of the last parked message that is known to be in the queue that the settings assign to it.
     placed: i64,
+    /// The progress with the records that were parked because of their topic.
+    corrected: TopicCorrection,
     /// The server version that was last seen, such as `170005`.
     version: Option<u32>,
     /// The slot at the last inspection. The outer value is None if there was no inspection since it was taken.
@@ -137,6 +139,7 @@ impl SessionStarter {
             warned: HashSet::new(),
             predates_publication: false,
             placed: 0,
+            corrected: TopicCorrection::default(),
             version: None,
             seen_slot: None,
             topic_gate: None,
@@ -218,6 +221,7 @@ impl SessionStarter {
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
             self.prepare_topic_gate(&control, &inspection, &tables[0]).await?;
+            left_behind::inherit(&control, &self.config, &self.outbox).await?;
         }
 
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
@@ -274,7 +278,7 @@ impl SessionStarter {
         self.config = Arc::new(definition::apply(client, &self.config).await?);
         let config = &self.config.clone();
         let division = shard_layout::read(client, &self.outbox).await?;
-        let closes_at = shard::closes_at(client, config, &division).await?;
+        let closes_at = shard::closes_at(client, config, &self.outbox, &division).await?;
         let name = TableName::parse(&config.postgres.table);
         let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
         let mut inspection = Inspection::read(client, config, &name).await?;
@@ -427,7 +431,8 @@ impl SessionStarter {
             closes_at: plan.closes_at,
             tables,
             queues,
-            parked_first: self.resume_state.parked_first(),
+            // A run that ends by itself must first carry out the stored requests to retry or discard.
+            parked_first: self.resume_state.parked_first() || self.until_caught_up,
             receipts: issuer.unwrap_or_default(),
             topic_gate: self.topic_gate.clone(),
         })

@@ -196,6 +196,9 @@ impl<'a> TablePublisher<'a> {
                 let name =
                     |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
                 store.place(client, &mut 0, |row| reroute::unit(row, config, &mut router, name)).await?;
+                store
+                    .correct_topics(client, &mut parked::TopicCorrection::default(), config, &mut router, name)
+                    .await?;
             }
             self.parked_ids = store.message_ids(client).await?;
             store.load(client).await

@@ -108,8 +108,8 @@ fn in_flight(status: &Status) -> Option<String> {
 
 fn parked(status: &Status) -> Option<String> {
     let count = status.parked.messages?;
-    let keys = counted(status.parked.keys?, "key");
-    let text = format!("{}, blocking {keys}", counted(count, "message"));
+    let keys = status.parked.keys.map(|keys| format!(", blocking {}", counted(keys, "key")));
+    let text = counted(count, "message") + &keys.unwrap_or_default();
     Some(if count == 0 { "none".to_owned() } else { text + "; see `walpost parked list`" })
 }
 

@@ -14,17 +14,9 @@ pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> R
     let slot = &checkpoint.slot_name;
     let old = checkpoint.epoch;
     let write = query::checkpoint(client, "write");
-    write.batch("BEGIN").await?;
     let advanced: Option<i64> = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await?;
     if let Some(epoch) = advanced {
-        // Otherwise, a duplicate of an earlier row would sort after a parked message with the same key.
-        write.batch("SAVEPOINT parked").await?;
-        match write.execute(statement!(epoch, advance_parked), &[slot, &old, &epoch]).await {
-            Err(error) if error.is_absent() => write.batch("ROLLBACK TO parked").await?,
-            updated => _ = updated?,
-        }
         tracing::info!(epoch, "Postgres was restarted since epoch {old} began: new tokens have epoch {epoch}");
     }
-    write.batch("COMMIT").await?;
     Ok(advanced.unwrap_or(old))
 }

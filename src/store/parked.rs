@@ -9,12 +9,18 @@ use crate::message::router::Header;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{
-    OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
+    OrderingScope, ParkedMessage, ParkedQueues, ParkedRow, ParkingCause, StreamPosition, headers_from_json,
+    headers_to_json,
 };
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod in_table;
+pub mod left_behind;
+mod misrouted;
+mod outbox_rows;
+
+pub use misrouted::TopicCorrection;
 
 /// The first version of the schema `walpost` that has this table.
 pub const SINCE_VERSION: i32 = 2;
@@ -52,7 +58,7 @@ pub struct ActionableMessage {
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
-    pub row: Option<String>,
+    pub row: Option<ParkedRow>,
     /// The texts of the columns of `row` that stayed in the outbox, by the index of the column.
     pub large_columns: Vec<(usize, Bytes)>,
     /// The reason why a value that stayed in the outbox is unavailable.
@@ -133,6 +139,13 @@ impl ParkedStore {
         Ok(ParkedQueues::new(heads, messages, bytes))
     }
 
+    /// Moves the messages of this WAL history to the current epoch. Otherwise, a duplicate of an earlier row would have
+    /// a higher token than a parked message with the same key.
+    pub async fn advance_epoch(&self, client: &Client) -> Result<(), QueryError> {
+        let params: Params<'_> = &[&self.slot, &self.system_identifier, &self.epoch];
+        write(client).execute(statement!(parked, advance_epoch), params).await.map(drop)
+    }
+
     pub async fn message_ids(&self, client: &Client) -> Result<ContentDigestsByMessageId, QueryError> {
         let mut ids = ContentDigestsByMessageId::default();
         for (id, digest) in read(client).all(statement!(parked, ids), &[&self.slot]).await? {
@@ -159,7 +172,7 @@ impl ParkedStore {
             &column(messages, |message| message.key.as_deref()),
             &column(messages, |message| message.value.as_deref()),
             &column(messages, |message| headers_to_json(&message.headers)),
-            &column(messages, |message| message.row.as_deref()),
+            &column(messages, |message| message.row.as_ref().map(ParkedRow::to_json)),
             &column(messages, |message| i64::try_from(message.bytes()).unwrap_or(i64::MAX)),
             &column(&states, |(state, ..)| *state),
             &column(&states, |(_, reason, _)| *reason),
@@ -241,6 +254,7 @@ impl ParkedStore {
             let mut scopes = Vec::new();
             for (id, topic, key, row) in rows {
                 let old = topic.zip(key).map(scope);
+                let Some(ParkedRow::Columns(row)) = ParkedRow::parse(row) else { continue };
                 if let Some(new) = scope_of(&in_table::without_values(row)).filter(|new| old.as_ref() != Some(new)) {
                     ids.push(id);
                     scopes.push(new);
@@ -289,6 +303,12 @@ impl FromRow for ParkedSize {
 impl FromRow for ActionableMessage {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         let headers = headers_from_json(row.try_get(8)?);
+        let stored = row.try_get::<_, Option<String>>(9)?.map(ParkedRow::parse);
+        let missing = match (&headers, &stored) {
+            (None, _) => Some("its headers are not in the format that walpost writes"),
+            (_, Some(None)) => Some("it cannot be read, because it was parked by another version of walpost"),
+            _ => None,
+        };
         Ok(ActionableMessage {
             id: row.try_get(0)?,
             epoch: unsigned(row, 1)?,
@@ -297,9 +317,9 @@ impl FromRow for ActionableMessage {
             topic: row.try_get(5)?,
             key: row.try_get::<_, Option<Vec<u8>>>(6)?.map(Bytes::from),
             value: row.try_get::<_, Option<Vec<u8>>>(7)?.map(Bytes::from),
-            missing: headers.is_none().then(|| "its headers are not in the format that walpost writes".to_owned()),
+            missing: missing.map(str::to_owned),
             headers: headers.unwrap_or_default(),
-            row: row.try_get(9)?,
+            row: stored.flatten(),
             large_columns: Vec::new(),
             resolution: if row.try_get::<_, &str>(10)? == "discard" {
                 ParkedAction::Discard

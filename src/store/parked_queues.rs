@@ -9,7 +9,6 @@
 //! ```
 
 use std::collections::HashMap;
-use std::num::NonZeroI64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,8 +20,10 @@ use crate::units::Lsn;
 
 pub mod reroute;
 pub mod reference;
+mod row;
 
-use reference::{KEPT_BYTES_MAX, ValueReference};
+use reference::KEPT_BYTES_MAX;
+pub use row::{ParkedRow, RecordDetails, SourceRow};
 
 /// The unit within which messages are ordered, which is one key of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -98,9 +99,7 @@ pub struct ParkedMessage {
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
-    /// JSON with the row's columns if no record could be built from them. For a record, it contains the
-    /// [`mod@reference`] to its value, its partition and its timestamp, if they are needed.
-    pub row: Option<String>,
+    pub row: Option<ParkedRow>,
     pub state: ParkingCause,
 }
 
@@ -109,45 +108,11 @@ impl ParkedMessage {
         OrderingScope::of(self.topic.as_ref()?, self.key.as_ref())
     }
 
-    /// Leaves the value of a record in the outbox, from where a retry reads it.
-    pub fn by_reference(self, reference: &ValueReference) -> ParkedMessage {
-        let bytes = self.value.as_ref().map_or(0, Bytes::len);
-        let row = reference::to_json(&ValueReference { bytes, ..reference.clone() }).to_string();
-        ParkedMessage { value: None, row: Some(row), ..self }
-    }
-
-    /// Stores a record's partition hash and timestamp. This is needed if it has a timestamp, or if its hash cannot be
-    /// computed from its key.
-    pub fn with_placement(mut self, hash: u32, timestamp: Option<NonZeroI64>) -> ParkedMessage {
-        let reference = self.row.as_deref().and_then(|row| row.strip_prefix('{'));
-        let rest = reference.map_or_else(|| "}".to_owned(), |members| format!(",{members}"));
-        let timestamp = timestamp.map(|timestamp| format!(",{TIMESTAMP}{timestamp}")).unwrap_or_default();
-        self.row = Some(format!("{PARTITION_HASH}{hash}{timestamp}{rest}"));
-        self
-    }
-
     /// Returns the size that counts toward `parked.max_bytes`.
     pub fn bytes(&self) -> u64 {
         let value = self.value.as_ref().map_or(0, Bytes::len);
-        (value + self.row.as_ref().map_or(0, String::len)) as u64
+        (value + self.row.as_ref().map_or(0, ParkedRow::bytes)) as u64
     }
-}
-
-/// The start of the JSON that stores a partition hash. The hash is the first field, so that a large row need not be
-/// parsed to find that it has none.
-const PARTITION_HASH: &str = r#"{"partition_hash":"#;
-
-/// The name of the JSON field for the timestamp, which is the second field if it is present.
-const TIMESTAMP: &str = r#""timestamp":"#;
-
-/// Returns the timestamp that [`ParkedMessage::with_placement`] has stored in `row`.
-pub fn stored_timestamp(row: Option<&str>) -> Option<NonZeroI64> {
-    row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).nth(1)?.strip_prefix(TIMESTAMP)?.parse().ok()
-}
-
-/// Returns the hash that [`ParkedMessage::with_placement`] has stored in `row`.
-pub fn stored_partition_hash(row: Option<&str>) -> Option<u32> {
-    row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).next()?.parse().ok()
 }
 
 /// Returns the size of a value that counts toward `parked.max_bytes`. It is zero if the value stays in the outbox.
@@ -343,28 +308,6 @@ mod tests {
         assert!(queues.has_room(limits, 2, 0) && !queues.has_room(limits, 3, 0));
         queues.removed(1, 60);
         assert!(queues.is_empty());
-    }
-
-    #[test]
-    fn a_partition_is_stored_beside_the_reference_to_a_value() {
-        let stored = |row: Option<&str>| {
-            let message = ParkedMessage {
-                position: at(1, 0),
-                message_id: None,
-                topic: None,
-                key: None,
-                value: None,
-                headers: Vec::new(),
-                row: row.map(str::to_owned),
-                state: ParkingCause::Waiting,
-            };
-            message.with_placement(3, None).row.unwrap()
-        };
-        assert_eq!(stored(None), r#"{"partition_hash":3}"#);
-        assert_eq!(stored(Some(r#"{"in_table":{}}"#)), r#"{"partition_hash":3,"in_table":{}}"#);
-        for row in [None, Some(r#"{"in_table":{}}"#)] {
-            assert_eq!((stored_partition_hash(row), stored_partition_hash(Some(&stored(row)))), (None, Some(3)));
-        }
     }
 
     #[test]

@@ -166,6 +166,11 @@ pub async fn closed(client: &Client, slot: &str) -> Result<bool, QueryError> {
     Ok(query::write(client, SHARDS).execute(statement!(shard_layout, closed), &[&slot]).await? > 0)
 }
 
+/// Gives the open shards a later epoch than the closing `slot`, which may have begun a new one since the switch.
+pub async fn follow_epoch(client: &Client, outbox: &str, slot: &str) -> Result<(), QueryError> {
+    execute(client, statement!(shard_layout, follow_epoch), &[&outbox, &slot]).await
+}
+
 /// Records a shard that is about to be created.
 pub async fn prepare(client: &Client, outbox: &str, place: &ShardSlot) -> Result<(), QueryError> {
     let ShardSlot { slot, publication, .. } = place;

@@ -118,6 +118,22 @@ impl Shard {
     }
 }
 
+/// Returns the index of the shard whose [`Shard::row_filter`] passes a key with this hash.
+pub(super) fn index_of(hash: i32, count: usize) -> usize {
+    (hash & i32::MAX).unsigned_abs() as usize % count
+}
+
+/// Returns whether `slot` is the slot `outbox`, or has the name of one of its shards.
+pub fn is_slot_of(outbox: &str, slot: &str) -> bool {
+    slot == outbox || index_in_name(outbox, slot).is_some()
+}
+
+/// Returns the index of the shard of `outbox` whose slot has this name.
+pub fn index_in_name(outbox: &str, slot: &str) -> Option<u32> {
+    let (generation, index) = slot.strip_prefix(outbox)?.strip_prefix('_')?.split_once('_')?;
+    generation.parse::<u32>().and(index.parse()).ok()
+}
+
 /// Returns a diagnosis if a relay with these settings cannot serve one of `count` shards.
 pub fn conflict(config: &Config, count: u32) -> Option<Diagnosis> {
     config.messages.prefix.as_ref().filter(|_| count > 1)?;
@@ -146,7 +162,7 @@ const CLOSED: &str = "false AND ";
 /// Returns the SQL expression for the `integer` hash of a key. In each of these types, keys with the same text are
 /// equal and therefore have the same hash. Enums, domains and `citext` are user-defined types, which a row filter may
 /// not use.
-fn hash(column: &str, type_oid: u32) -> Option<String> {
+pub(super) fn hash(column: &str, type_oid: u32) -> Option<String> {
     let function = match type_oid {
         18 => "hashchar",
         19 => "hashname",

@@ -1,6 +1,8 @@
 //! Messages that cannot be sent as they are.
 
+mod former_slots;
 mod isolation;
 mod queues;
 mod retries;
 mod stop_and_skip;
+mod wrong_topic;

@@ -93,7 +93,8 @@ impl ParkedTable {
     pub fn queues(&mut self, config: &Config) -> ParkedQueues {
         let mut router = Router::new(config).expect("the template is valid");
         for message in self.messages.iter_mut().map(|entry| &mut entry.message) {
-            let scope = message.row.as_ref().and_then(|row| reroute::unit(row, config, &mut router, |_| None));
+            let scope =
+                message.row.as_ref().and_then(|row| reroute::unit(row.columns()?, config, &mut router, |_| None));
             if let Some(OrderingScope { topic, key }) = scope {
                 let message = Arc::make_mut(message);
                 message.topic = Some(topic);

@@ -80,7 +80,13 @@ async fn run_phases(world: &SharedWorld) {
     tokio::spawn(faults::fix_topic(world.clone()));
     tokio::spawn(parked::run_operator(world.clone()));
     for _ in 0..=u32::from(standby) {
-        spawn_local(supervise_relay(world.clone()));
+        let supervisor = spawn_local(supervise_relay(world.clone()));
+        let world = world.clone();
+        spawn_local(async move {
+            if let Err(panic) = supervisor.await {
+                world.lock().violated(format!("an assertion of the relay has failed: {panic}"));
+            }
+        });
     }
     let until = Instant::now() + fault_duration;
     while Instant::now() < until {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use walpost::message::router::Header;
 use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryBatchResults};
 use walpost::store::parked_queues::reference::{self, ValueReference};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
+use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition};
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -160,7 +160,7 @@ async fn a_referenced_value_is_read_from_the_outbox_or_reported_missing() {
     for (number, reference) in references.into_iter().enumerate() {
         let mut by_reference = parked_message(100 + number as u64, 0, "a", true);
         by_reference.value = None;
-        by_reference.row = Some(reference::to_json(&reference).to_string());
+        by_reference.row = ParkedRow::parse(reference::to_json(&reference).to_string());
         store.park(&database.client, &[by_reference]).await.unwrap();
         parked::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true).await.unwrap();
         let work = store.resolved(&database.client).await.unwrap();
@@ -209,7 +209,7 @@ async fn a_row_that_was_parked_unmapped_moves_to_its_assigned_queue() {
         topic: topic.map(Into::into),
         value: None,
         headers: Vec::new(),
-        row: Some(row.to_owned()),
+        row: ParkedRow::parse(row.to_owned()),
         ..parked_message(commit_lsn, 0, "a", true)
     };
     let large = r#"[["k",25,"a"],["v",25,{"in_table":{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}}]]"#;

@@ -18,7 +18,7 @@ use crate::catalog::{fingerprint, slot};
 use crate::commands::slot_admin::{
     CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
 };
-use crate::commands::{CommandError, CommandResult, Console, exit};
+use crate::commands::{CommandError, CommandResult, Console, exit, shards};
 use crate::diagnosis::ErrorChainText as _;
 use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
@@ -44,6 +44,7 @@ impl Recovery<'_> {
         console: &mut Console<'_>,
     ) -> CommandResult {
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
+        shards::follow_earlier_slots(&self.control, self.config).await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
         let Some(plan) = &self.plan(console).await? else { return Ok(()) };

@@ -13,7 +13,6 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
 use crate::store::checkpoint::{self, CheckpointWriter, HoldingCommand, LastHolderState};
-use crate::store::parked;
 use crate::units::Lsn;
 
 /// Requests from a relay that has died can still reach the brokers for this long.
@@ -43,7 +42,8 @@ impl SlotLock {
     ) -> CommandResult<SlotLock> {
         let mut held = Vec::new();
         // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
-        for config in shards::of(session, &Config { shard: None, ..config.clone() }).await? {
+        let whole = &Config { shard: None, ..config.clone() };
+        for config in shards::of(session, whole).await? {
             let slot = &config.postgres.slot;
             let publication = &config.postgres.publication;
             let connection = Connection::connect(connector, APPLICATION_NAME).await?;
@@ -51,16 +51,14 @@ impl SlotLock {
                 Err(error) if error.kind() == ErrorKind::SlotInUse => return Err(in_use(slot)),
                 stream => stream?,
             };
-            let parked = parked::size(session, slot).await?.messages;
-            if parked > 0 {
-                let reason = format!(
-                    "{parked} messages are parked, and the messages that are queued behind them are not in Kafka"
-                );
-                let remedy =
-                    "first retry or discard them (see `walpost parked list`), or publish to another topic with --to";
-                return Err(CommandError::new(exit::DECISION, reason, remedy));
-            }
             held.push((config, stream));
+        }
+        if let parked @ 1.. = shards::count_parked(session, whole).await? {
+            let reason =
+                format!("{parked} messages are parked, and the messages that are queued behind them are not in Kafka");
+            let remedy =
+                "first retry or discard them (see `walpost parked list`), or publish to another topic with --to";
+            return Err(CommandError::new(exit::DECISION, reason, remedy));
         }
         let mut streams = Vec::new();
         let mut recorders = Vec::new();

@@ -15,30 +15,35 @@ use crate::status::{ProcessStatus, Telemetry, TraceExporter};
 use crate::store::shard_layout::{ShardLayout, ShardState};
 
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
+/// Returns whether they have caught up.
 pub(super) async fn run(
     config: &Config,
     mut options: RunOptions,
     telemetry: Arc<Telemetry>,
     status: &ProcessStatus,
     shutdown: Shutdown,
-) -> CommandResult {
+) -> CommandResult<bool> {
     let until_caught_up = options.until_caught_up;
     loop {
         status.show(vec![telemetry.clone()]);
         // Only the first relay runs the setup.
         let options = RunOptions { until_caught_up, prepare: options.prepare.take(), ..RunOptions::default() };
         let layout = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
-            RunOutcome::Done => return Ok(()),
+            RunOutcome::Stopped => return Ok(false),
+            RunOutcome::CaughtUp => return Ok(true),
             RunOutcome::Closed => continue,
             RunOutcome::Divided(layout) => layout,
         };
-        if !shards(config, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
-            return Ok(());
+        match shards(config, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
+            RunOutcome::Stopped => return Ok(false),
+            RunOutcome::CaughtUp => return Ok(true),
+            RunOutcome::Closed | RunOutcome::Divided(_) => {}
         }
     }
 }
 
-/// Runs a relay for each shard that this process serves. Returns true if all these shards were closed by a resharding.
+/// Runs a relay for each shard that this process serves, and returns their common outcome. It is `Closed` only if all
+/// these shards were closed by a resharding.
 async fn shards(
     config: &Config,
     layout: &ShardLayout,
@@ -46,7 +51,7 @@ async fn shards(
     status: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<TraceExporter>>,
-) -> CommandResult<bool> {
+) -> CommandResult<RunOutcome> {
     let mut places = layout.served_by(config.shard);
     // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed. A run that
     // must catch up includes it now, so that the run fails if an old shard cannot be closed.
@@ -92,13 +97,17 @@ async fn shards(
             all.await
         }
     };
-    let mut is_closed = true;
+    let mut common = RunOutcome::Closed;
     for end in ends {
         // A relay that ended without a result has panicked, which ends the process.
         let Ok(outcome) = end else { continue };
-        is_closed &= matches!(outcome?, RunOutcome::Closed | RunOutcome::Divided(_));
+        match (outcome?, &common) {
+            (RunOutcome::Stopped, _) => common = RunOutcome::Stopped,
+            (RunOutcome::CaughtUp, RunOutcome::Closed) => common = RunOutcome::CaughtUp,
+            _ => {}
+        }
     }
-    Ok(is_closed && !shutdown.is_asked())
+    Ok(if matches!(common, RunOutcome::Closed) && shutdown.is_asked() { RunOutcome::Stopped } else { common })
 }
 
 /// Divides the window among the relays of one process.

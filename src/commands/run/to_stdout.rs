@@ -34,7 +34,8 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     config.http.listen = None;
     let token = config.headers.token.clone();
     let brokers = broker.brokers();
-    super::run(config, options, Events::default()).await?;
+    // The slot may have advanced even if the run fails, so the records are printed in any case.
+    let outcome = super::run(config, options, Events::default()).await;
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")
@@ -44,7 +45,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     for record in &records {
         writeln!(out, "{}", json(record))?;
     }
-    Ok(())
+    outcome
 }
 
 /// Formats a record in the same way as `tail --json`.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::gap::decision_required;
+use super::gap::{GapDecision, decision_required};
 use super::{Setup, following, step_failed_with};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::row_filter::RowFilter;
@@ -24,10 +24,12 @@ use crate::config::Config;
 use crate::message::outbox::Field;
 use crate::postgres::Client;
 use crate::store::backlog::{self, SlotCreationSnapshot};
+use crate::store::checkpoint::{self, Checkpoint};
+use crate::store::parked::{self, ParkedStore, left_behind};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
-use crate::store::{checkpoint, parked};
+use crate::store::{closing, first_rows};
 use crate::table::recovery;
 use crate::units::counted;
 
@@ -60,6 +62,8 @@ impl Setup<'_> {
         if self.args.grants.is_some() && shard_layout::is_known(client).await? {
             steps::make_shards_table(client).await?;
         }
+        self.old_shards(config, &layout).await?;
+        let layout = shard_layout::read(client, outbox).await?;
         // If the lock is taken, the prepared shards may belong to a resharding in progress.
         if !layout.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
             return Ok(());
@@ -68,6 +72,41 @@ impl Setup<'_> {
         // `run --setup` keeps this session.
         recovery::unlock(client, outbox).await?;
         removed
+    }
+
+    /// Applies `--adopt` and `--accept-gap` to the slots that still drain after a resharding, and reports their gaps.
+    async fn old_shards(&mut self, config: &Config, layout: &ShardLayout) -> CommandResult {
+        let client = self.client;
+        let outbox = &config.postgres.slot;
+        for shard in layout.served_by(config.shard).into_iter().filter(|shard| shard.state == ShardState::Closing) {
+            let slot = &shard.slot;
+            let own = &shard.config(config);
+            let mut database = inspect(client, own).await?;
+            let is_drained = |checkpoint: &Checkpoint| {
+                shard.closes_at.is_some_and(|end| checkpoint.confirmed_lsn >= end)
+                    && !recovery::is_under_way(Some(checkpoint))
+            };
+            if database.checkpoint.as_ref().is_none_or(is_drained) {
+                continue;
+            }
+            if self.args.adopt {
+                self.adopt(own, &mut database).await?;
+            }
+            match self.find_gap(own, &mut database).await? {
+                GapDecision::None => {}
+                GapDecision::Undecided(diagnosis) => return Err(decision_required(diagnosis)),
+                GapDecision::KeepSlot => self.create_checkpoint(own, &database).await?,
+                // A new slot would send nothing, because the publication passes no more rows.
+                GapDecision::RecreateSlot => {
+                    lock(client, slot, "recovered").await?;
+                    // The horizons of the new shards have passed the rows of the gap, and must not cover them.
+                    first_rows::forget(client, outbox, None).await?;
+                    closing::close(client, config, outbox, slot).await?;
+                    writeln!(self.out, "slot {slot}: removed, because other slots have replaced it")?;
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
@@ -80,10 +119,12 @@ impl Setup<'_> {
         if let Some(closing) = layout.in_state(ShardState::Closing).next() {
             let reason =
                 format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
-            let remedy = "start the relay for that slot, or see `walpost status` and `walpost parked list`";
+            let remedy = "start the relay for that slot, or see `walpost status`";
             return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
         }
         self.remove_leftovers(config).await?;
+        // A new shard may get the name of a slot that was torn down, but not its keys.
+        left_behind::inherit(client, config, outbox).await?;
         let shards = counted(count.into(), if count == 1 { "slot" } else { "shard" });
         let mut old: Vec<ShardSlot> = layout.in_state(ShardState::Open).cloned().collect();
         if old.len().max(1) == count as usize {
@@ -94,6 +135,9 @@ impl Setup<'_> {
         if old.is_empty() && (database.slot.is_some() || database.checkpoint.is_some()) {
             self.one_slot(config, None).await?;
             old.push(undivided(config));
+        }
+        if old.is_empty() {
+            require_known_keys(client, outbox).await?;
         }
         let new = new_shards(config, &layout, count)?;
         // This list holds the row filter that each publication has after the switch.
@@ -356,6 +400,18 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
         return refuse(reason, "give walpost its own publication that includes only the outbox");
     }
     Ok(())
+}
+
+/// Fails if the rows of a whole table were left parked, because they cannot be assigned to shards.
+async fn require_known_keys(client: &Client, slot: &str) -> CommandResult {
+    let store = ParkedStore { slot: slot.to_owned(), system_identifier: String::new(), epoch: 0, holder: None };
+    if !store.load(client).await?.has_tables() {
+        return Ok(());
+    }
+    refuse(
+        format!("slot {slot} has left parked messages whose keys are unknown, so they cannot be divided among shards"),
+        "run `walpost setup` without --shards, and retry or discard them; see `walpost parked list`",
+    )
 }
 
 /// Fails if an object already has a new shard's name, because it would send rows too early or be dropped with the

@@ -54,6 +54,12 @@ pub(super) struct MarkComparisonReport {
     /// The number of marked rows that are not in the WAL, or `None` if it is unknown.
     marked_and_not_in_the_log: Option<u64>,
     first_not_in_the_log: Vec<String>,
+    /// Whether the records are compared too, so that the old relay need not mark rows.
+    #[serde(skip)]
+    pub is_optional: bool,
+    /// Whether the old relay has marked any row. `marked` also counts the rows that were deleted.
+    #[serde(skip)]
+    has_marks: bool,
 }
 
 impl MarkComparison {
@@ -88,6 +94,9 @@ impl MarkComparison {
             self.report.unsendable += 1;
             self.report.first_unsendable.get_or_insert_with(|| poison.to_string());
         }
+        if !view.is_of_main_table {
+            return;
+        }
         if self.seen.len() >= SEEN_MAX {
             self.report.not_looked_at += 1;
         } else if let Some(id) = &view.message_id {
@@ -115,13 +124,15 @@ impl MarkComparison {
         late.sort();
         let mut missed: Vec<String> = self.marked.iter().filter(|id| !self.seen.contains_key(*id)).cloned().collect();
         let in_the_log = self.seen.len() as u64;
+        let marked = in_the_log - late.len() as u64 - recent.len() as u64;
+        let knows_marks = self.last_id.is_some() && self.report.not_looked_at == 0;
         Ok(MarkComparisonReport {
             in_the_log: in_the_log + self.report.not_looked_at,
-            marked: in_the_log - late.len() as u64 - recent.len() as u64,
+            marked,
+            has_marks: if knows_marks { !self.marked.is_empty() } else { marked > 0 },
             unmarked: late.len() as u64,
             too_recent: recent.len() as u64,
-            marked_and_not_in_the_log: (self.last_id.is_some() && self.report.not_looked_at == 0)
-                .then_some(missed.len() as u64),
+            marked_and_not_in_the_log: knows_marks.then_some(missed.len() as u64),
             first_unmarked: late.drain(..late.len().min(NAMED)).collect(),
             first_not_in_the_log: missed.drain(..missed.len().min(NAMED)).collect(),
             ..self.report
@@ -130,10 +141,15 @@ impl MarkComparison {
 }
 
 impl MarkComparisonReport {
-    /// Returns whether the two sides agree. A comparison in which every message was too recent has not passed.
+    /// Returns whether the two sides agree. A comparison in which no message was old enough has not passed.
     pub fn is_equal(&self) -> bool {
-        let compared = self.marked > 0 || self.too_recent == 0;
-        compared && self.unmarked == 0 && self.unsendable == 0 && self.marked_and_not_in_the_log.unwrap_or(0) == 0
+        let are_marked = self.is_unused() || self.marked > 0 && self.unmarked == 0;
+        are_marked && self.unsendable == 0 && self.marked_and_not_in_the_log.unwrap_or(0) == 0
+    }
+
+    /// Returns whether only the records count, because the old relay does not mark rows. Debezium never does.
+    fn is_unused(&self) -> bool {
+        self.is_optional && !self.has_marks
     }
 
     pub fn text(&self) -> String {
@@ -169,10 +185,31 @@ impl MarkComparisonReport {
             }
             None => "it is unknown whether the polling relay marked rows that are not in the WAL".to_owned(),
         });
-        if self.marked == 0 && self.unmarked == 0 && self.too_recent > 0 {
+        if self.is_unused() {
+            lines.push("the old relay has marked no rows, so only its records are compared".to_owned());
+        } else if self.marked == 0 && self.unmarked == 0 {
             lines.push("nothing could be compared yet; run this command for longer (--seconds)".to_owned());
         }
         lines.push(String::new());
         lines.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmarked_rows_are_no_difference_if_the_records_are_compared_and_the_old_relay_marks_nothing() {
+        let report = |is_optional, marked, unmarked| MarkComparisonReport {
+            is_optional,
+            marked,
+            unmarked,
+            has_marks: marked > 0,
+            ..Default::default()
+        };
+        assert!(report(true, 0, 3).is_equal() && report(false, 3, 0).is_equal());
+        assert!(!report(false, 0, 3).is_equal() && !report(true, 1, 2).is_equal());
+        assert!(!report(false, 0, 0).is_equal(), "nothing was compared");
     }
 }

@@ -1,17 +1,19 @@
 //! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
-use crate::config::Config;
-use crate::message::outbox::{EscapedText, Mapping, MappingError, PoisonError, row_json};
+use crate::config::{Config, OnPoison};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{EscapedText, PoisonError, PoisonReason, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
-use crate::pgoutput::{JsonColumnValue, Relation, Row};
+use crate::pgoutput::logical::MESSAGES_OID;
+use crate::pgoutput::{JsonColumnValue, Row};
+use crate::relay::session::{KnownTables, StreamMappings};
 use crate::units::Lsn;
 
 /// The number of characters of a payload that the text output shows. The JSON output is not truncated.
@@ -31,6 +33,8 @@ pub(super) struct RowPreview {
     outcome: RoutingOutcome,
     /// The message id, or `None` if the row's fields cannot be read.
     pub message_id: Option<Bytes>,
+    /// Whether the row belongs to `postgres.table`.
+    pub is_of_main_table: bool,
     /// The partition, or `None` if the topic's number of partitions is unknown.
     partition: Option<u32>,
 }
@@ -53,32 +57,44 @@ enum RoutingOutcome {
 pub(super) struct Previewer {
     config: Config,
     router: Router,
-    table: Option<(Arc<Relation>, Mapping)>,
+    mappings: StreamMappings,
     /// The number of partitions of each existing topic.
     partitions: HashMap<String, u32>,
 }
 
 impl Previewer {
-    pub fn new(config: &Config, partitions: HashMap<String, u32>) -> Result<Previewer, TemplateError> {
+    pub fn new(
+        config: &Config,
+        tables: KnownTables,
+        partitions: HashMap<String, u32>,
+    ) -> Result<Previewer, TemplateError> {
         let router = Router::new(config)?;
-        Ok(Previewer { config: config.clone(), router, table: None, partitions })
+        Ok(Previewer { config: config.clone(), router, mappings: StreamMappings::new(tables), partitions })
     }
 
-    /// Returns the preview of a row. It fails if the table's columns cannot be mapped.
-    pub fn view(&mut self, row: &Row, place: &RowPosition) -> Result<RowPreview, MappingError> {
-        if self.table.as_ref().is_none_or(|(relation, _)| !Arc::ptr_eq(relation, &row.relation)) {
-            let mapping = Mapping::of_stream(&row.relation, &self.config)?;
-            self.router.bind(&row.relation, &mapping)?;
-            self.table = Some((row.relation.clone(), mapping));
-        }
-        let Some((_, mapping)) = &self.table else { unreachable!("the table was bound above") };
-        let place = *place;
+    /// Returns the preview of a row, or `None` if the row is not an event. It fails if the row's table would stop the
+    /// relay.
+    pub fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
+        let config = &self.config;
+        let renamed = self.mappings.renamed(row, config);
+        let row = renamed.as_ref().unwrap_or(row);
+        let relation = &row.relation;
+        let is_of_main_table =
+            relation.oid != MESSAGES_OID && config.additional_table(&relation.schema, &relation.name).is_none();
+        let preview =
+            |outcome, message_id| RowPreview { place, outcome, message_id, is_of_main_table, partition: None };
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
-        let message = match mapping.message(row) {
+        let message = match self.mappings.of(row, place.commit_lsn, config, &mut self.router) {
+            Ok(None) => return Ok(None),
+            Ok(Some(mapping)) => mapping.message(row),
+            Err(problem) => match self.mappings.bad_table_policy(row, config, config.on_poison) {
+                OnPoison::Stop => return Err(problem),
+                _ => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
+            },
+        };
+        let message = match message {
             Ok(message) => message,
-            Err(poison) => {
-                return Ok(RowPreview { place, outcome: poisoned(poison), message_id: None, partition: None });
-            }
+            Err(poison) => return Ok(Some(preview(poisoned(poison), None))),
         };
         let token = PositionToken { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
         let outcome = match self.router.route(&message, row, token) {
@@ -86,10 +102,10 @@ impl Previewer {
             Ok(PublishOrSkip::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
             Err(poison) => poisoned(poison),
         };
-        let mut preview = RowPreview { place, outcome, message_id: Some(message.message_id), partition: None };
+        let mut preview = preview(outcome, Some(message.message_id));
         preview.partition =
             preview.record().and_then(|it| it.partition_hash.checked_rem(*self.partitions.get(&*it.topic)?));
-        Ok(preview)
+        Ok(Some(preview))
     }
 }
 

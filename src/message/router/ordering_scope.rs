@@ -16,6 +16,23 @@ impl Router {
         let key = mapping.found(Field::AggregateId).and_then(text_sql);
         Ok(format!("ROW({})::text", Vec::from_iter(topic.into_iter().chain(key)).join(", ")))
     }
+
+    /// Returns the SQL expression for a row's topic, if SQL can compute it.
+    pub fn topic_sql(&mut self, relation: &Relation, mapping: &Mapping) -> Option<String> {
+        self.bind(relation, mapping).ok()?;
+        topic_sql(self.of(relation).bindings.get(&relation.oid)?, mapping)
+    }
+
+    /// Returns the topic if it is the same for every row.
+    pub fn constant_topic(&mut self, relation: &Relation, mapping: &Mapping) -> Option<String> {
+        self.bind(relation, mapping).ok()?;
+        let binding = self.of(relation).bindings.get(&relation.oid)?;
+        let has_row_topic = binding.uses_row_topic && mapping.found(Field::Topic).is_some();
+        match &binding.topic[..] {
+            [ResolvedTemplatePart::Literal(topic)] if !has_row_topic => Some(topic.clone()),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the SQL equivalent of [`super::binding::topic_name`].

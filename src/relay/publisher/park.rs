@@ -13,10 +13,10 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
 use crate::store::parked_queues::reference::{
-    IdColumnAndValue, KEPT_BYTES_MAX, LargeRowReference, row_of_table_to_json, row_to_json,
+    IdColumnAndValue, KEPT_BYTES_MAX, LargeRowReference, ValueReference, row_of_table_to_json, row_to_json,
 };
 use crate::store::parked_queues::{
-    OrderingScope, ParkedMessage, ParkingCause, StreamPosition, kept_bytes, stored_partition_hash,
+    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, RecordDetails, SourceRow, StreamPosition, kept_bytes,
 };
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
@@ -55,12 +55,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
             partition_hash == by_key && (message_id.is_some() || key.as_ref().is_some_and(|key| !key.is_empty()));
         let mut message =
             ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
-        match self
-            .large_rows
-            .remove(&ticket)
-            .filter(|_| message.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX))
-        {
-            Some(LargeRowReference::Payload(reference)) => message = message.by_reference(&reference),
+        let bytes = message.value.as_ref().map_or(0, Bytes::len);
+        let source = self.source_rows.remove(&ticket).and_then(|row| SourceRow::of(row, message.value.as_ref()));
+        let partition_hash = (!follows_key || timestamp.is_some() || source.is_some()).then_some(partition_hash);
+        let mut details = RecordDetails { partition_hash, timestamp, in_table: None, source };
+        match self.large_rows.remove(&ticket).filter(|_| bytes > KEPT_BYTES_MAX) {
+            Some(LargeRowReference::Payload(reference)) => {
+                details.in_table = Some(ValueReference { bytes, ..reference });
+                message.value = None;
+            }
             // The value is computed from the row, so the row is parked, and a retry computes the record again.
             Some(LargeRowReference::Computed(row, locator)) => {
                 let row = Some(self.row_json(&row, Some(&locator)));
@@ -68,10 +71,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             None => {}
         }
-        if !follows_key || timestamp.is_some() {
-            message = message.with_placement(partition_hash, timestamp);
-        }
-        self.park(ticket, message);
+        self.park(ticket, ParkedMessage { row: details.into_row(), ..message });
     }
 
     /// Returns a ticket for a row that bypasses the sink, or None if there is no space to park the row.
@@ -86,13 +86,13 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
             return self.stop_full(&record.describe());
         };
-        self.remember_if_large(ticket, row, mapping);
+        self.remember_row(ticket, row, mapping);
         self.park_record(ticket, record, ParkingCause::Waiting);
     }
 
-    fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> String {
+    fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> ParkedRow {
         let to_json = if self.config.postgres.others.is_empty() { row_to_json } else { row_of_table_to_json };
-        to_json(row, locator)
+        ParkedRow::Columns(to_json(row, locator))
     }
 
     /// Parks the columns of a row that has no record.
@@ -195,7 +195,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 // The row's topic and key are unknown, so it waits for all earlier records.
                 Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),
                 Some(OrderingScope { topic, key }) => {
-                    let hash = stored_partition_hash(message.row.as_deref());
+                    let hash = message.row.as_ref().and_then(|row| row.details()?.partition_hash);
                     let hash = hash.unwrap_or_else(|| self.router.partition_hash(Some(&key), &[]));
                     self.sink.waits_before(ticket, &topic, hash)
                 }

@@ -16,7 +16,7 @@ use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_gate::ReadPauseReasons;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
-use crate::store::parked_queues::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
+use crate::store::parked_queues::{OrderingScope, ParkedRow, reroute};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A full table is counted at this interval, because the slot's previous holder may have removed messages late.
@@ -197,14 +197,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return Err(PoisonError::new(PoisonReason::ValueGone, why));
         }
         let with_table = parked.scope().is_some_and(|scope| scope.is_table());
-        let stored_hash = stored_partition_hash(parked.row.as_deref());
-        let mut record = match (&parked.row, parked.topic, parked.value) {
-            (Some(columns), _, None) if parked.headers.is_empty() && stored_hash.is_none() => {
+        let token = parked.position.token(parked.epoch);
+        let details = parked.row.as_ref().and_then(ParkedRow::details);
+        let mut record = match (parked.row.as_ref().and_then(ParkedRow::columns), parked.topic) {
+            (Some(columns), _) => {
                 let (mut row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
                 for (index, text) in parked.large_columns {
                     row.set_text(index, &text);
                 }
-                match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
+                match self.router.route(&mapping.message(&row)?, &row, token)? {
                     PublishOrSkip::Publish(record) => record,
                     PublishOrSkip::Skip(_) if with_table => return Ok(None),
                     PublishOrSkip::Skip(SkipReason::NullPayload) => {
@@ -214,31 +215,28 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     }
                 }
             }
-            (_, Some(topic), value) => {
+            (None, Some(topic)) => {
                 let by_key = || self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
-                let partition_hash = stored_hash.unwrap_or_else(by_key);
+                let partition_hash = details.and_then(|details| details.partition_hash).unwrap_or_else(by_key);
                 let mut headers = parked.headers;
                 let name = &self.config.headers.token;
-                // The epoch may have advanced since the record was parked.
+                // The message may have moved to a later epoch or to another slot since it was parked.
                 for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {
-                    if let Some(token) = header
-                        .value
-                        .as_deref()
-                        .and_then(|text| str::from_utf8(text).ok()?.parse::<PositionToken>().ok())
-                    {
-                        header.value = Some(PositionToken { epoch: parked.epoch, ..token }.to_bytes());
+                    let text = header.value.as_deref().and_then(|text| str::from_utf8(text).ok());
+                    if text.is_some_and(|text| text.parse::<PositionToken>().is_ok()) {
+                        header.value = Some(token.to_bytes());
                     }
                 }
                 Record {
                     topic: topic.into(),
                     key: parked.key,
-                    value,
+                    value: parked.value,
                     headers,
                     partition_hash,
-                    timestamp: stored_timestamp(parked.row.as_deref()),
+                    timestamp: details.and_then(|details| details.timestamp),
                 }
             }
-            (_, None, _) => return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic")),
+            (None, None) => return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };
         let origin = &self.config.headers.origin;
         if !origin.is_empty() {

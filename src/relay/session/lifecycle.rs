@@ -56,7 +56,7 @@ pub struct SessionStart<S = Socket> {
     pub tables: KnownTables,
     /// The parked queues, or None if parking is unavailable.
     pub queues: Option<ParkedQueues>,
-    /// Whether parked messages are retried before anything is read, because the parking limits were reached.
+    /// Whether parked messages are retried before anything is read, as when the parking limits were reached.
     pub parked_first: bool,
     pub receipts: ReceiptIssuer,
     /// The checks of existing topics, or None if a relay streamed from the slot before this run.

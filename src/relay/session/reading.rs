@@ -119,6 +119,7 @@ impl<S: Transport> Session<'_, S> {
                 self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => {
+                debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
                 let Some(position) = self.gate.next_row else { return Ok(()) };
                 if let Some(commit_time) = self.server.commit_time.filter(|_| position.ordinal == 0)
                     && !self.history.note_transaction(position.commit_lsn, commit_time)

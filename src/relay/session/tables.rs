@@ -6,7 +6,10 @@ use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::pgoutput::logical::MESSAGES_OID;
 
+mod mappings;
 pub(super) mod row_mapper;
+
+pub use mappings::StreamMappings;
 
 /// An outbox table under its current name.
 #[derive(Clone, Debug)]

@@ -30,7 +30,7 @@ pub enum StartBlocked {
     Transient(ErrorKind, Diagnosis),
     /// The outbox is sharded, and the slot belongs to none of its shards.
     Divided(ShardLayout),
-    /// New shards have taken over. All rows of the slot are in Kafka, and the slot was dropped.
+    /// New shards have taken over. All rows of the slot are published or parked, and the slot was dropped.
     Closed,
 }
 

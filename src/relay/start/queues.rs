@@ -20,7 +20,10 @@ impl SessionStarter {
             if let Ok(mut router) = Router::new(&self.config) {
                 let unit = |row: &str| reroute::unit(row, &self.config, &mut router, |was| tables.called(was));
                 store.place(control, &mut self.placed, unit).await?;
+                let called = |was: &_| tables.called(was);
+                store.correct_topics(control, &mut self.corrected, &self.config, &mut router, called).await?;
             }
+            store.advance_epoch(control).await?;
             store.load(control).await
         };
         let why = if schema_version < Some(parked::SINCE_VERSION) {

@@ -1,12 +1,12 @@
 //! Decides what a relay does with its slot if the outbox is sharded, or if new shards are taking over.
 
 use super::blocked::{StartBlocked, held};
-use crate::catalog::slot;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
-use crate::store::shard_layout::{self, ShardLayout, ShardRelayNextStep, ShardState};
-use crate::store::{checkpoint, parked, shards};
+use crate::store::closing::{self, CloseOutcome};
+use crate::store::shard_layout::{ShardLayout, ShardRelayNextStep, ShardState};
+use crate::store::shards;
 use crate::units::{Lsn, counted};
 
 /// Returns a position if the slot's last row is already in the WAL, so that the slot must be read only up to that
@@ -14,6 +14,7 @@ use crate::units::{Lsn, counted};
 pub(super) async fn closes_at(
     client: &Client,
     config: &Config,
+    outbox: &str,
     division: &ShardLayout,
 ) -> Result<Option<Lsn>, StartBlocked> {
     let slot = config.postgres.slot.as_str();
@@ -42,40 +43,17 @@ pub(super) async fn closes_at(
                     former.join(", ")
                 ),
                 "no action is needed while the relays of those slots are running, because this relay starts as soon as \
-                 those slots are dropped; `walpost status` and `walpost parked list` show what delays them",
+                 those slots are dropped; `walpost status` shows what delays them",
             )));
         }
-        (ShardRelayNextStep::Close, _) => match shard_layout::closes_at(client, slot).await? {
-            Some(end) if !close_if_drained(client, slot, end).await? => Some(end),
-            // None means that another relay has just closed the slot.
-            _ => return Err(StartBlocked::Closed),
+        (ShardRelayNextStep::Close, _) => match closing::close_if_drained(client, config, outbox, slot).await? {
+            CloseOutcome::HasRows(end) => Some(end),
+            CloseOutcome::Held(holder) => return Err(held(slot, &holder)),
+            CloseOutcome::Closed => return Err(StartBlocked::Closed),
         },
     };
     match shards::conflict(config, division.shard_count(slot)) {
         Some(conflict) => Err(StartBlocked::Misconfigured(conflict)),
         None => Ok(end),
     }
-}
-
-/// Drops the slot and then its checkpoint, if everything up to `end` is confirmed and nothing is parked. In this order,
-/// an interrupted attempt can be completed by the next one.
-async fn close_if_drained(client: &Client, slot: &str, end: Lsn) -> Result<bool, StartBlocked> {
-    let facts = slot::facts(client, slot).await?;
-    let checkpoint = checkpoint::read(client, slot).await?;
-    if checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.confirmed_lsn < end) {
-        return Ok(false);
-    }
-    if let Some(facts) = facts {
-        if checkpoint.is_none() || parked::size(client, slot).await?.messages > 0 {
-            return Ok(false);
-        }
-        if let Some(holder) = facts.held_by() {
-            return Err(held(slot, &holder));
-        }
-        slot::drop(client, slot).await?;
-    }
-    checkpoint::end(client, slot).await?;
-    shard_layout::closed(client, slot).await?;
-    tracing::info!("slot {slot:?}: all its rows are in Kafka; it is dropped, and the new shards take over");
-    Ok(true)
 }

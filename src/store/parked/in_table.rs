@@ -11,6 +11,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
 use crate::sql::fill;
+use crate::store::parked_queues::ParkedRow;
 use crate::store::parked_queues::reference::{self, ValueReference};
 
 /// The timeout for reading one value. It is below the control connection's statement timeout, so that a slow value
@@ -26,27 +27,29 @@ pub(super) fn shorten(messages: &mut Vec<ActionableMessage>) {
 }
 
 fn is_in_table(message: &ActionableMessage) -> bool {
-    message.value.is_none() && message.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
+    match &message.row {
+        Some(ParkedRow::Columns(json)) => json.contains("\"in_table\""),
+        Some(ParkedRow::Record(details)) => details.in_table.is_some(),
+        None => false,
+    }
 }
 
 /// Reads the values that a message has left in the outbox, or records in the message why they are unavailable.
 pub(super) async fn complete(client: &Client, message: &mut ActionableMessage) -> Result<(), QueryError> {
-    let Some(json) = message.row.as_deref().filter(|_| is_in_table(message)) else { return Ok(()) };
-    let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };
-    if let Some(reference) = reference::from_json(&json) {
-        match read(client, &reference).await? {
-            Ok(value) => message.value = Some(value),
-            Err(why) => message.missing = Some(why),
+    let json = match message.row.as_ref().filter(|_| is_in_table(message)) {
+        None => return Ok(()),
+        Some(ParkedRow::Columns(json)) => json,
+        Some(ParkedRow::Record(details)) => {
+            let Some(reference) = &details.in_table else { return Ok(()) };
+            match read(client, reference).await? {
+                Ok(value) => message.value = Some(value),
+                Err(why) => message.missing = Some(why),
+            }
+            return Ok(());
         }
-        return Ok(());
-    }
-    let columns = columns_of(&mut json);
-    if columns.is_none() {
-        message.missing = Some(
-            "the reference to its value cannot be read, because it was parked by another version of walpost".to_owned(),
-        );
-    }
-    for (index, column) in columns.into_iter().flatten().enumerate() {
+    };
+    let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };
+    for (index, column) in columns_of(&mut json).into_iter().flatten().enumerate() {
         let Some(text) = column.get_mut(2) else { continue };
         let Some(reference) = reference::from_json(text) else { continue };
         let value = match read(client, &reference).await? {
@@ -62,7 +65,7 @@ pub(super) async fn complete(client: &Client, message: &mut ActionableMessage) -
         *text = serde_json::Value::Null;
         message.large_columns.push((index, value));
     }
-    message.row = Some(json.to_string());
+    message.row = Some(ParkedRow::Columns(json.to_string()));
     Ok(())
 }
 

@@ -1,5 +1,4 @@
-//! Applies the current settings to a row that was parked as columns because no record could be built from it. This
-//! module does no I/O.
+//! Applies the current settings to the row of a parked message. This module does no I/O.
 
 use std::sync::Arc;
 
@@ -8,6 +7,7 @@ use crate::config::Config;
 use crate::message::outbox::{Mapping, PoisonError, PoisonReason};
 use crate::message::router::Router;
 use crate::names::TableName;
+use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 
 /// Parses a parked row, resolves its mapping, and binds the router to it. `called` returns the current name of the
@@ -18,11 +18,23 @@ pub fn read(
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
-    let unreadable = |why: String| PoisonError::new(PoisonReason::BadTable, why);
     let row = Row::from_json(columns)
         .ok_or_else(|| unreadable("the parked row is not valid JSON in the format that walpost writes".into()))?;
+    bind(row, config, router, called)
+}
+
+fn unreadable(why: String) -> PoisonError {
+    PoisonError::new(PoisonReason::BadTable, why)
+}
+
+fn bind(
+    row: Row,
+    config: &Config,
+    router: &mut Router,
+    called: impl FnOnce(&Relation) -> Option<TableName>,
+) -> Result<(Row, Mapping), PoisonError> {
     let mut relation = Relation::clone(&row.relation);
-    if !relation.name.is_empty() {
+    if !relation.name.is_empty() && relation.oid != MESSAGES_OID {
         let Some(now) = called(&relation) else {
             let Relation { schema, name, .. } = &relation;
             let why = format!(
@@ -58,4 +70,15 @@ pub fn unit(
     let message = mapping.readable(&row);
     let topic = router.topic(&message, &row).ok()?;
     OrderingScope::of(&topic, router.key(&message, &row).as_ref())
+}
+
+/// Returns the topic that the current settings give the row of a parked record.
+pub fn topic(
+    row: Row,
+    config: &Config,
+    router: &mut Router,
+    called: impl FnOnce(&Relation) -> Option<TableName>,
+) -> Option<Arc<str>> {
+    let (row, mapping) = bind(row, config, router, called).ok()?;
+    router.topic(&mapping.readable(&row), &row).ok()
 }

@@ -153,3 +153,25 @@ fn control_characters_of_a_row_reach_no_terminal() {
         );
     }
 }
+
+#[test]
+fn tail_omits_a_row_that_an_update_has_moved_to_another_partition() {
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::without_setup(&postgres, Kafka::shared(), TablePreset::Walpost);
+    fixture.sql().execute(
+        "drop table outbox_messages;
+         create table outbox_messages (id bigserial, aggregate_type text default 'moved', aggregate_id text default 'k',
+             payload text, published_at timestamptz) partition by list (published_at);
+         create table outbox_new partition of outbox_messages for values in (null);
+         create table outbox_done partition of outbox_messages default",
+    );
+    fixture.walpost("setup").succeeds(seconds(30));
+    let output = tail(&fixture, "tail -n 2 --json", |sql| {
+        sql.execute(
+            "insert into outbox_messages (payload) values ('first'); update outbox_messages set published_at = now();
+             insert into outbox_messages (payload) values ('last')",
+        );
+    });
+    let value = |line| serde_json::from_str::<Value>(line).expect("JSON")["value"].clone();
+    assert_eq!(output.stdout.lines().map(value).collect::<Vec<_>>(), ["first", "last"], "{output:?}");
+}

@@ -63,3 +63,27 @@ fn to_stdout_prints_the_records_in_wal_order() {
     assert_eq!((&records[0]["topic"], &records[0]["key"]), (&"outbox.event.type1".into(), &"key1".into()));
     assert_eq!(records[0]["headers"]["eventType"], "Placed");
 }
+
+#[test]
+fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("TOPIC", "no.such.topic").set("TOPICS_CREATE", "never").set("SHUTDOWN_TIMEOUT", "3s");
+    // A second signal ends the process at once.
+    for (setup, signals) in [("setup", 1), ("setup", 2), ("setup --shards 2", 1)] {
+        outbox.run(setup);
+        outbox.add("waiting");
+        let job = outbox.walpost("run --until-caught-up").spawn();
+        let is_waiting = |status: &serde_json::Value| status["in_flight"]["messages"] == 1;
+        job.wait_status(seconds(60), "a row in flight", |status| {
+            (is_waiting(status) || status["shards"].as_array()?.iter().any(is_waiting)).then_some(())
+        });
+        job.sigterm();
+        if signals == 2 {
+            job.wait_log("SIGTERM: stopping", seconds(30));
+            job.sigterm();
+        }
+        assert_eq!(job.wait_exit(seconds(30)), 75, "{}", job.log());
+        outbox.run("teardown --yes");
+    }
+}

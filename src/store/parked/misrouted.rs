@@ -1,0 +1,165 @@
+//! Gives records that were parked because their topic rejected them the topic that the current settings name. This
+//! frees them after a mistyped `route.topic` has been corrected. Their keys, values and headers stay unchanged.
+
+use std::collections::{BTreeMap, HashSet};
+
+use tokio_postgres::{Client, Row};
+
+use super::outbox_rows::{MappedOutbox, RowsByMessageId, result_for};
+use super::{BATCH_BYTES, BATCH_MESSAGES, ParkedStore, column, read, write};
+use crate::config::Config;
+use crate::message::router::{Router, check_topic_name};
+use crate::names::TableName;
+use crate::pgoutput::Relation;
+use crate::postgres::query::{FromRow, Params};
+use crate::postgres::{QueryError, SqlError};
+use crate::store::parked_queues::{ParkedRow, SourceRow, reroute};
+use crate::units::counted;
+
+/// A message of a topic that has rejected every record.
+struct MisroutedMessage {
+    id: i64,
+    topic: String,
+    key: Option<Vec<u8>>,
+    message_id: String,
+    row: Option<ParkedRow>,
+    is_dead_letter: bool,
+    value: Option<Vec<u8>>,
+}
+
+/// The topic and the key of a message.
+type Queue = (String, Option<Vec<u8>>);
+
+/// The progress of [`ParkedStore::correct_topics`], from which an interrupted call resumes.
+#[derive(Default)]
+pub struct TopicCorrection {
+    last_id: i64,
+    /// The queues with a message whose topic is unknown. The messages behind it stay too, or they would overtake it.
+    kept: HashSet<Queue>,
+    /// The id, the queue and the new topic of each message. They are written together, so that no queue is split.
+    moves: Vec<(i64, Queue, String)>,
+}
+
+/// Determines the topics of records that were parked without their rows.
+struct TopicLookup {
+    /// The topic of every row, if the settings name only one.
+    constant: Option<String>,
+    /// Each table with the SQL expression for its topic. It is emptied when a table cannot be read.
+    tables: Vec<(MappedOutbox, String)>,
+}
+
+impl ParkedStore {
+    /// Moves the records to their current topics. Like [`ParkedStore::place`], this must happen before newer rows are
+    /// read. `called` returns the current name of a table.
+    pub async fn correct_topics(
+        &self,
+        client: &Client,
+        progress: &mut TopicCorrection,
+        config: &Config,
+        router: &mut Router,
+        called: impl Fn(&Relation) -> Option<TableName>,
+    ) -> Result<(), QueryError> {
+        let topics: Vec<String> = read(client).all(statement!(parked_moves, refusing_topics), &[&self.slot]).await?;
+        if topics.is_empty() {
+            return Ok(());
+        }
+        let mut lookup = TopicLookup::new(client, config, router).await?;
+        loop {
+            let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
+            let mut batch: Vec<MisroutedMessage> =
+                read(client).all(statement!(parked_moves, misrouted), params).await?;
+            let Some(last_id) = batch.last().map(|last| last.id) else { break };
+            batch.retain(|message| message.row.as_ref().and_then(ParkedRow::columns).is_none());
+            let rows = lookup.rows(client, &batch).await;
+            for message in batch {
+                let key = message.key.as_deref();
+                let topic = match message.source() {
+                    _ if message.is_dead_letter => Some(config.dead_letter.topic.clone()),
+                    Some(source) => (source.row(message.value.as_deref()))
+                        .and_then(|row| reroute::topic(row, config, router, &called))
+                        .map(|topic| topic.to_string()),
+                    None => (lookup.constant.as_deref().or_else(|| result_for(&rows, &message.message_id, key)))
+                        .map(str::to_owned),
+                };
+                let MisroutedMessage { id, topic: old, key, .. } = message;
+                let queue = (old, key);
+                match topic.filter(|topic| check_topic_name(topic.as_bytes()).is_ok()) {
+                    None if queue.1.as_ref().is_some_and(|key| !key.is_empty()) => _ = progress.kept.insert(queue),
+                    Some(new) if new != queue.0 && !progress.kept.contains(&queue) => {
+                        progress.moves.push((id, queue, new));
+                    }
+                    _ => {}
+                }
+            }
+            progress.last_id = last_id;
+        }
+        let moved = &progress.moves;
+        if !moved.is_empty() {
+            let ids = column(moved, |(id, ..)| *id);
+            let topics = column(moved, |(.., new)| new);
+            let keys = column(moved, |(_, (_, key), _)| key.as_deref());
+            write(client).execute(statement!(parked, place), &[&self.slot, &self.holder, &ids, &topics, &keys]).await?;
+        }
+        let moved = std::mem::take(&mut progress.moves);
+        let mut counts = BTreeMap::new();
+        moved.iter().for_each(|(_, (old, _), new)| *counts.entry((old, new)).or_default() += 1);
+        for ((old, new), count) in counts {
+            let messages = counted(count, "parked message");
+            tracing::info!("the settings now give {messages} the topic {new:?} instead of {old:?}");
+        }
+        Ok(())
+    }
+}
+
+impl TopicLookup {
+    async fn new(client: &Client, config: &Config, router: &mut Router) -> Result<TopicLookup, QueryError> {
+        let mut constants = HashSet::new();
+        let mut tables = Vec::new();
+        for config in &config.tables() {
+            let Some(outbox) = MappedOutbox::find(client, config).await? else {
+                constants.insert(None);
+                continue;
+            };
+            let relation = outbox.table.relation();
+            constants.insert(router.constant_topic(&relation, &outbox.mapping));
+            tables.extend(router.topic_sql(&relation, &outbox.mapping).map(|sql| (outbox, sql)));
+        }
+        // A logical message may name its own topic.
+        let is_constant = constants.len() == 1 && config.messages.prefix.is_none();
+        Ok(TopicLookup { constant: constants.into_iter().flatten().next().filter(|_| is_constant), tables })
+    }
+
+    async fn rows(&mut self, client: &Client, messages: &[MisroutedMessage]) -> RowsByMessageId {
+        let needs_row = |message: &&MisroutedMessage| message.source().is_none() && !message.is_dead_letter;
+        let ids: Vec<&str> = messages.iter().filter(needs_row).map(|message| message.message_id.as_str()).collect();
+        let mut all = RowsByMessageId::new();
+        for (outbox, topic) in self.tables.iter().filter(|_| self.constant.is_none() && !ids.is_empty()) {
+            let Some(found) = outbox.evaluate(client, topic, &ids).await else {
+                self.tables.clear();
+                return RowsByMessageId::new();
+            };
+            found.into_iter().for_each(|(id, rows)| all.entry(id).or_default().extend(rows));
+        }
+        all
+    }
+}
+
+impl MisroutedMessage {
+    fn source(&self) -> Option<&SourceRow> {
+        self.row.as_ref()?.details()?.source.as_ref()
+    }
+}
+
+impl FromRow for MisroutedMessage {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        Ok(MisroutedMessage {
+            id: row.try_get(0)?,
+            topic: row.try_get(1)?,
+            key: row.try_get(2)?,
+            message_id: row.try_get(3)?,
+            row: row.try_get::<_, Option<String>>(4)?.and_then(ParkedRow::parse),
+            is_dead_letter: row.try_get(5)?,
+            value: row.try_get(6)?,
+        })
+    }
+}

@@ -1,0 +1,135 @@
+//! The column `row` of `walpost.parked_messages`, which holds either the columns of a row that has no record, or the
+//! parts of a record that have no column of their own. This module does no I/O.
+
+use std::num::NonZeroI64;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::reference::{ValueReference, row_of_table_to_json};
+use crate::pgoutput::{Row, Value};
+
+/// The contents of the column `row`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ParkedRow {
+    /// The JSON that [`Row::from_json`] reads. A retry builds the record from it.
+    Columns(String),
+    /// The message is a finished record.
+    Record(Box<RecordDetails>),
+}
+
+/// The optional parts of a parked record. Earlier releases read the first two fields by position, so the order must not
+/// change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordDetails {
+    /// It is set if it cannot be computed from the key. Earlier releases also require it with `timestamp` or `source`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_hash: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timestamp: Option<NonZeroI64>,
+    /// The place of a value that stayed in the outbox.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_table: Option<ValueReference>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceRow>,
+}
+
+/// The row from which a record was built, so that its topic can be determined again under other settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceRow {
+    row: serde_json::Value,
+    /// The index of the column that is omitted because it equals the record's value.
+    value_column: Option<usize>,
+}
+
+impl ParkedRow {
+    /// Parses the column. Returns `None` for JSON that walpost does not write. Columns may be large, so they are
+    /// parsed only when they are needed.
+    pub fn parse(json: String) -> Option<ParkedRow> {
+        #[derive(Deserialize)]
+        struct OfTable {
+            columns: Option<serde::de::IgnoredAny>,
+        }
+        if json.trim_start().starts_with('[') || serde_json::from_str::<OfTable>(&json).ok()?.columns.is_some() {
+            return Some(ParkedRow::Columns(json));
+        }
+        serde_json::from_str(&json).ok().map(ParkedRow::Record)
+    }
+
+    pub fn to_json(&self) -> String {
+        match self {
+            ParkedRow::Columns(json) => json.clone(),
+            ParkedRow::Record(details) => serde_json::to_string(details).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the stored size.
+    pub fn bytes(&self) -> usize {
+        self.columns().map_or_else(|| self.to_json().len(), str::len)
+    }
+
+    pub fn columns(&self) -> Option<&str> {
+        if let ParkedRow::Columns(json) = self { Some(json) } else { None }
+    }
+
+    pub fn details(&self) -> Option<&RecordDetails> {
+        if let ParkedRow::Record(details) = self { Some(details) } else { None }
+    }
+}
+
+impl RecordDetails {
+    /// Returns `None` if there is nothing to store.
+    pub fn into_row(self) -> Option<ParkedRow> {
+        (self != RecordDetails::default()).then(|| ParkedRow::Record(Box::new(self)))
+    }
+}
+
+impl SourceRow {
+    pub fn of(mut row: Row, value: Option<&Bytes>) -> Option<SourceRow> {
+        let value_column = (0..row.values.len()).find(|index| value.is_some() && row.text(*index).as_ref() == value);
+        if let Some(column) = value_column.and_then(|index| row.values.get_mut(index)) {
+            *column = Value::Null;
+        }
+        Some(SourceRow { row: serde_json::from_str(&row_of_table_to_json(&row, None)).ok()?, value_column })
+    }
+
+    /// Restores the row, given the value of its record.
+    pub fn row(&self, value: Option<&[u8]>) -> Option<Row> {
+        let mut row = Row::from_json(&self.row.to_string())?;
+        if let Some(index) = self.value_column {
+            row.set_text(index, value?);
+        }
+        Some(row)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_released_format_is_read_and_written_unchanged() {
+        let reference = r#""in_table":{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}"#;
+        for (json, is_record) in [
+            (r#"[["k",25,"a"]]"#.to_owned(), false),
+            (r#"{"oid":7,"schema":"s","table":"t","columns":[["k",25,"a"]]}"#.to_owned(), false),
+            (r#"{"partition_hash":3}"#.to_owned(), true),
+            (format!("{{{reference}}}"), true),
+            (format!(r#"{{"partition_hash":3,"timestamp":5,{reference}}}"#), true),
+        ] {
+            let row = ParkedRow::parse(json.clone()).unwrap();
+            assert_eq!((row.details().is_some(), row.bytes(), row.to_json()), (is_record, json.len(), json));
+        }
+        for odd in ["null", "7", r#"{"in_table":{}}"#] {
+            assert_eq!(ParkedRow::parse(odd.to_owned()), None, "{odd}");
+        }
+    }
+
+    #[test]
+    fn a_source_row_does_not_repeat_the_value_of_its_record() {
+        let row = Row::from_json(r#"[["type",25,"order"],["payload",25,"the payload"]]"#).unwrap();
+        let source = SourceRow::of(row.clone(), Some(&"the payload".into())).unwrap();
+        assert!(!source.row.to_string().contains("the payload"));
+        assert_eq!(source.row(Some(b"the payload")).unwrap().to_json(), row.to_json());
+    }
+}
