@@ -1,5 +1,5 @@
--- Completes a schema that an earlier release created. Each role receives the same privileges on the tables of 005, 007
--- and 009 that it has on walpost.checkpoint.
+-- Completes a schema that an earlier release created. Each role receives the same privileges on the tables of 005, 007,
+-- 009 and 014 that it has on walpost.checkpoint.
 DO $privileges$
 DECLARE held record;
 BEGIN
@@ -10,6 +10,6 @@ BEGIN
         WHERE c.oid = 'walpost.checkpoint'::regclass AND acl.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
     LOOP
         EXECUTE 'GRANT ' || held.privilege_type || ' ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, '
-             || 'walpost.unsent_messages, walpost.definitions TO ' || held.grantee;
+             || 'walpost.unsent_messages, walpost.definitions, walpost.take_overs TO ' || held.grantee;
     END LOOP;
 END $privileges$;

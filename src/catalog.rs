@@ -7,6 +7,7 @@ use crate::units::Lsn;
 
 pub mod checkpoint;
 pub mod columns;
+pub mod connector;
 pub mod fingerprint;
 pub mod history;
 mod inspection;

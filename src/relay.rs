@@ -33,6 +33,7 @@ pub mod ack;
 pub mod resume_state;
 pub mod continuity;
 pub mod control;
+pub mod copied_slot;
 mod condition;
 mod dead_letter;
 pub mod history_check;

@@ -13,4 +13,5 @@ pub mod leader;
 pub mod parked;
 pub mod shards;
 pub mod steps;
+pub mod take_over;
 pub mod parked_queues;

@@ -17,4 +17,4 @@ WITH filtered AS MATERIALIZED (
            coalesce(left_out, CASE WHEN may_be_filtered AND filtered_id IS NOT NULL THEN 'filtered' END) AS left_out
     FROM ours LEFT JOIN (SELECT DISTINCT filtered_id FROM filtered) ids ON filtered_id = id
 )
-SELECT id::int8, left_out FROM wanted WHERE is_wanted ORDER BY place
+SELECT id::text, left_out FROM wanted WHERE is_wanted ORDER BY place

@@ -46,17 +46,6 @@ SELECT pg_drop_replication_slot($1::text)
 -- $1 slot, $2 the LSN.
 SELECT FROM pg_replication_slot_advance($1::text, $2::text::pg_lsn)
 
--- name: row_filters
--- Lists the row filters of a table. A WAL sender's query is its START_REPLICATION command, which names its
--- publications, if the role may see it. The view has the column rowfilter from PostgreSQL 15 on. $1 slot, $2 schema and
--- $3 name of the table.
-SELECT p.pubname::text, to_jsonb(p) ->> 'rowfilter',
-       EXISTS (SELECT FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid
-               WHERE s.slot_name = $1::text
-                 AND p.pubname = ANY (regexp_split_to_array(split_part(a.query, 'publication_names', 2), '[''", )]+')))
-FROM pg_publication_tables p
-WHERE p.schemaname = $2::text AND p.tablename = $3::text AND to_jsonb(p) ->> 'rowfilter' IS NOT NULL
-
 -- name: readers_of_publication
 -- Lists the other slots of this database whose WAL sender names the publication in its START_REPLICATION command. A
 -- role sees that command only for its own sessions, unless it has pg_read_all_stats. $1 slot, $2 publication.

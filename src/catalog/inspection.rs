@@ -246,7 +246,9 @@ impl Inspection {
 
 /// Returns whether the schema `walpost` has everything that was added without a change of its version.
 async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
-    Ok(catalog::has_own_table(client, "definitions").await? && catalog::has_leader_status(client).await?)
+    Ok(catalog::has_own_table(client, "definitions").await?
+        && catalog::has_own_table(client, "take_overs").await?
+        && catalog::has_leader_status(client).await?)
 }
 
 /// A table's name in the settings, together with what the catalog contains for it.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::TableFacts;
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::{Lsn, human_estimate};
@@ -292,18 +291,6 @@ pub async fn advance(client: &Client, name: &str, lsn: Lsn) -> Result<(), QueryE
         .execute(statement!(slot, advance), &[&name, &lsn.to_string()])
         .await
         .map(|_| ())
-}
-
-/// Returns each publication that has a row filter for `table`, as its name, its filter, and whether the slot's reader
-/// is known to use it.
-pub async fn row_filters(
-    client: &Client,
-    name: &str,
-    table: &TableFacts,
-) -> Result<Vec<(String, String, bool)>, QueryError> {
-    query::read(client, "the row filters")
-        .all(statement!(slot, row_filters), &[&name, &table.schema, &table.name])
-        .await
 }
 
 /// Returns the slots other than `name` that are known to be streaming from `publication`.

@@ -29,6 +29,7 @@ pub mod server;
 pub mod slot;
 pub mod standby;
 pub mod table;
+mod take_over;
 mod report;
 
 pub use report::{CheckResult, CheckSeverity, DoctorReport, ServerCheckResults};
@@ -208,6 +209,8 @@ async fn inspect(
     if inspection.checkpoint_error.is_none() {
         checks.extend(store::leader::read(session, slot).await?.map(|found| leader::check(&found)));
     }
+    let take_over = store::take_over::read(session, config.postgres.outbox(), &inspection.identity.system_identifier);
+    checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, config, table).await);
     checks.extend(after_publish::check(session, config).await);
     Ok(ServerCheckResults {

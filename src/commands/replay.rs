@@ -75,7 +75,7 @@ pub struct ReplayArgs {
     pub rate: Option<u32>,
     /// Resume an interrupted replay after the row with this id
     #[arg(long, value_name = "ID")]
-    pub after: Option<i64>,
+    pub after: Option<String>,
     /// Count the rows without publishing them
     #[arg(long)]
     pub dry_run: bool,
@@ -191,7 +191,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let ids = &rows.ids;
     let progress = bar("replayed", ids.len() as u64);
     let step = args.rate.map_or(BATCH_ROWS, |rate| BATCH_ROWS.min(rate as usize));
-    let mut after = args.after.unwrap_or(ids.first().map_or(0, |first| first - 1));
+    let mut after = args.after.clone().or_else(|| rows.before_first());
     for ids in ids.chunks(step) {
         let due =
             args.rate.map(|rate| Instant::now() + Duration::from_secs(1).mul_f64(ids.len() as f64 / f64::from(rate)));
@@ -199,12 +199,12 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         let select = rows.select(table, &relation, ids);
         reader.open(&select, relation.clone()).await?;
         let publishing = publisher.publish(&mut source, &mut reader, &mut sink);
-        unless_stopped(async { Ok(publishing.await?) }, &mut shutdown, &mut lock, after).await?;
+        unless_stopped(async { Ok(publishing.await?) }, &mut shutdown, &mut lock, after.as_deref()).await?;
         reader.end().await?;
-        after = ids.last().copied().unwrap_or(after);
+        after = ids.last().cloned();
         progress.inc(ids.len() as u64);
         if let Some(due) = due {
-            unless_stopped(sleep_until(due).map(Ok), &mut shutdown, &mut lock, after).await?;
+            unless_stopped(sleep_until(due).map(Ok), &mut shutdown, &mut lock, after.as_deref()).await?;
         }
     }
     progress.finish_and_clear();
@@ -259,8 +259,7 @@ async fn choose(
 ) -> CommandResult<RowsToReplay> {
     let mut rows = replay::rows(session, outbox, &args.choice(), scope).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
-    let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));
-    if let Some(id) = args.after.filter(|id| !is_start(*id))
+    if let Some(id) = args.after.as_deref().filter(|_| args.after != rows.before_first())
         && !rows.resume_after(id)
     {
         let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
@@ -274,17 +273,20 @@ async fn unless_stopped(
     step: impl Future<Output = CommandResult>,
     shutdown: &mut Shutdown,
     lock: &mut Option<SlotLock>,
-    after: i64,
+    after: Option<&str>,
 ) -> CommandResult {
+    let (rows, remedy) = match after {
+        Some(id) => (format!("rows after id {id}"), format!("to resume, pass `--after {id}` with the same selection")),
+        None => ("rows".to_owned(), "run this command again".to_owned()),
+    };
     let reason = |reason| Err(CommandError::new(exit::TEMPORARY, reason, ""));
     let result = tokio::select! {
         biased;
         () = shutdown.asked() => reason("interrupted"),
         () = SlotLock::lost(lock) => reason("the connection that held the slot was lost, so a relay may be streaming; \
             stop that relay"),
-        result = step => result.map_err(|error| error.context(format!("not all rows after id {after} were published"))),
+        result = step => result.map_err(|error| error.context(format!("not all {rows} were published"))),
     };
-    let remedy = format!("to resume, pass `--after {after}` with the same selection");
     result.map_err(|error| CommandError::new(error.exit_code(), error.to_string(), remedy))
 }
 

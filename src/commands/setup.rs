@@ -16,6 +16,7 @@ use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::definition;
 use crate::store::steps::{self, FingerprintUpdate, StepError};
+use crate::store::take_over::TakeOver;
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
@@ -47,9 +48,10 @@ pub struct SetupArgs {
     /// Set by `run --setup`.
     #[arg(skip)]
     pub at_start: bool,
-    /// Set by `take-over`: another relay has published the rows that are older than the slot.
+    /// Set by `take-over`, which is responsible for the rows that are older than the slot. It is saved before the slot
+    /// is created, so that no relay can start without those rows.
     #[arg(skip)]
-    pub takes_over: bool,
+    pub takes_over: Option<TakeOver>,
     /// Print the SQL for a migration instead of running it
     #[arg(long)]
     pub print: bool,
@@ -165,6 +167,7 @@ impl Setup<'_> {
             Some(count) => self.reshard(config, count).await?,
             None => self.each_shard(config).await?,
         }
+        self.abandon_take_over(config).await?;
         self.install(config).await?;
         if self.args.failover {
             self.enable_failover(config).await?;
@@ -219,6 +222,11 @@ impl Setup<'_> {
             return Err(gap::decision_required(diagnosis));
         }
         let has_schema = created?;
+        if let Some(take_over) = self.args.takes_over.as_ref().filter(|_| has_schema) {
+            let remedy = "run `walpost setup --grants ROLE` as the owner of the schema walpost, and then this command";
+            let saved = take_over.save(self.client, &config.postgres.slot).await;
+            saved.map_err(|error| CommandError::from(error).with_remedy(remedy))?;
+        }
         self.add_tables(config, &database).await?;
         let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
@@ -239,7 +247,7 @@ impl Setup<'_> {
         }
         if let Some(backlog) = backlog
             && shard_filter.is_none()
-            && !self.args.takes_over
+            && self.args.takes_over.is_none()
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
             for config in &config.tables() {

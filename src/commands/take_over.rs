@@ -1,40 +1,51 @@
-//! `walpost take-over` lets walpost continue from the position of another relay's slot, such as Debezium's.
+//! `walpost take-over` lets walpost continue from the positions of other relays' slots, such as Debezium's.
 //!
-//! The command creates the publication and walpost's slot, and waits until the other slot has passed that point and its
-//! reader has stopped. It then writes that slot's position to the checkpoint, and advances walpost's slot to it.
+//! The command creates the publication and walpost's slot, and waits until the connectors have stopped. Then, for each
+//! table:
 //!
-//! Only the position is copied, and the other slot is never changed, so it can use any output plugin. Creating a slot
-//! waits for all open transactions, so no transaction that is older than the publication can commit after that
-//! position.
+//! - If its connector got past the start of walpost's slot, the relay skips the rows that the connector has published.
+//! - If its connector stopped earlier, the command publishes the rows in between from a copy of the connector's slot.
+//! - If no connector is known to publish it, the relay publishes every row that walpost's slot has.
+//!
+//! walpost's slot advances only as far as all tables allow, and the connectors' slots are never changed. Creating a
+//! slot waits for all open transactions, so no transaction that is older than the publication can commit after its
+//! start.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::setup::{Setup, SetupArgs};
-use super::slot_admin::{NEXT_PROGRESS, check_topics, inspect, lock, refuse, require_free};
+use super::slot_admin::{check_topics, inspect, lock, refuse, require_free};
 use super::{CommandError, CommandResult, Console, connect, exit};
-use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Inspection};
+use crate::catalog::{self, Inspection, TableFacts, columns, slot};
 use crate::config::Config;
-use crate::postgres::Client;
+use crate::diagnosis::ErrorChainText as _;
+use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
-use crate::store::{backlog, checkpoint, definition, shard_layout};
-use crate::units::{Lsn, human_bytes};
+use crate::store::take_over::{self, ReplacedConnector, TakeOver};
+use crate::store::{backlog, checkpoint, definition, first_rows, shard_layout};
+use crate::units::Lsn;
+
+mod connector;
+mod coverage;
+mod waiting;
+
+use connector::{ConnectorArgument, OldConnector};
+use waiting::WaitingEvents;
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost take-over";
-const POLL_EVERY: Duration = Duration::from_millis(200);
-/// The slot must be inactive for this long, because a connector that reconnects also releases it briefly.
-const STOPPED_AFTER: Duration = Duration::from_secs(3);
 
 /// The arguments of `walpost take-over`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TakeOverArgs {
-    /// The connector's replication slot (its option slot.name)
+    /// The replication slot of each connector (its option slot.name); SLOT=TABLE,TABLE also names the outbox tables
+    /// that it publishes
     #[arg(value_name = "SLOT", default_value = "debezium")]
-    pub connector_slot: String,
+    pub connector_slot: Vec<ConnectorArgument>,
     /// Grant this role the privileges that the relay needs, as `walpost setup --grants` does
     #[arg(long, value_name = "ROLE")]
     pub grants: Option<String>,
@@ -45,31 +56,29 @@ pub struct TakeOverArgs {
 
 impl TakeOverArgs {
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
-        let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
+        let (postgres, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let client = &*session;
         let config = &definition::apply(&session, config).await?;
         let own = &config.postgres.slot;
-        let theirs = &self.connector_slot;
         let database = inspect(client, config).await?;
-        self.check_slots(client, config, &database).await?;
-        if config.kafka.brokers.is_none() {
-            writeln!(
-                out,
-                "warning: kafka.brokers is not set, so the existing topics are not checked until `walpost run`"
-            )?;
+        let mut tables = Vec::new();
+        for config in &config.tables() {
+            tables.push(inspect(client, config).await?.usable_table()?.clone());
         }
-        check_topics(client, config).await?;
-        for table in config.tables().iter().filter(|table| table.route.row_filter.is_empty()) {
-            self.check_row_filters(client, table, out).await?;
-        }
+        let mut connectors = self.check(client, config, &database, &tables, out).await?;
+        checkpoint::make_durable(client).await?;
+        lock(client, own, "taken over or recovered").await?;
         if let Some(checkpoint) = &database.checkpoint {
             definition::forget_refused_run(client, config, checkpoint).await?;
         }
 
         writeln!(out, "Step 1 of 4: creating the publication and the slot. Leave the connector running.")?;
-        let args = SetupArgs { takes_over: true, grants: self.grants.clone(), ..SetupArgs::default() };
+        let mut progress = take_over::read(client, own, &database.identity.system_identifier).await?;
+        begin(&mut progress, &database, &mut connectors);
+        let args =
+            SetupArgs { takes_over: Some(progress.clone()), grants: self.grants.clone(), ..SetupArgs::default() };
         Setup { client, args: &args, out }.run(config).await?;
-        lock(client, own, "taken over or recovered").await?;
+        let config = &definition::apply(&session, config).await?;
         let Ok(Some(recorded)) = checkpoint::read(client, own).await else {
             return refuse(
                 format!("slot {own} has no checkpoint"),
@@ -77,71 +86,70 @@ impl TakeOverArgs {
             );
         };
         // A table that was added to an existing slot is published only from then on.
-        let is_complete = database.slot.is_none() || config.additional_tables.is_empty();
-        let start = if is_complete { recorded.confirmed_lsn } else { catalog::identity(client).await?.flush_lsn };
+        let oids: BTreeSet<u32> = tables.iter().map(|table| table.oid).collect();
+        if database.slot.is_some() && !config.additional_tables.is_empty() && !oids.is_subset(&progress.tables) {
+            progress.start = catalog::identity(client).await?.flush_lsn;
+        }
+        progress.start = progress.start.max(recorded.confirmed_lsn);
+        progress.tables = oids;
+        progress.save(client, own).await?;
+        for connector in &mut connectors {
+            connector.inspect(client, &tables).await?;
+            warn_about_doubts(connector, &tables, out)?;
+        }
 
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
-        let unfinished = |reason: String| {
+        let unfinished = |reason: &str| {
             let remedy = format!(
-                "keep the connector running, and run this command again. Until then, slot {own} retains WAL; `walpost \
-                 teardown` drops it"
+                "keep the connector running if it works, and run this command again. Until then, no relay can start, \
+                 and slot {own} retains WAL; `walpost teardown` drops it"
             );
-            CommandError::new(exit::TEMPORARY, reason, remedy)
+            Err(CommandError::new(exit::TEMPORARY, reason, remedy))
         };
-        let position = tokio::select! {
-            position = self.follow_connector(client, start, out) => position?,
-            () = shutdown.asked() => return Err(unfinished("the takeover was interrupted".to_owned())),
-            () = sleep(self.timeout) => {
-                return Err(unfinished(format!("the connector did not release slot {theirs} in time (--timeout)")));
-            }
+        tokio::select! {
+            followed = connector::follow(client, &mut connectors, progress.start, out) => followed?,
+            () = shutdown.asked() => return unfinished("the takeover was interrupted"),
+            () = sleep(self.timeout) => return unfinished("the connector did not release its slot in time (--timeout)"),
         };
 
-        writeln!(out, "Step 4 of 4: copying the position of slot {theirs}.")?;
+        writeln!(out, "Step 4 of 4: continuing from the connector's position.")?;
         require_free(slot::facts(client, own).await?.as_ref())?;
-        // The checkpoint is written first, because a slot that is ahead of it looks like a gap.
-        if !checkpoint::skip_to(client, own, position).await? {
-            return refuse(
-                format!("a relay has streamed from slot {own} in the meantime"),
-                "no rows are lost; keep that relay running",
-            );
+        // A publication may have been changed during the wait.
+        for connector in &mut connectors {
+            connector.inspect(client, &tables).await?;
         }
-        slot::advance(client, own, position).await?;
-        backlog::forget(client, own).await?;
-        Ok(writeln!(
-            out,
-            "slot {own}: continues from {position}, where the connector stopped\n\
-             \nStart `walpost run` now. It publishes the events that the connector had published but not confirmed \
-             again, with the same ids.\n\
-             Slot {theirs} is unchanged and retains WAL. When you no longer need the connector, drop its slot:\n  \
-             SELECT pg_drop_replication_slot('{theirs}');"
-        )?)
+        let (session, postgres, checkpoint) = (&session, &postgres, &recorded);
+        let waiting = WaitingEvents { session, postgres, config, tables: &tables, connectors: &connectors, checkpoint };
+        tokio::select! {
+            published = waiting.publish(&mut progress, out) => published?,
+            () = shutdown.asked() => return unfinished("the takeover was interrupted"),
+        }
+        for OldConnector { slot, position, facts, coverage, .. } in connectors {
+            let (tables, publications) = (coverage.certain, facts.in_use);
+            progress.connectors.insert(slot, ReplacedConnector { stopped_at: Some(position), tables, publications });
+        }
+        finish(client, config, &tables, &progress, recorded.confirmed_lsn).await?;
+        print_result(client, &tables, &progress, recorded.confirmed_lsn, out).await
     }
 
-    /// Checks both slots before anything is created.
-    async fn check_slots(&self, client: &Client, config: &Config, database: &Inspection) -> CommandResult {
+    /// Checks the slots, the topics and the publications before anything is created.
+    async fn check(
+        &self,
+        client: &Client,
+        config: &Config,
+        database: &Inspection,
+        tables: &[TableFacts],
+        out: &mut Console<'_>,
+    ) -> CommandResult<Vec<OldConnector>> {
         let own = &config.postgres.slot;
-        let name = &self.connector_slot;
-        if own == name {
-            return refuse(
-                format!("the connector and walpost cannot both use slot {own}"),
-                "set postgres.slot to another name",
-            );
+        let mut connectors: Vec<OldConnector> = Vec::new();
+        for argument in &self.connector_slot {
+            if connectors.iter().any(|connector| connector.slot == argument.slot) {
+                let reason = format!("slot {} is named twice", argument.slot);
+                return Err(CommandError::new(exit::USAGE, reason, "list its tables as in SLOT=TABLE,TABLE"));
+            }
+            connectors.push(OldConnector::find(client, config, argument, tables).await?);
         }
-        let Some(theirs) = slot::facts(client, name).await? else {
-            let slots = catalog::server::server(client).await?.slots;
-            let names = Vec::from_iter(slots.iter().map(|slot| slot.name.as_str())).join(", ");
-            let remedy = if names.is_empty() {
-                "check the connection string, because this server has no slots".to_owned()
-            } else {
-                format!("name one of these slots: {names}")
-            };
-            return refuse(format!("there is no slot {name:?}"), remedy);
-        };
-        if theirs.database.as_ref() != Some(&database.identity.database) {
-            let reason = format!("slot {name} is not a logical slot of the database {}", database.identity.database);
-            return refuse(reason, "connect to the connector's database, and name the connector's slot");
-        }
-        usable(&theirs)?;
         if shard_layout::read(client, own).await?.is_divided() {
             return refuse(
                 "the outbox is divided into shards",
@@ -149,90 +157,178 @@ impl TakeOverArgs {
             );
         }
         if database.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_unused()) {
-            let remedy = "if walpost has replaced the connector, no further action is needed; to start over, run \
-                `walpost teardown` first";
+            let remedy = "if walpost has replaced this connector, no further action is needed. Otherwise, let the \
+                connector publish its waiting events before you stop it, or take it over with a separate relay \
+                (postgres.slot, postgres.publication)";
             return refuse(format!("walpost has already streamed from slot {own}"), remedy);
         }
-        Ok(require_free(database.slot.as_ref())?)
-    }
-
-    /// Checks the row filters of the connector's publication, which `config import` cannot see in the connector's file.
-    async fn check_row_filters(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
-        let Some(table) = inspect(client, config).await?.table().cloned() else { return Ok(()) };
-        for (publication, filter, is_read) in slot::row_filters(client, &self.connector_slot, &table).await? {
-            let reason =
-                format!("the publication {publication} includes only the rows of {} for which {filter}", table.sql());
-            let remedy = format!("set route.row_filter = {filter:?}");
-            if is_read {
-                return refuse(format!("{reason}, so walpost would publish rows that the connector skips"), remedy);
-            }
-            if publication != config.postgres.publication {
-                writeln!(
-                    out,
-                    "warning: {reason}; if the connector uses that publication, interrupt this command and {remedy}"
-                )?;
+        require_free(database.slot.as_ref())?;
+        if config.kafka.brokers.is_none() {
+            writeln!(
+                out,
+                "warning: kafka.brokers is not set, so the existing topics are not checked until `walpost run`"
+            )?;
+        }
+        check_topics(client, config).await?;
+        for connector in &mut connectors {
+            connector.inspect(client, tables).await?;
+        }
+        // Several connectors can divide a table among themselves with row filters.
+        if let [connector] = &connectors[..] {
+            for (_, table) in config.tables().iter().zip(tables).filter(|(it, _)| it.route.row_filter.is_empty()) {
+                check_row_filters(connector, table, out)?;
             }
         }
-        Ok(())
-    }
-
-    /// Returns the position at which the connector has stopped, which is not before `start`.
-    async fn follow_connector(&self, client: &Client, start: Lsn, out: &mut Console<'_>) -> CommandResult<Lsn> {
-        let name = &self.connector_slot;
-        writeln!(out, "Step 2 of 4: waiting until the connector has confirmed {start}. Do not stop it yet.")?;
-        let mut passed = None;
-        let mut free_since = None;
-        let mut report_at = Instant::now();
-        loop {
-            let Some(theirs) = slot::facts(client, name).await? else {
-                // This happens with slot.drop.on.stop. The connector has published at least up to the last position
-                // seen.
-                let remedy =
-                    "restart the connector and check that it has not lost any events, and then run this command again";
-                return passed
-                    .map_or_else(|| refuse(format!("slot {name} was dropped before it reached {start}"), remedy), Ok);
-            };
-            usable(&theirs)?;
-            let confirmed = theirs.confirmed_flush_lsn.unwrap_or_default();
-            let now = Instant::now();
-            free_since = (!theirs.active).then(|| free_since.unwrap_or(now));
-            if confirmed >= start && passed.replace(confirmed).is_none() {
-                writeln!(
-                    out,
-                    "Step 3 of 4: stop the connector now. Stop it gracefully, so that it confirms the events that it \
-                     has published. With Kafka Connect:\n  curl -X PUT http://CONNECT:8083/connectors/NAME/stop\n\
-                     Waiting until the connector has released slot {name}."
-                )?;
-            }
-            if passed.is_some() && free_since.is_some_and(|since| now >= since + STOPPED_AFTER) {
-                return Ok(confirmed);
-            }
-            if passed.is_none() && now >= report_at {
-                report_at = now + NEXT_PROGRESS;
-                let advice = match theirs.active {
-                    true => {
-                        "The connector confirms every offset.flush.interval.ms (one minute by default), and only after \
-                         an event or a heartbeat."
-                    }
-                    false => {
-                        "The slot is inactive. Start the connector, because walpost cannot send the events before that \
-                         position."
-                    }
-                };
-                writeln!(
-                    out,
-                    "slot {name}: at {confirmed}, {} behind. {advice}",
-                    human_bytes(start.bytes_since(confirmed))
-                )?;
-            }
-            sleep(POLL_EVERY).await;
-        }
+        Ok(connectors)
     }
 }
 
-fn usable(theirs: &SlotFacts) -> CommandResult {
-    let Some(why) = theirs.lost() else { return Ok(()) };
-    let remedy =
-        "the connector cannot continue either; run `walpost setup`, and publish the missing rows with `walpost replay`";
-    refuse(format!("slot {} is invalidated ({why})", theirs.name), remedy)
+/// Checks the row filters of the connector's publication, which `config import` cannot see in the connector's file.
+fn check_row_filters(connector: &OldConnector, table: &TableFacts, out: &mut Console<'_>) -> CommandResult {
+    let facts = &connector.facts;
+    let publications = facts.tables.get(&table.oid).filter(|_| connector.coverage.possible.contains(&table.oid));
+    for publication in publications.into_iter().flatten() {
+        let name = &publication.name;
+        let Some(filter) = publication.row_filters.first() else { continue };
+        let reason = format!("the publication {name} includes only the rows of {} for which {filter}", table.sql());
+        let remedy = format!("set route.row_filter = {filter:?}");
+        if facts.in_use.contains(name) {
+            return refuse(
+                format!("{reason}, so walpost would publish rows that the connector skips"),
+                format!("{remedy}; if other connectors publish the other rows, name all their slots in one take-over"),
+            );
+        }
+        if facts.in_use.is_empty() && *name != facts.own {
+            writeln!(
+                out,
+                "warning: {reason}; if the connector uses that publication, interrupt this command and {remedy}"
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Marks the takeover of the connectors as unfinished. `setup` saves that before it creates the slot.
+fn begin(progress: &mut TakeOver, database: &Inspection, connectors: &mut [OldConnector]) {
+    // The teardown of an earlier release leaves the record behind.
+    if database.checkpoint.is_none() {
+        progress.connectors.retain(|_, connector| connector.stopped_at.is_none());
+        progress.published.clear();
+        progress.tables.clear();
+    }
+    for OldConnector { slot, facts, .. } in connectors {
+        let recorded = progress.connectors.entry(slot.clone()).or_default();
+        if facts.in_use.is_empty() {
+            facts.in_use.clone_from(&recorded.publications);
+        }
+        *recorded = ReplacedConnector { publications: facts.in_use.clone(), ..ReplacedConnector::default() };
+    }
+}
+
+fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut Console<'_>) -> CommandResult {
+    let OldConnector { slot, coverage, facts, .. } = connector;
+    let is_in_doubt = |oid| coverage.possible.contains(oid) && !coverage.certain.contains(oid);
+    let names = Vec::from_iter(tables.iter().filter(|table| is_in_doubt(&table.oid)).map(TableFacts::sql));
+    if names.is_empty() {
+        return Ok(());
+    }
+    let remedy = match facts.named.is_empty() {
+        true => format!(
+            "To avoid that, interrupt this command and name the connector's tables, as in `walpost take-over \
+             {slot}={}`",
+            names[0]
+        ),
+        false => "Its publication may omit some rows, or has been changed recently".to_owned(),
+    };
+    Ok(writeln!(
+        out,
+        "warning: it is not certain that the connector of slot {slot} publishes every row of {}, so walpost skips none \
+         of them, and some may arrive twice. {remedy}",
+        names.join(", ")
+    )?)
+}
+
+/// Saves the result, and moves walpost's slot to the first row that is not known to be published.
+async fn finish(
+    client: &Client,
+    config: &Config,
+    tables: &[TableFacts],
+    progress: &TakeOver,
+    at: Lsn,
+) -> CommandResult {
+    let own = &config.postgres.slot;
+    // No connector is known to publish logical messages, and an unfinished one may still need an earlier position.
+    let may_advance = config.messages.prefix.is_none() && progress.unfinished().is_none();
+    let earliest = tables.iter().map(|table| progress.resumes_at(table.oid)).min();
+    let position = earliest.filter(|_| may_advance).unwrap_or_default().max(at);
+    let transaction = query::checkpoint(client, "write");
+    transaction.batch("BEGIN").await?;
+    // The checkpoint is written first, because a slot that is ahead of it looks like a gap.
+    if !checkpoint::skip_to(client, own, position).await? {
+        return refuse(
+            format!("a relay has streamed from slot {own} in the meantime"),
+            "run `walpost setup --accept-gap`, and keep that relay running; no rows are lost",
+        );
+    }
+    // walpost has no evidence for the rows that it skips.
+    first_rows::forget(client, own, None).await?;
+    progress.save(client, own).await?;
+    if tables.iter().all(|table| progress.resumes_at(table.oid) != Lsn::INVALID) {
+        backlog::forget(client, own).await?;
+    }
+    transaction.batch("COMMIT").await?;
+    for (config, table) in config.tables().iter().zip(tables) {
+        let Ok(mapping) = columns::mapping(config, table) else { continue };
+        if let Err(error) = first_rows::record(client, own, table, &mapping).await {
+            tracing::warn!("cleanup of {} will rely only on receipts: {}", table.sql(), error.text());
+        }
+    }
+    match slot::advance(client, own, position).await {
+        // A relay that was waiting has already started from the checkpoint.
+        Err(error) if error.kind() == Some(ErrorKind::SlotInUse) => Ok(()),
+        Err(_) if slot::facts(client, own).await?.is_some_and(|slot| slot.confirmed_flush_lsn >= Some(position)) => {
+            Ok(())
+        }
+        advanced => Ok(advanced?),
+    }
+}
+
+async fn print_result(
+    client: &Client,
+    tables: &[TableFacts],
+    progress: &TakeOver,
+    at: Lsn,
+    out: &mut Console<'_>,
+) -> CommandResult {
+    for table in tables {
+        let name = table.sql();
+        match progress.resumes_at(table.oid) {
+            Lsn::INVALID => writeln!(
+                out,
+                "{name}: continues from {at}, where walpost's slot begins, because no connector is known to publish all \
+                 of its rows"
+            )?,
+            position if progress.published.contains_key(&table.oid) => {
+                writeln!(out, "{name}: continues from {}, after the waiting events", position.max(at))?
+            }
+            position => writeln!(out, "{name}: continues from {position}, where the connector stopped")?,
+        }
+    }
+    let remaining = progress.check_connectors(client).await?;
+    for diagnosis in remaining.values().flatten().cloned().chain(progress.unfinished()) {
+        writeln!(out, "warning: {diagnosis}")?;
+    }
+    writeln!(
+        out,
+        "\nTake over any other connector of these tables, and then start `walpost run`. Events that a connector had \
+         published but not confirmed arrive twice, with the same ids."
+    )?;
+    for slot in remaining.keys() {
+        writeln!(
+            out,
+            "Slot {slot} is unchanged and retains WAL. When you no longer need the connector, drop its slot:\n  \
+             SELECT pg_drop_replication_slot('{slot}');"
+        )?;
+    }
+    Ok(())
 }

@@ -22,10 +22,12 @@ use crate::store::parked_queues::{OrderingScope, ParkedMessage};
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
+mod connector_watch;
 mod status_writer;
 mod table_watch;
 mod worker;
 
+pub use connector_watch::ConnectorWatch;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 use worker::ControlWorker;
@@ -124,6 +126,7 @@ pub struct ControlContext {
     /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.
     pub receipts: Option<ReceiptStore>,
     pub tables: TableWatch,
+    pub connectors: ConnectorWatch,
     pub status: StatusWriter,
 }
 

@@ -32,6 +32,7 @@ mod reading;
 mod reporter;
 mod switching;
 mod tables;
+mod waiting_rows;
 
 use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
@@ -40,6 +41,7 @@ use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
 use tables::row_mapper::RowMapper;
 pub use tables::{KnownTables, StreamMappings};
+pub use waiting_rows::WaitingRowsPublisher;
 
 /// The interval at which the loop yields to the other tasks on its thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);

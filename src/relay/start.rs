@@ -23,18 +23,19 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::{
-    self, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
+    self, ConnectorWatch, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
 };
 use crate::relay::protocol::PgoutputMode;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{KnownTables, SessionCarryover, SessionStart};
-use crate::status::{LeaderStatus, Telemetry};
+use crate::status::{LeaderStatus, State, Telemetry};
 use crate::store::checkpoint::{self, Checkpoint, CheckpointWriter};
 use crate::store::leader;
 use crate::store::parked::{ParkedStore, TopicCorrection, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
+use crate::store::take_over::{self, TakeOver};
 use crate::store::{backlog, definition, shard_layout};
 use crate::units::Lsn;
 
@@ -117,6 +118,7 @@ struct StartPlan {
     tables: Vec<TableFacts>,
     /// The position at which the slot ends, if new shards have taken over.
     closes_at: Option<Lsn>,
+    take_over: TakeOver,
 }
 
 impl SessionStarter {
@@ -287,6 +289,10 @@ impl SessionStarter {
         if let Some(problem) = inspection.misnamed_publication(client, config).await? {
             return Err(StartBlocked::Misconfigured(problem));
         }
+        let take_over = take_over::read(client, &self.outbox, &inspection.identity.system_identifier).await?;
+        if let Some(why) = take_over.unfinished() {
+            return Err(StartBlocked::DecisionRequired(State::Recovering, why));
+        }
         self.complete_checkpoint(client, &mut inspection).await?;
         definition::follow_inspection(client, config, &mut inspection).await?;
         let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
@@ -314,7 +320,7 @@ impl SessionStarter {
                 config.postgres.publication
             );
         }
-        Ok(StartPlan { inspection, verdict, from, tables, closes_at })
+        Ok(StartPlan { inspection, verdict, from, tables, closes_at, take_over })
     }
 
     /// Records in the checkpoint that the slot is older than its publication, if the catalogs or the stream have shown
@@ -374,7 +380,7 @@ impl SessionStarter {
         let slot = self.config.postgres.slot.clone();
         let publication = self.config.postgres.publication.clone();
         let TableFacts { oid, schema, name: table, .. } = plan.tables[0].clone();
-        let tables = KnownTables::of(&self.config, &plan.tables);
+        let tables = KnownTables::of(&self.config, &plan.tables).after(&plan.take_over);
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
@@ -409,6 +415,7 @@ impl SessionStarter {
             parked,
             receipts,
             tables: watch,
+            connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
         };
         if self.until_caught_up && self.until.is_none() {

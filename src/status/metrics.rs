@@ -95,6 +95,7 @@ pub struct Metrics {
     retries: IntCounterVec,
     /// 1 while this relay holds the slot.
     pub leader: IntGauge,
+    pub connectors_restarted: IntGauge,
     /// The planner's estimate, or NaN until it is known.
     pub outbox_rows: Gauge,
     /// The clock of the Postgres server minus the local clock.
@@ -243,6 +244,10 @@ impl Metrics {
                 &["target", "reason"],
             ),
             leader: gauge("walpost_leader", "1 while this relay holds the slot, and 0 while it is a standby."),
+            connectors_restarted: gauge(
+                "walpost_connectors_restarted",
+                "Connectors whose slots have been read again since walpost took over from them.",
+            ),
             outbox_rows: unknown(
                 "walpost_outbox_rows",
                 "The planner's estimate of the number of rows in the outbox table.",

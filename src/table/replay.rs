@@ -6,9 +6,9 @@ use tokio_postgres::Client;
 use super::evidence::InspectedOutbox;
 use super::order;
 use super::recovery::{self, RowSelection};
-use crate::catalog::TableFacts;
-use crate::message::outbox::Field;
-use crate::names::quote_literal;
+use crate::catalog::{ColumnFacts, TableFacts};
+use crate::message::outbox::{Field, Mapping};
+use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::Relation;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
@@ -62,10 +62,12 @@ impl ReplayFilter {
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayFilterError {
     #[error(
-        "the ids of {0} do not have the type integer or bigint, so its rows cannot be replayed in order; set \
-         columns.id to such a column"
+        "rows of {0} cannot be selected with --ids, because its ids do not have the type integer or bigint; select \
+         them with --message, or by another criterion"
     )]
     NoIntegerId(String),
+    #[error("no single column identifies the rows of {0}; set columns.id or columns.message_id to such a column")]
+    NoId(String),
     #[error(
         "rows of {table} cannot be selected by {name}, because no column is mapped to it or its setting uses a filter; \
          set columns.{name} to a column or a JSON field, or select the rows by another criterion",
@@ -80,10 +82,13 @@ pub enum ReplayFilterError {
 #[derive(Clone, Debug, Default)]
 pub struct RowsToReplay {
     /// Their ids, in the order in which they are published.
-    pub ids: Vec<i64>,
+    pub ids: Vec<String>,
     /// The ORDER BY list that produces that order.
     order_by: String,
     row_id: String,
+    /// The SQL type of `row_id`.
+    id_type: String,
+    has_integer_ids: bool,
     pub left_out: SkippedRowCounts,
 }
 
@@ -106,7 +111,13 @@ pub async fn rows(
 ) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
-    let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
+    let has_integer_ids = integer_id(table, mapping).is_some();
+    if choice.ids.is_some() && !has_integer_ids {
+        return Err(ReplayFilterError::NoIntegerId(name));
+    }
+    let id_column = id_column(table, mapping).ok_or_else(|| ReplayFilterError::NoId(name.clone()))?;
+    let row_id = quote_ident(&id_column.name);
+    let id_type = if has_integer_ids { "bigint".to_owned() } else { id_column.type_name.clone() };
     let value = |field, sql_type: &str| match field {
         Field::Id => Some(row_id.clone()),
         Field::MessageId => mapping.message_id_sql(),
@@ -130,8 +141,8 @@ pub async fn rows(
         ("followed", if ordering_scope.is_some() { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
-    let mut rows = RowsToReplay { order_by, row_id, ..RowsToReplay::default() };
-    for (id, left_out) in query::read(client, &name).all::<(i64, Option<String>)>(&statement, &[]).await? {
+    let mut rows = RowsToReplay { order_by, row_id, id_type, has_integer_ids, ..RowsToReplay::default() };
+    for (id, left_out) in query::read(client, &name).all::<(String, Option<String>)>(&statement, &[]).await? {
         match left_out.as_deref() {
             None => rows.ids.push(id),
             Some("parked") => rows.left_out.parked += 1,
@@ -142,22 +153,38 @@ pub async fn rows(
     Ok(rows)
 }
 
+/// Returns the column by which a replay fetches its rows and resumes: an integer id, a primary key of one column, or
+/// the message id.
+fn id_column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnFacts> {
+    let of = |field| table.columns.get(mapping.column(field)?);
+    let keys: Vec<&ColumnFacts> = table.columns.iter().filter(|column| column.key).collect();
+    let key = keys.first().copied().filter(|_| keys.len() == 1);
+    let others = [Field::Id, Field::MessageId].into_iter().filter_map(of).find(|column| column.not_null);
+    integer_id(table, mapping).and(of(Field::Id)).or(key).or(others)
+}
+
 impl RowsToReplay {
+    /// Returns the id after which a replay resumes if it has published nothing yet. Only an integer has a predecessor.
+    pub fn before_first(&self) -> Option<String> {
+        let first: i64 = self.ids.first().filter(|_| self.has_integer_ids)?.parse().ok()?;
+        Some(first.checked_sub(1)?.to_string()).filter(|id| !self.ids.contains(id))
+    }
+
     /// Skips the rows up to the one with this id, at which an earlier replay ended. Returns false if that row cannot be
     /// found.
-    pub fn resume_after(&mut self, id: i64) -> bool {
-        if self.order_by == self.row_id {
-            self.ids.retain(|later| *later > id);
+    pub fn resume_after(&mut self, id: &str) -> bool {
+        if let (true, Ok(id)) = (self.order_by == self.row_id, id.parse::<i64>()) {
+            self.ids.retain(|later| later.parse().is_ok_and(|later: i64| later > id));
             return true;
         }
-        let position = self.ids.iter().position(|it| *it == id);
+        let position = self.ids.iter().position(|it| it == id);
         position.map(|position| self.ids.drain(..=position)).is_some()
     }
 
     /// Returns the statement that reads some of the rows as the stream would send them.
-    pub fn select(&self, table: &TableFacts, relation: &Relation, ids: &[i64]) -> String {
-        let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");
-        let among = format!("{} = ANY ('{{{listed}}}'::bigint[])", self.row_id);
+    pub fn select(&self, table: &TableFacts, relation: &Relation, ids: &[String]) -> String {
+        let listed = ids.iter().map(|id| quote_literal(id)).collect::<Vec<_>>().join(",");
+        let among = format!("{} = ANY (ARRAY[{listed}]::{}[])", self.row_id, self.id_type);
         let selection = RowSelection {
             table,
             columns: &relation.columns,

@@ -7,3 +7,4 @@ mod formats;
 mod earlier_release;
 mod existing_slot;
 mod polling_relay;
+mod take_over;

@@ -403,7 +403,7 @@ impl RelayProcess {
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             ends_before: None,
             until: None,
-            tables: KnownTables { tables: Vec::new(), any_name: true },
+            tables: KnownTables { tables: Vec::new(), any_name: true, taken_over: Vec::new() },
             closes_at: None,
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),

@@ -9,6 +9,7 @@ use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::store::take_over;
 use crate::table::recovery;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.
@@ -82,6 +83,17 @@ impl Setup<'_> {
             recovery::give_up(client, slot).await?;
         }
         Ok(if keeps_slot { GapDecision::KeepSlot } else { GapDecision::RecreateSlot })
+    }
+
+    /// With `--accept-gap`, gives up the events that an unfinished takeover has left in a connector's slot.
+    pub(super) async fn abandon_take_over(&mut self, config: &Config) -> CommandResult {
+        if self.args.accept_gap && !self.args.print {
+            for slot in take_over::abandon(self.client, &config.postgres.slot).await? {
+                let rest = "walpost does not publish its events that are older than walpost's slot";
+                writeln!(self.out, "accepted: the takeover of slot {slot} is abandoned, and {rest}")?;
+            }
+        }
+        Ok(())
     }
 
     async fn print_rows_at_risk(&mut self, config: &Config, database: &Inspection) -> CommandResult {

@@ -68,6 +68,10 @@ impl ConnectorTranslator<'_> {
             }
             self.out.additional_tables.push(table.to_string());
         }
+        if !self.out.additional_tables.is_empty() {
+            let tables = format!("={first},{}", self.out.additional_tables.join(","));
+            self.out.step(format!("To avoid duplicates, append {tables} to the slot in `walpost take-over`."));
+        }
         Ok(Some(routing))
     }
 

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    APPLICATION_NAME, ControlConnectionEvent, ControlConnectionRequest, ControlContext, OptionalCheckpointWriter,
-    StatusWriter, TableWatch,
+    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext,
+    OptionalCheckpointWriter, StatusWriter, TableWatch,
 };
 use crate::catalog::fingerprint::{StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
@@ -47,6 +47,7 @@ pub(super) struct ControlWorker {
     store: Option<ParkedStore>,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
+    connectors: ConnectorWatch,
     status: StatusWriter,
     requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
     events: mpsc::UnboundedSender<ControlConnectionEvent>,
@@ -82,7 +83,8 @@ impl ControlWorker {
         requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
         events: mpsc::UnboundedSender<ControlConnectionEvent>,
     ) -> ControlWorker {
-        let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
+        let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, connectors, status } =
+            duties;
         ControlWorker {
             connector,
             slot: config.postgres.slot.clone(),
@@ -95,6 +97,7 @@ impl ControlWorker {
             store: parked,
             receipts,
             tables,
+            connectors,
             status,
             requests,
             events,
@@ -381,6 +384,7 @@ impl ControlWorker {
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
             within(self.status.poll(session, &self.slot)).await?;
         }
+        within(self.connectors.poll(session)).await?;
         Ok(within(self.tables.poll(session, &self.config)).await?)
     }
 }

@@ -127,7 +127,9 @@ impl<S: Transport> Session<'_, S> {
                     return Err(SessionError::OtherHistory(position.commit_lsn));
                 }
                 self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
-                if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
+                if self.gate.remembered.contains(position.commit_lsn, position.ordinal)
+                    || self.mapper.mappings.known.precedes_take_over(&row.relation, position.commit_lsn)
+                {
                     self.telemetry.metrics.messages_skipped.inc();
                     // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
                     self.checkpoint_tracker.on_rows_settled();

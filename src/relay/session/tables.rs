@@ -5,6 +5,8 @@ use crate::config::Config;
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::pgoutput::logical::MESSAGES_OID;
+use crate::store::take_over::TakeOver;
+use crate::units::Lsn;
 
 mod mappings;
 pub(super) mod row_mapper;
@@ -40,6 +42,9 @@ pub struct KnownTables {
     /// Whether rows under any other name also belong to the first table. These come from its partitions, or from before
     /// it was renamed. The publication contains no other table.
     pub any_name: bool,
+    /// The tables whose earlier rows were published before a takeover had finished, each with the position at which the
+    /// relay's rows begin. The latest position comes first.
+    pub taken_over: Vec<(Lsn, u32)>,
 }
 
 impl KnownTables {
@@ -52,7 +57,21 @@ impl KnownTables {
             Some(KnownTable { oid, name, moving_columns: Vec::new(), new_rows_are_marked: false })
         });
         let tables: Vec<KnownTable> = tables.iter().map(KnownTable::of).chain(dropped).collect();
-        KnownTables { any_name: tables.len() == 1, tables }
+        KnownTables { any_name: tables.len() == 1, tables, taken_over: Vec::new() }
+    }
+
+    /// Adds the positions at which the tables were taken over.
+    pub fn after(mut self, take_over: &TakeOver) -> KnownTables {
+        self.taken_over = self.tables.iter().map(|table| (take_over.resumes_at(table.oid), table.oid)).collect();
+        self.taken_over.sort_unstable_by(|a, b| b.cmp(a));
+        self
+    }
+
+    /// Returns whether a row that committed at this position was published before its table was taken over.
+    pub(super) fn precedes_take_over(&self, relation: &Relation, commit_lsn: Lsn) -> bool {
+        let only_table = || self.tables.first().filter(|_| self.any_name && relation.oid != MESSAGES_OID);
+        let mut later = self.taken_over.iter().take_while(|(position, _)| commit_lsn < *position);
+        later.any(|(_, oid)| self.find(relation).or_else(only_table).is_some_and(|table| table.oid == *oid))
     }
 
     /// Returns the current name of the relation's table, or None if the table is unknown.

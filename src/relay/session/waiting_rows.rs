@@ -1,0 +1,168 @@
+//! Publishes the rows of a [`CopiedSlot`] as a session would have published them, for `walpost take-over`. They have
+//! their real positions, so parked rows precede all rows of walpost's own slot, and read-back recognizes the records of
+//! an interrupted attempt.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::metrics::PublishMetricsRecorder;
+use super::{KnownTables, RowMapper, StreamPublisher};
+use crate::config::Config;
+use crate::kafka::{KafkaSink, SinkWaitReason};
+use crate::message::router::Router;
+use crate::pgoutput::SourceEvent;
+use crate::postgres::{Client, QueryError};
+use crate::relay::continuity::TopicGate;
+use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, KEEP_ALIVE_EVERY, SlotSection};
+use crate::relay::parking::ParkingBuffer;
+use crate::relay::publisher::{Publisher, RowSource};
+use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
+use crate::status::Telemetry;
+use crate::store::parked::ParkedStore;
+use crate::store::parked_queues::StreamPosition;
+use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
+use crate::units::{Lsn, counted};
+
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// Publishes sections of other relays' slots. It cannot be used again after it has failed to publish a row.
+pub struct WaitingRowsPublisher<'a> {
+    /// This session must commit synchronously.
+    pub client: &'a Client,
+    pub config: &'a Arc<Config>,
+    pub tables: KnownTables,
+    pub router: Router,
+    pub sink: KafkaSink,
+    pub parked: ParkedStore,
+    pub topic_gate: TopicGate,
+    /// Counts the published and the parked rows.
+    pub telemetry: Arc<Telemetry>,
+}
+
+impl WaitingRowsPublisher<'_> {
+    /// Publishes a section, and returns when each of its rows is settled. It calls `save` about once a second with the
+    /// position before which all rows are settled.
+    pub async fn publish(
+        &mut self,
+        mut slot: CopiedSlot<'_>,
+        section: &SlotSection<'_>,
+        mut save: impl AsyncFnMut(Lsn) -> Result<(), QueryError>,
+    ) -> Result<(), CopiedSlotError> {
+        let (client, config, telemetry) = (self.client, &**self.config, &*self.telemetry);
+        let outbox = config.postgres.outbox().to_owned();
+        let receipts = ReceiptStore { outbox, access: receipts::access(client).await?, queue: ReceiptQueue::default() };
+        let issuer = ReceiptIssuer::new(config, &receipts, receipt_policies(client, config, section).await?);
+        let parking = ParkingBuffer::new(Some(self.parked.load(client).await?));
+        let epoch = self.parked.epoch.unsigned_abs();
+        let mut mapper = RowMapper::new(self.tables.clone(), epoch);
+        let mut topics = Vec::new();
+        let metrics = PublishMetricsRecorder::new(config, telemetry, &mut topics);
+        let source = RowSource::Stream { epoch };
+        self.sink.begin(section.from);
+        let mut publisher =
+            Publisher::new(config, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
+                .with_receipts(issuer)
+                .with_topic_gate(Some(self.topic_gate.clone()));
+        let mut events = VecDeque::new();
+        let mut next_row = StreamPosition::default();
+        let mut saved = section.from;
+        let mut save_at = Instant::now();
+        let mut report_at = save_at + PROGRESS_EVERY;
+        loop {
+            let now = Instant::now();
+            publisher.run_iteration(now);
+            publisher.observer_mut().flush(std::time::SystemTime::now);
+            if let Some(reason) = publisher.sink().fault() {
+                return Err(CopiedSlotError::Sink(reason.to_owned()));
+            }
+            let is_open = |publisher: &StreamPublisher| publisher.can_send() && publisher.stopped().is_none();
+            if events.is_empty() && is_open(&publisher) {
+                events = slot.take(client).await?;
+            }
+            let needs_data = events.is_empty() && !slot.is_at_end();
+            while is_open(&publisher)
+                && let Some(event) = events.pop_front()
+            {
+                match event {
+                    SourceEvent::Begin { final_lsn, commit_time, .. } => {
+                        debug_assert!((section.from..section.to).contains(&final_lsn), "a commit is in the section");
+                        publisher.begin(final_lsn, commit_time);
+                        next_row = StreamPosition { commit_lsn: final_lsn, ordinal: 0 };
+                    }
+                    SourceEvent::Row(row) => {
+                        mapper.publish(&row, next_row, &mut publisher, now);
+                        next_row.ordinal += 1;
+                    }
+                    SourceEvent::Commit { end_lsn, .. } => publisher.commit(end_lsn),
+                    SourceEvent::Ignored(_) => {}
+                }
+            }
+            while let Some(batch) = publisher.next_parked_batch() {
+                let (added, flushed) = self.parked.park(client, &batch).await?;
+                telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed));
+            }
+            let is_read = slot.is_at_end() && events.is_empty();
+            let is_over = publisher.has_stopped_fully() || is_read && publisher.tracker().in_flight().0 == 0;
+            if is_over || now >= save_at {
+                save_at = now + KEEP_ALIVE_EVERY;
+                // The position commits after the parked rows and the receipts, so it cannot survive without them.
+                receipts.flush(client).await?;
+                let settled = publisher.tracker().watermark().min(section.to);
+                if settled > std::mem::replace(&mut saved, settled) {
+                    save(settled).await?;
+                }
+                if is_over {
+                    break;
+                }
+                slot.keep_alive().await?;
+            }
+            if now >= report_at {
+                report_at = now + PROGRESS_EVERY;
+                log_progress(&publisher, telemetry);
+            }
+            let reads = is_open(&publisher) && !is_read;
+            let wake_at = publisher.next_iteration(now).unwrap_or(save_at);
+            tokio::select! {
+                biased;
+                () = publisher.sink_mut().woken() => {}
+                () = receipts.queue.filled() => receipts.flush(client).await?,
+                () = tokio::task::yield_now(), if reads && !needs_data => {}
+                read = slot.readable(), if reads && needs_data => read?,
+                () = sleep_until(wake_at) => {}
+            }
+        }
+        let stopped = publisher.stopped().cloned();
+        publisher.release(|_, _, _, _| {}).await;
+        slot.close().await;
+        stopped.map_or(Ok(()), |why| Err(CopiedSlotError::Stopped(why)))
+    }
+}
+
+/// Returns policies that give every row a receipt, because the horizon never covers these rows.
+async fn receipt_policies(
+    client: &Client,
+    config: &Config,
+    section: &SlotSection<'_>,
+) -> Result<Vec<Arc<ReceiptPolicy>>, QueryError> {
+    let mut policies = Vec::new();
+    for table in &section.tables {
+        let config = config.of_table(&table.facts.schema, &table.facts.name);
+        let policy = ReceiptPolicy::read(client, &config, &table.facts, table.row_filter.as_deref()).await?;
+        policies.extend(policy.inspect(ReceiptPolicy::require_receipts).map(Arc::new));
+    }
+    Ok(policies)
+}
+
+fn log_progress(publisher: &StreamPublisher, telemetry: &Telemetry) {
+    let rows = counted(telemetry.metrics.messages_published.get(), "row");
+    match (publisher.sink().waiting(), publisher.sink().connection()) {
+        (Some(SinkWaitReason::Topic(blocked)), _) => {
+            tracing::warn!("published so far: {rows}; {}", blocked.diagnosis())
+        }
+        (_, (false, Some(error))) => tracing::warn!("published so far: {rows}; last connection error: {error}"),
+        _ => tracing::info!("published so far: {rows}"),
+    }
+}
