@@ -30,6 +30,9 @@ const KAFKA_WITHIN: Duration = Duration::from_secs(30);
 const ALTERNATIVES: &str = "start the connector and run this command again, so that the connector publishes them; or \
     run `walpost setup --accept-gap`, and publish the rows that are still in the table with `walpost replay`";
 
+/// The publications that turned out not to exist yet at a position.
+type MissingPublications = BTreeMap<Lsn, BTreeSet<String>>;
+
 /// The connectors of one command, which have all stopped.
 pub(super) struct WaitingEvents<'a> {
     pub session: &'a SqlSession,
@@ -50,8 +53,7 @@ struct WaitingTable<'a> {
 
 impl<'a> WaitingEvents<'a> {
     pub(super) async fn publish(&self, progress: &mut TakeOver, out: &mut Console<'_>) -> CommandResult {
-        // The publications that turned out not to exist yet at the position of each connector.
-        let mut missing: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        let mut missing = MissingPublications::new();
         if self.connectors.iter().all(|connector| connector.position >= progress.start) {
             return Ok(());
         }
@@ -63,15 +65,20 @@ impl<'a> WaitingEvents<'a> {
         let config = &Arc::new(self.config.clone());
         let mut publisher = self.publisher(config).await?;
         let outbox = &config.postgres.slot;
+        let other_slots = connector::other_slots(self.session).await?;
         loop {
             let mut waiting = self.waiting_tables(progress, ends, &missing)?;
             let Some(from) = waiting.iter().map(|table| table.range.to).min() else { break };
             let later = waiting.iter().flat_map(|table| [table.range.to, table.end]).filter(|at| *at > from);
-            let to = later.fold(progress.start, Lsn::min);
+            let mut to = later.fold(progress.start, Lsn::min);
+            // A missing publication may be that of another connector, and exists from that connector's position on.
+            if missing.contains_key(&from) {
+                to = other_slots.iter().map(|(_, at)| *at).filter(|at| *at > from).fold(to, Lsn::min);
+            }
             waiting.retain(|table| table.range.to == from);
             let Some(source) = waiting.iter().map(|table| table.source).max_by_key(|it| it.position) else { break };
             debug_assert!(source.position <= from && from < to, "the slot has the section");
-            let publications = self.publications(&waiting, &missing);
+            let publications = publications(&waiting, &missing)?;
             let is_waiting = |oid| waiting.iter().any(|table| table.oid == oid);
             let section = SlotSection {
                 slot: &source.slot,
@@ -81,7 +88,7 @@ impl<'a> WaitingEvents<'a> {
                 from,
                 to,
             };
-            self.check_other_slots(&section, &mut waiting, progress).await?;
+            self.check_other_slots(&other_slots, &section, &mut waiting, progress).await?;
             writeln!(out, "slot {}: publishing the events that are waiting between {from} and {to}", source.slot)?;
             let mut save = async |at: Lsn| {
                 for WaitingTable { oid, range, end, .. } in &waiting {
@@ -98,9 +105,7 @@ impl<'a> WaitingEvents<'a> {
                         return Err(failed(&source.slot, error));
                     };
                     writeln!(out, "note: the publication {name} is newer than these events, so it is not used")?;
-                    for table in &waiting {
-                        missing.entry(&table.source.slot).or_default().insert(name.clone());
-                    }
+                    missing.entry(from).or_default().insert(name.clone());
                     // Postgres looks the publications up again after a change, so records may be in flight.
                     publisher.sink.release(&mut Vec::new()).await;
                 }
@@ -142,10 +147,10 @@ impl<'a> WaitingEvents<'a> {
         &self,
         progress: &TakeOver,
         ends: &BTreeMap<u32, Lsn>,
-        missing: &BTreeMap<&str, BTreeSet<String>>,
+        missing: &MissingPublications,
     ) -> CommandResult<Vec<WaitingTable<'a>>> {
         let is_readable = |connector: &OldConnector, oid: u32| {
-            !connector.facts.sources(oid, missing.get(connector.slot.as_str()).unwrap_or(&BTreeSet::new())).is_empty()
+            !connector.facts.sources(oid, missing.get(&connector.position).unwrap_or(&BTreeSet::new())).is_empty()
         };
         let end_of = |oid: &u32| ends.get(oid).copied().unwrap_or_default();
         let is_behind = |it: &&OldConnector| it.coverage.possible.iter().any(|oid| it.position < end_of(oid));
@@ -155,11 +160,7 @@ impl<'a> WaitingEvents<'a> {
             if !required.all(|oid| is_readable(connector, *oid))
                 || !coverage.possible.iter().any(|oid| is_readable(connector, *oid))
             {
-                let reason = format!(
-                    "the events that are waiting in slot {slot} cannot be read, because no publication included their \
-                     table when they were written"
-                );
-                return Err(CommandError::new(exit::TEMPORARY, reason, ALTERNATIVES));
+                return Err(unreadable(slot));
             }
         }
         let mut waiting = Vec::new();
@@ -183,23 +184,11 @@ impl<'a> WaitingEvents<'a> {
         Ok(waiting)
     }
 
-    fn publications(&self, waiting: &[WaitingTable<'_>], missing: &BTreeMap<&str, BTreeSet<String>>) -> Vec<String> {
-        let none = BTreeSet::new();
-        let mut names = BTreeSet::new();
-        for WaitingTable { oid, source, .. } in waiting {
-            let missing = missing.get(source.slot.as_str()).unwrap_or(&none);
-            // Logical messages are sent with any publication.
-            let tables =
-                source.coverage.possible.iter().filter(|it| *it == oid || *oid == MESSAGES_OID && waiting.len() == 1);
-            names.extend(tables.flat_map(|oid| source.facts.sources(*oid, missing)).map(|it| it.name.clone()));
-        }
-        Vec::from_iter(names)
-    }
-
     /// Fails if a table may belong to another connector whose slot has even older rows, because the section's rows
     /// would overtake them. Otherwise, the ranges are extended to that slot's position.
     async fn check_other_slots(
         &self,
+        other_slots: &[(String, Lsn)],
         section: &SlotSection<'_>,
         waiting: &mut [WaitingTable<'_>],
         progress: &TakeOver,
@@ -217,7 +206,7 @@ impl<'a> WaitingEvents<'a> {
             self.connectors.iter().any(|it| it.slot == *slot)
                 || progress.connectors.get(slot).is_some_and(|it| it.stopped_at.is_some())
         };
-        let other = connector::other_slots(self.session).await?.into_iter().find(|(slot, _)| !is_taken_over(slot));
+        let other = other_slots.iter().find(|(slot, _)| !is_taken_over(slot)).cloned();
         let Some((other, from)) = other.filter(|(_, at)| *at < section.from && !tables.is_empty()) else {
             return Ok(());
         };
@@ -294,6 +283,33 @@ impl<'a> WaitingTable<'a> {
         };
         (range.to < end).then_some(WaitingTable { oid, range, end, source })
     }
+}
+
+/// Returns the publications through which the next section of these tables is read.
+fn publications(waiting: &[WaitingTable<'_>], missing: &MissingPublications) -> CommandResult<Vec<String>> {
+    let none = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    // Logical messages are sent with any publication.
+    for WaitingTable { oid, range, source, .. } in
+        waiting.iter().filter(|it| it.oid != MESSAGES_OID || waiting.len() == 1)
+    {
+        let missing = missing.get(&range.to).unwrap_or(&none);
+        let tables = source.coverage.possible.iter().filter(|it| *it == oid || *oid == MESSAGES_OID);
+        let found: Vec<_> = tables.flat_map(|oid| source.facts.sources(*oid, missing)).collect();
+        if found.is_empty() {
+            return Err(unreadable(&source.slot));
+        }
+        names.extend(found.into_iter().map(|publication| publication.name.clone()));
+    }
+    Ok(Vec::from_iter(names))
+}
+
+fn unreadable(slot: &str) -> CommandError {
+    let reason = format!(
+        "the events that are waiting in slot {slot} cannot be read, because no publication included their table when \
+         they were written"
+    );
+    CommandError::new(exit::TEMPORARY, reason, ALTERNATIVES)
 }
 
 fn failed(slot: &str, error: CopiedSlotError) -> CommandError {

@@ -205,6 +205,28 @@ fn the_events_of_two_crashed_connectors_keep_their_order() {
 }
 
 #[test]
+fn connectors_that_divide_a_table_with_row_filters_lose_nothing() {
+    let postgres = Postgres::start_major(MAJOR);
+    for commands in [&["one0 two0"][..], &["one1", "two1"]] {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        let index = commands.len() - 1;
+        for name in ["one", "two"] {
+            outbox.sql.execute(&format!(
+                "create publication {name} for table outbox_messages where (payload like '{name}%')
+                 with (publish = 'insert')"
+            ));
+            create_slot(&outbox, &format!("{name}{index}"));
+            outbox.add(name);
+        }
+        outbox.add("one-again");
+        commands.iter().for_each(|slots| drop(outbox.run(&format!("take-over {slots}"))));
+        outbox.add("new");
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "one two one-again new", "{commands:?}");
+    }
+}
+
+#[test]
 fn a_table_that_is_added_for_a_second_connector_gets_its_waiting_events() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = two_tables(&postgres, ONE_EACH);
