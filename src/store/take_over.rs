@@ -48,8 +48,6 @@ pub struct ReplacedConnector {
 pub struct PublishedRange {
     pub from: Lsn,
     pub to: Lsn,
-    /// Whether walpost's slot has every later row.
-    pub is_complete: bool,
 }
 
 impl TakeOver {

@@ -22,7 +22,7 @@ use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, Wanted
 use crate::relay::session::{KnownTables, WaitingRowsPublisher};
 use crate::status::Telemetry;
 use crate::store::checkpoint::Checkpoint;
-use crate::store::parked::ParkedStore;
+use crate::store::parked::{ParkedStore, left_behind};
 use crate::store::take_over::{PublishedRange, TakeOver};
 use crate::units::{Lsn, counted};
 
@@ -93,7 +93,7 @@ impl<'a> WaitingEvents<'a> {
             let mut save = async |at: Lsn| {
                 for WaitingTable { oid, range, end, .. } in &waiting {
                     debug_assert!(at <= *end, "the relay skips no row of its own slot because of a waiting row");
-                    progress.published.insert(*oid, PublishedRange { to: at, is_complete: at == *end, ..*range });
+                    progress.published.insert(*oid, PublishedRange { to: at, ..*range });
                 }
                 progress.save(self.session, outbox).await
             };
@@ -165,8 +165,10 @@ impl<'a> WaitingEvents<'a> {
         }
         let mut waiting = Vec::new();
         for oid in self.tables.iter().map(|table| table.oid) {
-            let is_settled = progress.connectors.values().any(|it| it.stopped_at.is_some() && it.tables.contains(&oid))
-                || self.connectors.iter().any(|it| it.coverage.certain.contains(&oid));
+            // An earlier takeover says nothing about a slot that has been recreated since.
+            let was_settled = progress.resumes_at(oid) >= self.checkpoint.confirmed_lsn
+                && progress.connectors.values().any(|it| it.tables.contains(&oid));
+            let is_settled = was_settled || self.connectors.iter().any(|it| it.coverage.certain.contains(&oid));
             // A connector that only may publish the table does not matter if another one certainly does.
             let is_responsible = |it: &OldConnector| match is_settled {
                 true => it.coverage.certain.contains(&oid) || it.facts.named.contains(&oid),
@@ -259,6 +261,8 @@ impl<'a> WaitingEvents<'a> {
         let mut sink = KafkaSink::start(config.clone())?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
+        // Waiting rows must queue behind the messages that a former slot has parked.
+        left_behind::inherit(self.session, config, &slot).await?;
         Ok(WaitingRowsPublisher {
             client: self.session,
             config,
@@ -277,9 +281,8 @@ impl<'a> WaitingTable<'a> {
     fn of(oid: u32, source: &'a OldConnector, end: Lsn, progress: &TakeOver) -> Option<WaitingTable<'a>> {
         let at = source.position;
         let range = match progress.published.get(&oid).filter(|range| range.from <= at) {
-            Some(range) if range.is_complete => return None,
             Some(range) => PublishedRange { to: range.to.max(at), ..*range },
-            None => PublishedRange { from: at, to: at, is_complete: false },
+            None => PublishedRange { from: at, to: at },
         };
         (range.to < end).then_some(WaitingTable { oid, range, end, source })
     }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::metrics::PublishMetricsRecorder;
 use super::{KnownTables, RowMapper, StreamPublisher};
+use crate::catalog;
 use crate::config::Config;
 use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::router::Router;
@@ -61,7 +62,7 @@ impl WaitingRowsPublisher<'_> {
         let mut topics = Vec::new();
         let metrics = PublishMetricsRecorder::new(config, telemetry, &mut topics);
         let source = RowSource::Stream { epoch };
-        self.sink.begin(section.from);
+        self.sink.begin(section.from, catalog::clock_ahead_ms(client).await?);
         let mut publisher =
             Publisher::new(config, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
                 .with_receipts(issuer)
