@@ -23,12 +23,16 @@ use std::time::Instant;
 use plan::{Moment, Plan, Step};
 use trial::Trial;
 
-fn run(plan: &Plan) {
+/// A run of at most this many seeds also prints the steps of those that pass.
+const TRANSCRIPTS_MAX: usize = 5;
+
+/// Returns the steps and the exit code of every command.
+fn run(plan: &Plan) -> String {
     let mut trial = Trial::new(plan);
     for &step in &plan.steps {
         trial.take(step);
     }
-    trial.finish();
+    trial.finish()
 }
 
 /// Runs the first seed whose plan has a property.
@@ -73,9 +77,13 @@ fn only_rows_in_kafka_are_cleaned_up_with_many_seeds() {
             let thread = thread::Builder::new().name(format!("seed {seed}"));
             let result = thread.spawn(move || run(&Plan::draw(seed))).expect("a thread").join();
             println!("seed {seed}: {} after {:.0?}", if result.is_ok() { "ok" } else { "FAILED" }, began.elapsed());
-            if let Err(panic) = result {
-                let text = panic.downcast_ref::<String>().cloned().unwrap_or_default();
-                failures.lock().expect("no panic under this lock").insert(seed, text);
+            match result {
+                Ok(transcript) if seeds.len() <= TRANSCRIPTS_MAX => println!("{transcript}"),
+                Ok(_) => {}
+                Err(panic) => {
+                    let text = panic.downcast_ref::<String>().cloned().unwrap_or_default();
+                    failures.lock().expect("no panic under this lock").insert(seed, text);
+                }
             }
         }
     };

@@ -152,7 +152,7 @@ impl Trial {
     /// Kills the relay while it starts, or while it publishes new rows.
     pub fn kill(&mut self) {
         self.start();
-        if self.steps_taken % 3 > 0 {
+        if !self.steps_taken.is_multiple_of(3) {
             self.wait_streaming();
         }
         for _ in 0..3 {

@@ -313,7 +313,7 @@ impl Trial {
         }
     }
 
-    pub fn finish(mut self) {
+    pub fn finish(mut self) -> String {
         self.note("the end");
         self.for_each_outbox(Trial::start);
         self.for_each_outbox(Trial::settle);
@@ -338,5 +338,6 @@ impl Trial {
         });
         self.for_each_outbox(Trial::stop);
         self.check();
+        self.transcript
     }
 }
