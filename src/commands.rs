@@ -20,6 +20,7 @@ mod parked;
 mod progress;
 mod prune;
 mod recover;
+mod relay_settings;
 mod replay;
 mod run;
 pub mod setup;
@@ -38,7 +39,7 @@ use cli::{Command, ParsedArguments};
 pub use console::Console;
 pub use error::{CommandError, CommandResult, exit};
 
-use crate::config::{Config, Environment, LogFormat};
+use crate::config::{Config, Environment, LogFormat, StoredSettingsUse};
 use crate::status::{Events, logging};
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
@@ -107,5 +108,11 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
     for warning in loaded.warnings {
         tracing::warn!("{warning}");
     }
-    Ok(loaded.config)
+    let mut config = loaded.config;
+    config.record_settings.stored_use = match cli.command {
+        Command::Run(_) | Command::Bench(_) | Command::Demo => StoredSettingsUse::Replace,
+        Command::Setup(_) | Command::Doctor(_) | Command::Tail(_) => StoredSettingsUse::Prepare,
+        _ => StoredSettingsUse::Follow,
+    };
+    Ok(config)
 }

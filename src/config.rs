@@ -7,6 +7,7 @@
 //! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
 //!   `values`.
 //! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the additional tables.
+//! - `record_settings` holds the settings that the relay stores for the other commands.
 //! - `secret` holds secrets, and `redact` decides which parts of the user's input may be printed.
 //! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
 
@@ -34,6 +35,7 @@ pub mod load;
 pub(crate) mod login;
 mod normalize;
 pub(crate) mod problem;
+mod record_settings;
 pub(crate) mod redact;
 pub(crate) mod reference;
 pub(crate) mod schema;
@@ -50,11 +52,14 @@ mod values;
 pub use assignment::EffectiveSetting;
 pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TableDescription, TimeMode};
 pub use environment::Environment;
-pub use inferred::{InferredColumn, InferredMapping};
+pub use inferred::{InferredColumn, InferredMapping, StoredColumnFacts};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub(crate) use normalize::names_postgres;
 pub use problem::{ConfigErrors, Problem, SettingSource};
+pub use record_settings::{
+    RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse,
+};
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_config::TableConfig;
 
@@ -98,6 +103,7 @@ pub struct Config {
     pub log: Log,
     /// The tables in `[tables]`, which share the slot with `postgres.table`.
     pub additional_tables: Vec<TableConfig>,
+    pub record_settings: RecordSettingsState,
 }
 
 impl Default for Config {
@@ -257,6 +263,7 @@ pub struct Columns {
     pub inferred: Option<InferredMapping>,
     /// The catalog's description of the table. It is empty unless the `connect.*` settings need it.
     pub described: TableDescription,
+    pub stored: StoredColumnFacts,
 }
 
 /// The section `[headers]`, with the names of the headers that walpost writes. An empty name disables a header.

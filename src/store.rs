@@ -8,7 +8,7 @@ pub mod shard_layout;
 pub mod definition;
 mod earlier_rows;
 pub mod epoch;
-pub mod first_rows;
+pub mod interval;
 pub mod leader;
 pub mod parked;
 pub mod shards;

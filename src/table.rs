@@ -11,3 +11,4 @@ pub mod receipts;
 pub mod recovery;
 pub mod replay;
 pub mod sweep;
+pub mod unsent;

@@ -57,6 +57,7 @@ SELECT jsonb_build_object(
     'columns', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
                    'name', a.attname,
+                   'number', a.attnum,
                    'type_oid', a.atttypid::int8,
                    'value_type_oid', (
                        WITH RECURSIVE base AS (
@@ -220,10 +221,11 @@ SELECT EXISTS (
     SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = 'walpost' AND c.relname = $1::text AND has_schema_privilege(n.oid, 'USAGE'))
 
--- name: leader_status_column
+-- name: schema_column
+-- Returns whether a table of the schema walpost has this column, which earlier releases may lack. $1 table, $2 column.
 SELECT EXISTS (
     SELECT FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE n.nspname = 'walpost' AND c.relname = 'checkpoint' AND a.attname = 'leader_status')
+    WHERE n.nspname = 'walpost' AND c.relname = $1::text AND a.attname = $2::text)
 
 -- name: publication_name
 -- $1 the oid of a publication, as text.

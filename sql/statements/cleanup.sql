@@ -1,29 +1,44 @@
+-- name: checkpoints
+-- Lists each inspected slot with its horizon, and with the reason why the horizon is no evidence, if there is one. A
+-- closing shard has another publication, so its fingerprint is not compared.
+SELECT inspected.slot_name, c.horizon::text::int8 AS horizon,
+       CASE WHEN c.horizon IS NULL THEN 'missing'
+            WHEN c.state = 'recovering' THEN 'recovering'
+            WHEN (c.system_identifier, c.database_oid, c.table_oid) <> (
+                     (SELECT system_identifier::text FROM pg_control_system()),
+                     (SELECT oid FROM pg_database WHERE datname = current_database()), recorded_oid) THEN 'elsewhere'
+            WHEN c.fingerprint <> inspected.fingerprint THEN 'changed'
+            WHEN pg_snapshot_xmax(pg_current_snapshot())::text::int8 - c.horizon::text::int8
+                 NOT BETWEEN 0 AND comparable - 1 THEN 'old' END AS problem
+FROM (VALUES inspected_slots) inspected (slot_name, fingerprint) LEFT JOIN walpost.checkpoint c USING (slot_name)
+
+-- name: horizon_age
+-- An expression: the age of the oldest horizon, or NULL if one of the checkpoints is no evidence.
+(SELECT age(min(horizon)::text::xid8::xid) FROM (inspected_checkpoints) slots HAVING bool_and(problem IS NULL))
+
+-- name: is_confirmed
+-- A condition on a row of the outbox. Transaction ages are compared as in `rows_at_risk` of catalog.sql.
+((age(xmin) > horizon_age OR age(xmin) < -100000000 AND horizon_age IS NOT NULL) IS TRUE)
+
 -- name: scan
 -- For each row in_scope that the horizon may cover: its id and version, whether it is confirmed, whether it is an
--- exception, and its age in seconds. `Cleaner` fills in the placeholders of this file. Transaction ages are compared as
--- in `rows_at_risk` of catalog.sql. A row without a message id cannot have been published, and counts as an exception.
-WITH scanned AS MATERIALIZED (
-    SELECT row_id AS scanned_id, row_version AS scanned_version, rtrim(row_message_id) AS scanned_message,
-        xmin AS written_by,
-           CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END AS seconds
-    FROM outbox_messages
-    WHERE is_candidate AND is_covered AND in_scope
-)
-SELECT scanned_id::int8, scanned_version, age(written_by) NOT BETWEEN -100000000 AND age('horizon'::xid8::xid),
-       excepted.message_id IS NOT NULL OR scanned_message IS NULL, seconds
-FROM scanned
-LEFT JOIN (SELECT DISTINCT * FROM (exception_ids) ids) excepted (message_id) ON excepted.message_id = scanned_message
+-- exception, and its age in seconds. `Cleaner` fills in the placeholders of this file. The result only proposes rows,
+-- and `by_version` checks the evidence again.
+SELECT row_id::int8, row_version, is_confirmed, is_exception,
+       CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END
+FROM outbox_messages
+WHERE is_candidate AND is_covered AND in_scope
 
 -- name: versions
 -- The rows that the horizon covers once it has passed them.
-SELECT row_id, row_version FROM outbox_messages
-    WHERE is_candidate AND is_covered AND rtrim(row_message_id) NOT IN (exception_ids)
+SELECT row_id, row_version FROM outbox_messages WHERE is_candidate AND is_covered AND NOT is_exception
 
 -- name: by_version
 -- $1 ids, $2 versions: an id alone may belong to another row, if ids are not unique or are reused. IS TRUE makes the
 -- planner hash the list instead of joining it.
 clean_rows WHERE is_addressed
     AND ((row_id::int8, row_version) IN (SELECT * FROM unnest($1::int8[], $2::text[]))) IS TRUE
+    AND (is_covered AND is_confirmed AND NOT is_exception) IS TRUE
 
 -- name: by_ctid
 -- is_addressed, without an integer id. The version and row_id, a hash of the message id, exclude another row with the
@@ -42,30 +57,20 @@ clean_rows WHERE has_receipt AND is_candidate AND is_due
 SELECT row_witness FROM outbox_messages WHERE has_receipt
 
 -- name: without_evidence
-FROM outbox_messages
-WHERE has_no_receipt
-  AND (is_covered AND age(xmin) NOT BETWEEN -100000000 AND age('horizon'::xid8::xid)
-       AND row_message_id IS NOT NULL AND rtrim(row_message_id) NOT IN (exception_ids)) IS NOT TRUE
+FROM outbox_messages WHERE has_no_receipt AND (is_covered AND is_confirmed AND NOT is_exception) IS NOT TRUE
 
 -- name: count
 -- The rows that are due, and for each reason those without evidence.
 SELECT 'all', count(*) FROM outbox_messages WHERE is_candidate AND is_due
 UNION ALL
-SELECT CASE WHEN rtrim(row_message_id) IN (parked_ids) THEN 'parked'
-            WHEN rtrim(row_message_id) IN (unsent_ids) THEN 'unsent'
+SELECT CASE WHEN is_parked THEN 'parked'
+            WHEN is_withheld THEN 'unsent'
             WHEN NOT (is_passed) THEN 'filtered'
-            WHEN age(xmin) BETWEEN -100000000 AND age('horizon'::xid8::xid) THEN 'unconfirmed'
+            WHEN NOT is_confirmed THEN 'unconfirmed'
             ELSE 'unknown' END,
        count(*)
 without_evidence AND is_candidate AND is_due
 GROUP BY 1
-
--- name: was_given_up
--- A condition on a row of the outbox. The row's values have their own scope, where no column of the other table can
--- hide them.
-EXISTS (SELECT FROM (SELECT rtrim(row_message_id), age(xmin)) own (id, row_age), walpost.unsent_messages unsent
-        WHERE unsent.outbox = outbox_name AND rtrim(unsent.message_id) = own.id AND own.row_age >= age(unsent.xmin)
-          AND (any_outcome OR unsent.outcome = 'discarded'))
 
 -- name: parked_up_to
 -- The highest id among the parked messages up to $1, and their number.
@@ -93,3 +98,9 @@ SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDAT
 -- An expression for the last field of the JSON object `parent` whose normalized name is one of `names`.
 (SELECT value FROM json_each_text(CASE json_typeof(parent) WHEN 'object' THEN parent END) WITH ORDINALITY
  WHERE translate(lower(key), '_- ', '') IN (names) ORDER BY ordinality DESC LIMIT 1)
+
+-- name: json
+-- An expression: `document` as JSON, or NULL if it fails is_json. Postgres accepts the escape of a zero byte and half of
+-- a surrogate pair in a json value, but then cannot extract any of its fields, so these escapes are removed.
+(CASE WHEN document is_json THEN regexp_replace(document,
+    E'(\\\\\\\\|\\\\ud[89ab]..\\\\ud[c-f]..)|\\\\u(0000|d[89a-f]..)', E'\\1', 'gi')::json END)

@@ -5,14 +5,26 @@ SELECT table_oid, definition::text FROM walpost.definitions
 WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid)
 ORDER BY table_oid = $3::oid DESC LIMIT 1
 
+-- name: all
+-- $1 outbox.
+SELECT table_name, table_oid, definition::text FROM walpost.definitions WHERE outbox = $1::text ORDER BY table_name
+
 -- name: write
--- The parameters of `read`, and $4 the definition.
+-- The parameters of `read`, and $4 the definition. Only the outbox's current main table keeps the settings.
 WITH renamed AS (
     DELETE FROM walpost.definitions WHERE outbox = $1::text AND table_name <> $2::text AND table_oid = $3::oid
+), replaced AS (
+    UPDATE walpost.definitions SET definition = definition - 'settings'
+    WHERE outbox = $1::text AND table_name <> $2::text AND table_oid <> $3::oid
+      AND definition ? 'settings' AND $4::text::jsonb ? 'settings'
 )
 INSERT INTO walpost.definitions AS stored VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb)
 ON CONFLICT (outbox, table_name) DO UPDATE SET table_oid = excluded.table_oid, definition = excluded.definition
 WHERE (stored.table_oid, stored.definition) IS DISTINCT FROM (excluded.table_oid, excluded.definition)
+
+-- name: merge
+-- $1 outbox, $2 the table's oid, $3 the fields to replace.
+UPDATE walpost.definitions SET definition = definition || $3::text::jsonb WHERE outbox = $1::text AND table_oid = $2::oid
 
 -- name: parked_records
 -- Counts the parked messages whose key a retry does not recompute. $1 slot.

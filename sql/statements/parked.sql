@@ -15,8 +15,9 @@ SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM walpost.parked_message
 
 -- name: insert
 -- Parks messages in the given order, and skips those that are already parked. $1 slot, $2 system identifier, $3 epoch,
--- then one array for each column, and $16 the holder, which is NULL if the messages do not come from the WAL. Returns
--- the number and size of the added messages, and how many were refused because of another epoch or holder.
+-- then one array for each column, $16 the holder, which is NULL if the messages do not come from the WAL, and $17 the
+-- identities. Returns the number and size of the added messages, and how many were refused because of another epoch or
+-- holder.
 --
 -- A streamed row that is already confirmed is skipped, because it is in Kafka or was parked by another holder. The
 -- statement of an abandoned connection may also run late, after its message was parked, published and deleted.
@@ -30,19 +31,18 @@ WITH record AS MATERIALIZED (
 ), asked AS (
     SELECT m.*, $16::text IS NULL OR m.commit_lsn::pg_lsn >= (SELECT confirmed_lsn FROM record) AS is_open
     FROM unnest($4::text[], $5::int8[], $6::text[], $7::text[], $8::bytea[], $9::bytea[], $10::text[], $11::text[],
-                $12::int8[], $13::text[], $14::text[], $15::text[])
+                $12::int8[], $13::text[], $14::text[], $15::text[], $17::text[])
          WITH ORDINALITY AS m (commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes, state,
-             reason,
-                               error, place)
+                               reason, error, row_identity, place)
 ), added AS (
     INSERT INTO walpost.parked_messages (
         slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, value, headers, row,
             value_bytes,
-        state, reason, error)
+        state, reason, error identity_column)
     SELECT $1::text, $2::text, $3::int8, m.commit_lsn::pg_lsn, m.ordinal,
            coalesce(m.message_id, md5(concat_ws('|', m.row, m.key::text, m.value::text, m.headers))), m.topic, m.key,
                m.value, m.headers::json, m.row::json,
-           m.value_bytes, m.state, m.reason, m.error
+           m.value_bytes, m.state, m.reason, m.error identity_value
     FROM asked m
     WHERE m.is_open
     ORDER BY m.place
@@ -145,9 +145,9 @@ RETURNING id
 
 -- name: value
 -- Reads a value that stayed in the outbox when its message was parked, as bytes. The placeholders are value,
--- outbox_messages, message_id and id_type. value is the column if that is a bytea, and otherwise the expression `text`.
--- $1 the id as text.
-SELECT value FROM outbox_messages WHERE message_id = $1::text::id_type
+-- outbox_messages and is_row. value is the column if that is a bytea, and otherwise the expression `text`. Only the
+-- first row has a value, and a second row shows that the reference is ambiguous.
+SELECT CASE WHEN row_number() OVER () = 1 THEN value END FROM outbox_messages WHERE is_row LIMIT 2
 
 -- name: text
 -- An expression for a column's text as the stream carries it, which is in UTF-8 unless the database has no encoding.
@@ -183,15 +183,22 @@ WHERE p.slot_name = $1::text AND p.id = n.id
   AND ($2::text IS NULL OR EXISTS (
       SELECT FROM walpost.checkpoint c WHERE c.slot_name = $1::text AND c.holder = $2::text))
 
--- name: ids
--- The messages that are parked: each id, with a digest of the value or of the columns. A large value that stayed in the
--- outbox has no digest. $1 slot.
-SELECT message_id, CASE WHEN value IS NOT NULL THEN sha256(value)
-                        WHEN strpos(row::text, '"in_table"') = 0 THEN sha256(convert_to(row::text, 'UTF8')) END
-FROM walpost.parked_messages WHERE slot_name = $1::text
-
 -- name: advance_epoch
 -- Messages from another server's WAL keep their epoch, because their LSNs may exceed those of this server. $1 slot, $2
 -- system identifier, $3 the slot's epoch.
 UPDATE walpost.parked_messages SET epoch = $3::int8
 WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8
+
+-- name: contents
+-- Lists the parked messages, newest first, each with its message id, the digest of its record or of its columns, and its
+-- identity. A large value that stayed in the outbox has no digest. $1 slots. If the table lacks the column
+-- row_identity, the name refers to the NULL on the left.
+SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
+    SELECT message_id,
+           CASE WHEN value IS NULL AND strpos(row::text, '"in_table"') > 0 THEN NULL
+                WHEN value IS NULL AND (json_typeof(row) = 'array' OR starts_with(row::text, '{"oid"'))
+                THEN sha256(sha256(convert_to(row::text, 'UTF8')))
+                ELSE sha256(sha256(convert_to(topic, 'UTF8')) || sha256(coalesce(key, '')) || sha256(coalesce(value, '')))
+           END,
+           coalesce(row_identity::text, 'null')
+    FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[]) ORDER BY id DESC) parked

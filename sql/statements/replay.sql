@@ -8,8 +8,7 @@ WITH filtered AS MATERIALIZED (
     SELECT row_id AS filtered_id FROM outbox_messages WHERE NOT (is_passed) AND has_no_receipt
 ), ours AS (
     SELECT row_id AS id, row_key AS key, (chosen) IS TRUE AS is_chosen, row_number() OVER (ORDER BY ordering) AS place,
-           CASE WHEN rtrim(row_message_id) IN (parked_ids) THEN 'parked'
-                WHEN rtrim(row_message_id) IN (discarded_ids) THEN 'discarded' END AS left_out,
+           CASE WHEN is_parked THEN 'parked' WHEN is_discarded THEN 'discarded' END AS left_out,
            NOT (is_passed) AS may_be_filtered
     FROM outbox_messages
 ), wanted AS (

@@ -6,12 +6,13 @@ use super::row_moves::{moving_columns, moving_columns_of};
 use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::message::identity::{IdentityColumn, IdentityColumns};
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
 use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
-use crate::pgoutput::oid::{JSON, JSONB};
+use crate::pgoutput::oid::{INTEGERS, JSON, JSONB};
 
 /// PostgreSQL's OID of the type `oid`.
 const OID: u32 = 26;
@@ -83,27 +84,60 @@ pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
     table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedKind::No)
 }
 
+/// Returns the columns that are expected to be updated. A polling relay sets the mark, and postpones a row through
+/// `available_at`.
+fn changing_columns(config: &Config, table: &TableFacts, mapping: &Mapping) -> Vec<String> {
+    let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
+    let mark = mapping.mark().map(|mark| mark.column.clone());
+    moving.chain(mark).chain(mapping.column_name(Field::AvailableAt).map(ToString::to_string)).collect()
+}
+
+/// Returns the columns that identify the table's rows: its primary key, or else the column that was chosen when the
+/// definition was first stored. They are known even if the settings do not match the table.
+pub fn identity(config: &Config, table: &TableFacts) -> IdentityColumns {
+    let mapping = mapping(config, table).ok();
+    let changing = mapping.as_ref().map(|mapping| changing_columns(config, table, mapping));
+    let changing = changing.as_ref().unwrap_or(&table.moving_columns);
+    let mut key: Vec<&ColumnFacts> = table.columns.iter().filter(|it| it.key && !changing.contains(&it.name)).collect();
+    let is_whole_key = !key.is_empty() && key.len() == table.columns.iter().filter(|column| column.key).count();
+    if key.is_empty() {
+        let stored = table.columns.iter().find(|column| Some(column.number) == config.columns.stored.identity_column);
+        let mapped = |field| table.columns.get(mapping.as_ref()?.column(field)?);
+        key.extend(stored.or_else(|| mapped(Field::Id)).or_else(|| mapped(Field::MessageId)));
+    }
+    let has_sequence = |it: &&ColumnFacts| INTEGERS.contains(&it.value_type_oid) && (it.identity || it.has_default);
+    let is_unique = is_whole_key || key.iter().any(has_sequence);
+    let column =
+        |it: &ColumnFacts| IdentityColumn { name: it.name.clone(), number: it.number, type_oid: it.value_type_oid };
+    IdentityColumns {
+        outbox: config.postgres.outbox().to_owned(),
+        table_oid: table.oid,
+        columns: key.into_iter().map(column).collect(),
+        is_unique,
+    }
+}
+
+/// Returns those columns of the [`identity`] that every Postgres version can publish.
+pub fn key_columns(config: &Config, table: &TableFacts) -> Vec<String> {
+    let mut names = identity(config, table).names();
+    names.retain(|name| table.column(name).is_some_and(|column| column.generated == GeneratedKind::No));
+    names
+}
+
 /// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
 pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
     let name = |field| mapping.column_name(field).map(ToString::to_string);
-    let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
-    // A polling relay sets the mark, and postpones a row through `available_at`.
-    let mark = mapping.mark().map(|mark| mark.column.clone());
-    let changing: Vec<String> = moving.chain(mark).chain(name(Field::AvailableAt)).collect();
-    let is_constant = |name: &String| !changing.contains(name);
-    let primary_key = table.columns.iter().filter(|column| column.key).map(|column| column.name.clone());
-    let primary_key: Vec<String> = primary_key.filter(is_constant).collect();
-    let keys = [primary_key, Vec::from_iter(name(Field::Id)), Vec::from_iter(name(Field::MessageId))];
+    let changing = changing_columns(config, table, mapping);
     let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
     // Two rows with the same UUID and content are the same message, so the creation time may change. A UUID alone is
     // not enough, because an application can derive it from something that recurs.
     let uuid = name(Field::MessageId).or(name(Field::Id)).filter(is_unique);
     let time = uuid.and(name(Field::CreatedAt));
-    let witness = mapped.iter().filter(|name| Some(*name) != time.as_ref()).cloned();
+    let witness = mapped.iter().filter(|name| Some(*name) != time.as_ref() && !changing.contains(name)).cloned();
     ReceiptPlan {
         table_oid: table.oid,
-        keys: keys.into_iter().filter(|key| !key.is_empty()).collect(),
-        witness: witness.filter(is_constant).collect(),
+        lookup_column: name(Field::Id).or(name(Field::MessageId)),
+        witness: witness.collect(),
         changing,
     }
 }

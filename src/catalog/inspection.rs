@@ -158,7 +158,8 @@ impl Inspection {
     pub fn publication_script(&self, config: &Config) -> String {
         let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
         let row_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
-        let wanted = DesiredState { columns, row_filter, ..DesiredState::new(config, &self.table_name) };
+        let key = self.table().map(|table| columns::key_columns(config, table)).unwrap_or_default();
+        let wanted = DesiredState { columns, key, row_filter, ..DesiredState::new(config, &self.table_name) };
         setup_plan::plan(&wanted, &self.present()).publication_script()
     }
 
@@ -246,7 +247,7 @@ impl Inspection {
 
 /// Returns whether the schema `walpost` has everything that was added without a change of its version.
 async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
-    Ok(catalog::has_own_table(client, "definitions").await?
+    Ok(catalog::has_identity_columns(client).await?
         && catalog::has_own_table(client, "take_overs").await?
         && catalog::has_leader_status(client).await?)
 }

@@ -24,6 +24,8 @@ pub struct DesiredState<'a> {
     pub slot: &'a str,
     /// The columns that the mapping uses. If they are unknown, all columns are published.
     pub columns: Option<Vec<String>>,
+    /// The columns that identify a row, which a column list includes too.
+    pub key: Vec<String>,
     /// Use no column list, even if it would keep large columns out of the stream.
     pub all_columns: bool,
     /// Remove a column list that is not wanted, even if nothing else requires a change of the publication.
@@ -52,6 +54,7 @@ impl<'a> DesiredState<'a> {
             publication: &config.postgres.publication,
             slot: &config.postgres.slot,
             columns: None,
+            key: Vec::new(),
             all_columns: false,
             removes_list: false,
             create_table: None,
@@ -225,7 +228,11 @@ fn publication_steps(
     let name = quote_ident(wanted.publication);
     let title = format!("publication {name} for table {table}");
     let has_list = present.publication.is_some_and(|publication| publication.in_itself && publication.has_column_list);
-    let listed = present.table.zip(wanted.columns.as_deref()).and_then(|(table, mapped)| {
+    let needed = present.table.zip(wanted.columns.as_deref()).map(|(table, mapped)| {
+        let names = table.columns.iter().map(|column| column.name.clone());
+        names.filter(|name| mapped.contains(name) || wanted.key.contains(name)).collect::<Vec<String>>()
+    });
+    let listed = present.table.zip(needed.as_deref()).and_then(|(table, mapped)| {
         // An existing list may keep columns private, so it stays unless it names them all.
         let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
         let hides = |publication: &PublicationFacts| {
@@ -255,7 +262,9 @@ fn publication_steps(
         });
         return;
     };
-    let missing: Vec<&str> = wanted.columns.as_deref().map_or(Vec::new(), |columns| publication.without(columns));
+    // A relay can stream without the key, so only the owner's own `setup` changes the publication for it.
+    let required = if wanted.removes_list && publication.owned { &needed } else { &wanted.columns };
+    let missing: Vec<&str> = required.as_deref().map_or(Vec::new(), |columns| publication.without(columns));
     if !publication.covers() {
         steps.push(locked(title, format!("ALTER PUBLICATION {name} ADD TABLE {filtered};")));
     } else if publication.in_itself && (!missing.is_empty() || has_list && listed.is_none() && wanted.removes_list) {
@@ -304,6 +313,7 @@ fn added_tables() -> String {
         include_str!("../../sql/005_first_rows.sql"),
         include_str!("../../sql/007_backlogs.sql"),
         include_str!("../../sql/009_receipts.sql"),
+        include_str!("../../sql/013_identities.sql"),
         include_str!("../../sql/014_take_overs.sql"),
     ];
     files.map(without_comments).join("\n")

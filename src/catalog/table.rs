@@ -89,6 +89,8 @@ impl RelationName {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct ColumnFacts {
     pub name: String,
+    /// The attribute number.
+    pub number: i16,
     pub type_oid: u32,
     /// The base type if the column's type is a domain, and otherwise `type_oid`.
     pub value_type_oid: u32,

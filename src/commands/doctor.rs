@@ -28,6 +28,7 @@ pub mod rights;
 pub mod server;
 pub mod slot;
 pub mod standby;
+mod stored_settings;
 pub mod table;
 mod take_over;
 mod report;
@@ -48,7 +49,14 @@ pub async fn run(
         kafka.checks.extend(existing);
     }
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
-    let checks = [postgres.checks, cluster.into_iter().collect(), kafka.checks, certificates::checks(config)].concat();
+    let checks = [
+        postgres.checks,
+        stored_settings::checks(config),
+        cluster.into_iter().collect(),
+        kafka.checks,
+        certificates::checks(config),
+    ]
+    .concat();
     let report = DoctorReport { checks };
     if args.json {
         writeln!(out, "{:#}", report.json())?;
@@ -266,6 +274,7 @@ pub struct DoctorArgs {
 
 impl DoctorArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let config = &stored_settings::complete(config).await;
         let passed = run(config, self, kafka::look(config), console).await?;
         if passed { Ok(()) } else { Err(CommandError::reported(super::exit::CHECK_FAILED)) }
     }

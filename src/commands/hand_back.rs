@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use super::teardown::{self, TeardownArgs};
-use super::{CommandError, CommandResult, Console, exit, outbox, shards};
+use super::{CommandError, CommandResult, Console, exit, outbox, relay_settings, shards};
 use crate::catalog::slot;
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
@@ -24,10 +24,10 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
 use crate::store::checkpoint::{self, HoldingCommand, LastHolderState};
-use crate::store::definition;
 use crate::store::receipts::{self, BATCH_ROWS};
 use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
+use crate::table::evidence::HorizonEvidence;
 use crate::table::reader::TableReader;
 use crate::table::receipts::ReceiptScan;
 use crate::table::recovery;
@@ -48,7 +48,12 @@ pub struct HandBackArgs {
 impl HandBackArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
-        let config = &definition::apply(&session, config).await?;
+        let consequence = "rows would be marked although the relay's records are not in Kafka";
+        let config = &relay_settings::follow(&session, config, consequence, false, console).await?;
+        if !config.differences_from_relay().is_empty() {
+            let remedy = "omit these settings, or run the relay with them first";
+            return refuse("the settings for the columns or records differ from the relay's", remedy);
+        }
         let relayed = only_shard(&session, config).await?;
         let slot = &relayed.postgres.slot;
         let publication = &relayed.postgres.publication;
@@ -150,6 +155,8 @@ impl HandBackArgs {
         relay_until(session, relayed, slot, end, shutdown).await?;
         require_idle(session, config).await?;
 
+        // The relay has confirmed the position of the snapshot, which proves more than its horizon does.
+        let in_snapshot = HorizonEvidence { is_confirmed: evidence.is_current.clone(), ..evidence.clone() };
         let mut rows = Vec::new();
         while !reader.is_at_end() {
             reader.fetch().await?;
@@ -159,7 +166,7 @@ impl HandBackArgs {
                 rows.extend(id.zip(text(1)).map(|(id, written_by)| RowVersion { id, written_by }));
             }
             if rows.len() >= BATCH_ROWS || reader.is_at_end() {
-                marked += cleaner.clean_rows(session, &rows).await?;
+                marked += cleaner.clean_rows(session, &in_snapshot, &rows).await?;
                 rows.clear();
             }
         }

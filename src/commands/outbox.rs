@@ -92,6 +92,9 @@ pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult
     let receipts = receipts::access(session).await?;
     Ok(InspectedOutbox {
         name: slot.to_owned(),
+        identity: columns::identity(config, &table),
+        earlier_message_ids: config.columns.stored.message_ids.clone(),
+        closing_slots: layout.in_state(ShardState::Closing).map(|shard| shard.slot.clone()).collect(),
         table,
         recorded_oid: recorded.oid,
         mapping,

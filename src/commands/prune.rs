@@ -7,10 +7,9 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::commands::progress::bar;
-use crate::commands::{CommandError, CommandResult, Console, exit, outbox};
+use crate::commands::{CommandError, CommandResult, Console, exit, outbox, relay_settings};
 use crate::config::Config;
 use crate::postgres::{Connector, SqlSession};
-use crate::store::definition;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
 use crate::table::receipts::ReceiptScan;
@@ -46,6 +45,15 @@ pub struct PruneArgs {
 
 impl PruneArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        if self.older_than.is_none() && config.tables().iter().all(|table| table.prune.older_than.is_none()) {
+            return Err(no_age());
+        }
+        let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
+        let consequence = "other rows may be due than under the relay's settings";
+        let config = &relay_settings::follow(session, config, consequence, self.json, console).await?;
+        for dropped in config.additional_tables.iter().filter(|table| table.dropped_oid.is_some()) {
+            tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
+        }
         let tables: Vec<Config> = match &self.in_table {
             Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
             // An age on the command line applies to the main table only.
@@ -55,25 +63,21 @@ impl PruneArgs {
         let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.prune.older_than)?)));
         let ages: Vec<_> = ages.collect();
         if ages.is_empty() {
-            return Err(CommandError::new(
-                exit::USAGE,
-                "no age is specified",
-                "pass --older-than 7d, or set prune.older_than",
-            ));
+            return Err(no_age());
         }
         for (config, older_than) in ages {
-            self.prune(config, older_than, console).await?;
+            self.prune(session, config, older_than, console).await?;
         }
         Ok(())
     }
 
-    async fn prune(&self, config: &Config, older_than: Duration, console: &mut Console<'_>) -> CommandResult {
-        let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
-        let config = &definition::apply(session, config).await?;
-        if config.postgres.dropped_oid.is_some() {
-            tracing::warn!("table {} was dropped; remove its section from the settings", config.postgres.table);
-            return Ok(());
-        }
+    async fn prune(
+        &self,
+        session: &SqlSession,
+        config: &Config,
+        older_than: Duration,
+        console: &mut Console<'_>,
+    ) -> CommandResult {
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
         let outbox = &cleaner.outbox;
         if days::is_by_day(session, &outbox.table).await? {
@@ -187,6 +191,10 @@ impl PruneArgs {
         list_kept(&pruned.kept, console)?;
         if pruned.kept.is_empty() { Ok(()) } else { self.explain(&cleaner.count(session, evidence).await?, console) }
     }
+}
+
+fn no_age() -> CommandError {
+    CommandError::new(exit::USAGE, "no age is specified", "pass --older-than 7d, or set prune.older_than")
 }
 
 fn list_kept(partitions: &[String], console: &mut Console<'_>) -> CommandResult {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::exit_code_for_reconnection;
+use super::relay_settings::{self, NO_EVIDENCE};
 use super::slot_admin::check_topics;
 use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
@@ -17,7 +18,6 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::checkpoint::HoldingCommand;
-use crate::store::definition;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
@@ -103,9 +103,11 @@ impl BackfillArgs {
 impl RecoverArgs {
     /// Recovers each shard in turn, until one fails.
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let (_, session) = connect::postgres(config, RECOVER).await?;
+        let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
+        drop(session);
         for config in &shards::each(config).await {
             let (connector, control) = connect::postgres(config, RECOVER).await?;
-            let config = &definition::apply(&control, config).await?;
             // Read-back is disabled, because a row from the table has no token to look for.
             let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };
@@ -176,7 +178,7 @@ impl Recovery<'_> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
         for rows in plan.tables() {
             rows.open(&mut reader).await?;
-            let mut source = ValidatedTable::new(&rows.config, &rows.relation)?;
+            let mut source = ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
         }
         // No transaction may stay open during the prompt.

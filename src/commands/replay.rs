@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::catalog;
 use crate::commands::error::exit_code_for_sqlstate;
 use crate::commands::progress::bar;
+use crate::commands::relay_settings::{self, NO_EVIDENCE};
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
@@ -23,7 +24,8 @@ use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
-use crate::store::definition;
+use crate::store::checkpoint;
+use crate::store::parked::recognition::ParkedRows;
 use crate::table::evidence::InspectedOutbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -107,10 +109,6 @@ impl ReplayArgs {
             let remedy = "use --since, --until, --ids, --type, --key, --message or --all";
             return Err(CommandError::new(exit::USAGE, "no rows are selected", remedy));
         }
-        let config = match &self.in_table {
-            Some(table) => &config.named(table).ok_or_else(|| CommandError::unknown_table(table))?,
-            None => config,
-        };
         if let Some(topic) = &self.to {
             check_topic_name(topic.as_bytes()).map_err(|why| {
                 CommandError::new(exit::USAGE, format!("--to {topic:?} is not a valid topic name: {why}"), "")
@@ -123,7 +121,11 @@ impl ReplayArgs {
 async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> CommandResult {
     let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
     let (connector, session) = connect::postgres(config, APPLICATION_NAME).await?;
-    let config = &definition::apply(&session, config).await?;
+    let config = &relay_settings::follow(&session, config, NO_EVIDENCE, args.json, out).await?;
+    let config = match &args.in_table {
+        Some(table) => &config.named(table).ok_or_else(|| CommandError::unknown_table(table))?,
+        None => config,
+    };
     outbox::require_id_header(config)?;
     let outbox = outbox::find(&session, config).await?;
     let table = &outbox.table;
@@ -178,14 +180,16 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     };
     let config = Arc::new(Config { read_back: false, on_poison, ..config.clone() });
     let mut sink = KafkaSink::start(config.clone())?;
-    connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
-    let mut source = ValidatedTable::new(&config, &relation)?;
+    let cluster = connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
+    let mut source = ValidatedTable::new(&config, table, &relation)?;
     let mut publisher = TablePublisher::new(TableReadingCommand::Replay);
     publisher.to = args.to.as_deref().map(Arc::from);
+    let slots: Vec<String> = shards.iter().map(|shard| shard.postgres.slot.clone()).collect();
+    publisher.parked_rows = ParkedRows::read(&session, &slots).await?;
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
-    if to_own_topics {
+    if to_own_topics && is_relays_cluster(&session, shards.first().unwrap_or(&config), &cluster).await? {
         let policy = ReceiptPolicy::read(&session, &config, table, publication.row_filter()).await?;
-        publisher.keep_receipts(&session, &config, Vec::from_iter(policy.map(Arc::new))).await?;
+        publisher.keep_receipts(&session, &config, vec![Arc::new(policy)]).await?;
     }
 
     let ids = &rows.ids;
@@ -212,6 +216,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         lock.sign_off(&session).await;
     }
     let tally = &publisher.tally;
+    rows.left_out.parked += tally.parked;
     if tally.in_own_topic > 0 {
         tracing::warn!(
             "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to, \
@@ -234,6 +239,16 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         writeln!(out, "warning: {} published although available_at lies in the future", counted(tally.early, "row"))?;
     }
     Ok(())
+}
+
+/// Returns false if the relay publishes to another Kafka cluster. A record here is then no evidence for cleanup.
+async fn is_relays_cluster(session: &SqlSession, config: &Config, cluster: &str) -> CommandResult<bool> {
+    let recorded = checkpoint::read(session, &config.postgres.slot).await?.and_then(|it| it.kafka_cluster_id);
+    let Some(relays) = recorded.filter(|recorded| recorded != cluster) else { return Ok(true) };
+    tracing::warn!(
+        "the rows go to the Kafka cluster {cluster} instead of the relay's, {relays}, so cleanup ignores them"
+    );
+    Ok(false)
 }
 
 fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'_>) -> CommandResult {

@@ -14,9 +14,10 @@ use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
-use crate::store::definition;
+use crate::store::shard_layout::{self, ShardState};
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::store::take_over::TakeOver;
+use crate::store::{definition, interval};
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
@@ -134,6 +135,7 @@ impl SetupArgs {
         let new_table = wanted.create_table.map(setup_plan::preset_table);
         let table = database.table().or(new_table.as_ref());
         wanted.columns = table.map(|table| columns::mapped_columns(config, table)).transpose()?;
+        wanted.key = table.map(|table| columns::key_columns(config, table)).unwrap_or_default();
         wanted.row_filter = shard_filter.or(wanted.row_filter);
         wanted.add_row_filter = shard_filter.is_none();
         let Some(table) = database.table() else { return Ok(setup_plan::plan(&wanted, &database.present())) };
@@ -162,7 +164,7 @@ impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
     pub async fn run(&mut self, config: &Config) -> CommandResult {
         let config = &definition::apply(self.client, config).await?;
-        let keeps_first_row = self.reset_first_row(config).await?;
+        self.print_stored_settings(config)?;
         match self.args.shards {
             Some(count) => self.reshard(config, count).await?,
             None => self.each_shard(config).await?,
@@ -175,8 +177,21 @@ impl Setup<'_> {
         if !self.args.print {
             self.inherit_parked(config).await?;
             for config in &config.tables() {
-                self.finish_table(config, keeps_first_row).await?;
+                self.finish_table(config).await?;
             }
+        }
+        Ok(())
+    }
+
+    fn print_stored_settings(&mut self, config: &Config) -> CommandResult {
+        let Some(comparison) = config.record_settings.comparison.as_ref().filter(|_| !self.args.print) else {
+            return Ok(());
+        };
+        if !comparison.taken.is_empty() {
+            writeln!(self.out, "note: using the relay's stored settings for {}", comparison.taken.join(", "))?;
+        }
+        for difference in &comparison.differences {
+            writeln!(self.out, "note: {difference}; the change takes effect when a relay starts with it")?;
         }
         Ok(())
     }
@@ -353,6 +368,16 @@ impl Setup<'_> {
         Ok(writeln!(self.out, "{}: {}", step.title, if step.done { "exists" } else { "created" })?)
     }
 
+    /// Returns whether the slot is a new shard that will continue the stream of the current slots without a break.
+    async fn is_successor(&mut self, config: &Config) -> CommandResult<bool> {
+        let outbox = config.postgres.outbox();
+        let layout = shard_layout::read(self.client, outbox).await?;
+        Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == config.postgres.slot)
+            && (layout.in_state(ShardState::Open).next().is_some()
+                || checkpoint::read(self.client, outbox).await?.is_some()))
+    }
+
+    /// Begins an epoch at the slot's position. Any earlier row may be missing, unless the slot continues other slots.
     async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> CommandResult {
         let slot = &config.postgres.slot;
         let relay = &config.name;
@@ -366,7 +391,11 @@ impl Setup<'_> {
             state: LastHolderState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         };
-        let checkpoint::NewEpochValues { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
+        let beginning = checkpoint::begin(self.client, new);
+        let checkpoint::NewEpochValues { epoch, confirmed_lsn: lsn, .. } = match self.is_successor(config).await? {
+            true => beginning.await?,
+            false => interval::end_with(self.client, config.postgres.outbox(), beginning).await?,
+        };
         writeln!(
             self.out,
             "checkpoint of slot {slot}: created for relay {relay:?}, epoch {epoch}, confirmed up to {lsn}"

@@ -26,7 +26,7 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
-use crate::store::{backlog, checkpoint, definition, first_rows, shard_layout};
+use crate::store::{backlog, checkpoint, definition, interval, shard_layout};
 use crate::units::Lsn;
 
 mod connector;
@@ -271,7 +271,7 @@ async fn finish(
         );
     }
     // walpost has no evidence for the rows that it skips.
-    first_rows::forget(client, own, None).await?;
+    interval::end(client, own, None).await?;
     progress.save(client, own).await?;
     if tables.iter().all(|table| progress.resumes_at(table.oid) != Lsn::INVALID) {
         backlog::forget(client, own).await?;
@@ -279,7 +279,7 @@ async fn finish(
     transaction.batch("COMMIT").await?;
     for (config, table) in config.tables().iter().zip(tables) {
         let Ok(mapping) = columns::mapping(config, table) else { continue };
-        if let Err(error) = first_rows::record(client, own, table, &mapping).await {
+        if let Err(error) = interval::begin(client, config, table, &mapping).await {
             tracing::warn!("cleanup of {} will rely only on receipts: {}", table.sql(), error.text());
         }
     }

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
-use crate::store::{backlog, checkpoint, first_rows, receipts, shard_layout, steps, take_over};
+use crate::store::{backlog, checkpoint, interval, receipts, shard_layout, steps, take_over};
 use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
@@ -174,7 +174,7 @@ impl TeardownArgs {
     /// Deletes the evidence of published rows and the column mapping. A failure is ignored, because streaming does not
     /// depend on the evidence and a new setup replaces it.
     async fn forget_evidence(&self, client: &Client, outbox: &str) {
-        let _ = first_rows::forget(client, outbox, None).await;
+        let _ = interval::end(client, outbox, None).await;
         let _ = take_over::forget(client, outbox).await;
         let _ = receipts::forget(client, outbox, self.keep_mapping).await;
     }

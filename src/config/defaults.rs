@@ -7,8 +7,8 @@ use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
 use super::{
     AfterPublish, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages,
-    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres, Prune, Route,
-    Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
+    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres, Prune,
+    RecordSettingsState, Route, Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
 };
 
 /// Applies a `headers.profile`.
@@ -81,5 +81,6 @@ fn blank() -> Config {
         traces: Traces::default(),
         log: Log { level: String::new(), format: None },
         additional_tables: Vec::new(),
+        record_settings: RecordSettingsState::default(),
     }
 }

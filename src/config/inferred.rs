@@ -26,3 +26,16 @@ pub struct InferredColumn {
     /// True if the column has one of the field's usual names, and false if it has the preset's name.
     pub by_name: bool,
 }
+
+/// What the database adds to the settings of a table's columns, apart from the [`InferredMapping`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredColumnFacts {
+    /// The attribute number of the column that identifies a row, if the table has no primary key.
+    pub identity_column: Option<i16>,
+    /// The columns and expressions that have served as the message id.
+    pub message_ids: Vec<String>,
+    /// Whether `columns.id` selects another column than when the definition was stored.
+    pub id_setting_has_changed: bool,
+    /// Whether the server has the predicate `IS JSON`.
+    pub validates_json: bool,
+}

@@ -14,7 +14,9 @@ use super::defaults;
 use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
-use super::{Config, Secret, SecretSource, amounts, file, kafka, login, normalize, redact, tables, values};
+use super::{
+    Config, RecordSettingsState, Secret, SecretSource, amounts, file, kafka, login, normalize, redact, tables, values,
+};
 use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
@@ -79,6 +81,7 @@ pub fn load(
     if !problems.is_empty() {
         return Err(ConfigErrors { problems });
     }
+    config.record_settings = RecordSettingsState::of(&config, &sources);
     let warnings = warnings(given, &config);
     Ok(LoadedConfig { config, warnings, sources })
 }

@@ -46,7 +46,7 @@ pub(super) fn is_per_table(setting: &Setting) -> bool {
 }
 
 /// Returns the key of a table's section, with the name in quotes.
-fn section(name: &str) -> String {
+pub(super) fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 
@@ -148,13 +148,13 @@ fn with_variables(template: &str, environment: &Environment) -> Result<String, S
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
 
     use super::*;
     use crate::config::{AfterPublish, CommandLineSettings, RequiredServers, load};
 
-    fn loaded(text: &str) -> Result<Config, String> {
+    pub fn loaded(text: &str) -> Result<Config, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), text).unwrap();
         let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
@@ -185,7 +185,7 @@ mod tests {
     /// A setting that `PER_TABLE` allows but `TableConfig` does not store would be silently ignored.
     #[test]
     fn every_per_table_setting_reaches_the_configuration_of_its_table() {
-        let unchanged = format!("{:?}", loaded("[tables.\"a.b\"]\n").unwrap().tables()[1]);
+        let unchanged = format!("{:?}", TableConfig::from(loaded("[tables.\"a.b\"]\n").unwrap().tables().remove(1)));
         for setting in settings::SETTINGS.iter().filter(|setting| is_per_table(setting)) {
             let value = match &setting.kind {
                 settings::Kind::Choice(choices) => format!("{:?}", choices[choices.len() - 1].0),
@@ -194,7 +194,7 @@ mod tests {
                 _ => setting.example.to_owned(),
             };
             let config = loaded(&format!("[tables.\"a.b\"]\n{} = {value}\n", setting.key)).unwrap();
-            assert_ne!(format!("{:?}", config.tables()[1]), unchanged, "{}", setting.key);
+            assert_ne!(format!("{:?}", TableConfig::from(config.tables().remove(1))), unchanged, "{}", setting.key);
         }
     }
 

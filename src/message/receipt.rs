@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use openssl::sha::Sha256;
 
-use crate::message::outbox::column_bytes;
+use super::identity::{IdentityReader, key_values};
+use super::outbox::column_bytes;
 use crate::pgoutput::{Relation, Row};
 
 /// `concat_ws` takes at most 100 arguments, and one of them is the separator.
@@ -17,12 +18,24 @@ const SEPARATOR: u8 = 31;
 /// The first half of a SHA-256 digest. `statement!(receipts, witness)` computes the same value.
 pub type Witness = [u8; 16];
 
+/// Computes the digest of some values, which must not include those that are NULL.
+pub(super) fn digest<'a>(values: impl Iterator<Item = &'a [u8]>) -> Witness {
+    let mut digest = Sha256::new();
+    for (number, text) in values.enumerate() {
+        if number > 0 {
+            digest.update(&[SEPARATOR]);
+        }
+        digest.update(text);
+    }
+    digest.finish().first_chunk().copied().unwrap_or_default()
+}
+
 /// The columns from which a table's receipts should be built.
 #[derive(Clone, Debug, Default)]
 pub struct ReceiptPlan {
     pub table_oid: u32,
-    /// The candidate keys. The first one whose columns are all in the stream is used.
-    pub keys: Vec<Vec<String>>,
+    /// The column by which a row is found if the publication omits its primary key.
+    pub lookup_column: Option<String>,
     /// The columns that, together with the key, distinguish a row from every other.
     pub witness: Vec<String>,
     /// Columns that are expected to be updated.
@@ -56,10 +69,11 @@ pub struct ReceiptReader {
 
 impl ReceiptReader {
     /// If the relation lacks a column of the planned witness, all of its constant columns form the witness.
-    pub fn new(plan: &ReceiptPlan, relation: &Relation) -> ReceiptReader {
+    pub fn new(plan: &ReceiptPlan, identity: Option<&IdentityReader>, relation: &Relation) -> ReceiptReader {
         let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let positions = |names: &Vec<String>| names.iter().map(position).collect::<Option<Vec<usize>>>();
-        let key = plan.keys.iter().find_map(positions).unwrap_or_default();
+        let key = identity.map(|identity| identity.positions().to_vec());
+        let key = key.unwrap_or_else(|| Vec::from_iter(plan.lookup_column.as_ref().and_then(position)));
         let is_constant = |index: &usize| !plan.changing.contains(&relation.columns[*index].name);
         let planned = positions(&plan.witness);
         let others = planned.unwrap_or_else(|| (0..relation.columns.len()).filter(is_constant).collect());
@@ -72,22 +86,8 @@ impl ReceiptReader {
 
     /// Builds a row's receipt. Returns `None` if a key column is NULL, because such a row cannot be found again.
     pub fn read(&self, row: &Row) -> Option<Receipt> {
-        let mut key = Vec::new();
-        for index in &self.key {
-            let text = column_bytes(row, *index)?;
-            key.reserve_exact(text.len() + 1);
-            key.extend_from_slice(text);
-            key.push(0);
-        }
-        let mut digest = Sha256::new();
-        // Like `concat_ws`, this skips NULL.
-        for (number, text) in self.witness.iter().filter_map(|index| column_bytes(row, *index)).enumerate() {
-            if number > 0 {
-                digest.update(&[SEPARATOR]);
-            }
-            digest.update(text);
-        }
-        let witness = *digest.finish().first_chunk()?;
+        let key = key_values(row, &self.key)?;
+        let witness = digest(self.witness.iter().filter_map(|index| column_bytes(row, *index)));
         (!self.witness.is_empty()).then(|| Receipt { columns: self.columns.clone(), key, witness })
     }
 }
@@ -95,18 +95,20 @@ impl ReceiptReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::identity::tests::identified_by;
     use crate::message::outbox::tests::{relation, row};
 
-    fn plan(keys: &[&[&str]], witness: &[&str]) -> ReceiptPlan {
+    fn reader(key: &[&str], witness: &[&str], relation: &Relation) -> ReceiptReader {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let keys = keys.iter().map(|key| names(key)).collect();
-        ReceiptPlan { table_oid: 1, keys, witness: names(witness), changing: names(&["status"]) }
+        let lookup_column = Some("id".to_owned());
+        let plan = ReceiptPlan { table_oid: 1, lookup_column, witness: names(witness), changing: names(&["status"]) };
+        ReceiptReader::new(&plan, IdentityReader::new(&identified_by(key), relation).as_ref(), relation)
     }
 
     #[test]
     fn the_witness_is_the_digest_of_the_key_and_the_other_columns_without_nulls() {
         let relation = relation(&["id", "note", "payload"]);
-        let reader = ReceiptReader::new(&plan(&[&["id"]], &["id", "note", "payload"]), &relation);
+        let reader = reader(&["id"], &["id", "note", "payload"], &relation);
         let receipt = reader.read(&row(&relation, &[("id", b"7"), ("payload", b"x")])).unwrap();
         assert_eq!(receipt.key, b"7\0");
         assert_eq!(receipt.witness, openssl::sha::sha256(b"7\x1fx")[..16]);
@@ -116,7 +118,7 @@ mod tests {
     #[test]
     fn columns_that_the_stream_lacks_are_replaced() {
         let relation = relation(&["payload", "status", "id"]);
-        let reader = ReceiptReader::new(&plan(&[&["tenant", "id"], &["id"]], &["uuid"]), &relation);
+        let reader = reader(&["tenant", "id"], &["uuid"], &relation);
         assert_eq!(reader.columns.key, ["id"]);
         assert_eq!(reader.columns.witness, ["id", "payload"]);
     }

@@ -134,6 +134,7 @@ mod tests {
         ParkedMessage {
             position: StreamPosition { commit_lsn: Lsn(commit_lsn as u64), ordinal: 0 },
             message_id: None,
+            identity: None,
             topic: Some("orders".into()),
             key: Some("a".into()),
             value: Some("12345".into()),

@@ -273,7 +273,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     /// Keeps what is needed in addition to the record if the row has to be parked.
     fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
-        if let Some(large) = LargeRowReference::of(row, mapping, self.config) {
+        if let Some(large) = LargeRowReference::of(row, mapping, self.receipts.key_positions(row), self.config) {
             self.large_rows.insert(ticket, large);
         } else if self.config.on_route_error == OnRouteError::Park && row.frame.len() <= KEPT_BYTES_MAX {
             self.source_rows.insert(ticket, row.clone());

@@ -1,18 +1,18 @@
-//! Decides which rows get a receipt, and holds the receipt of each row in flight until its outcome is known.
+//! Decides which rows get a receipt, and holds the key and the receipt of each row in flight until its outcome is known.
 
-use std::collections::HashMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::catalog::{TableFacts, columns};
 use crate::config::{AfterPublish, Config};
 use crate::kafka::Ticket;
-use crate::message::outbox::{Field, column_bytes};
+use crate::message::identity::{IdentityColumns, IdentityReader, RowIdentity, RowKey};
+use crate::message::outbox::column_bytes;
 use crate::message::receipt::{Receipt, ReceiptPlan, ReceiptReader};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::postgres::{Client, QueryError, query};
-use crate::store::first_rows;
 use crate::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
 use crate::table::cleanup::CleanupMode;
 use crate::table::evidence::HorizonScope;
@@ -24,15 +24,14 @@ const EARLY_RECEIPTS_MAX: u64 = 250_000;
 /// Decides which rows of one table get receipts.
 #[derive(Debug)]
 pub struct ReceiptPolicy {
-    plan: ReceiptPlan,
+    identity: Arc<IdentityColumns>,
+    /// `None` if no row gets a receipt.
+    plan: Option<ReceiptPlan>,
     /// Whether `after_publish` uses the receipts to mark or delete rows.
     is_for_after_publish: bool,
     /// Whether receipts are the only evidence, because the horizon does not cover new rows. This can become true during
     /// a session.
     is_only_evidence: AtomicBool,
-    /// Whether the role has SELECT on the table. Without it, the role could never remove the receipts of rows that the
-    /// application deletes.
-    may_read_table: bool,
     early_rows: Option<RowsOutsideHorizon>,
 }
 
@@ -54,43 +53,51 @@ impl RowsOutsideHorizon {
 }
 
 impl ReceiptPolicy {
-    /// Reads the policy for a table. `row_filter` is the filter of the table's publication. Returns None if the
-    /// settings do not match the table.
+    /// Reads the policy for a table. `row_filter` is the filter of the table's publication.
     pub async fn read(
         client: &Client,
         config: &Config,
         table: &TableFacts,
         row_filter: Option<&str>,
-    ) -> Result<Option<ReceiptPolicy>, QueryError> {
+    ) -> Result<ReceiptPolicy, QueryError> {
+        let without_receipts = ReceiptPolicy {
+            identity: Arc::new(columns::identity(config, table)),
+            plan: None,
+            is_for_after_publish: config.after_publish != AfterPublish::Keep,
+            is_only_evidence: AtomicBool::new(false),
+            early_rows: None,
+        };
         let (Ok(mapping), Ok(mapped)) = (columns::mapping(config, table), columns::mapped_columns(config, table))
         else {
-            return Ok(None);
+            return Ok(without_receipts);
         };
-        let not_plain = HorizonScope::read(client, config, table, &mapping, row_filter).await?.not_plain;
+        // Without SELECT, the role could never remove the receipts of rows that the application deletes. A record that
+        // differs from the relay's is no evidence.
         let privileges = query::read(client, "the table's privileges");
-        let may_read_table = privileges.one(statement!(cleanup, right), &[&table.oid, &"SELECT"]).await?;
-        if let Some(why) = not_plain.filter(|_| may_read_table) {
+        if !privileges.one::<bool>(statement!(cleanup, right), &[&table.oid, &"SELECT"]).await?
+            || !config.differences_from_relay().is_empty()
+        {
+            return Ok(without_receipts);
+        }
+        let HorizonScope { not_plain, first_id, .. } =
+            HorizonScope::read(client, config, table, &mapping, row_filter).await?;
+        if let Some(why) = not_plain {
             tracing::info!("the published rows of {} are recorded in walpost.receipts, because {why}", table.sql());
         }
-        let first_row = first_rows::read(client, config.postgres.outbox(), table.oid).await?;
         let limit = if CleanupMode::asked_for(config).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
-        let early_rows = first_row.filter(|first_row| *first_row > 0).zip(mapping.column_name(Field::Id));
-        let early_rows = early_rows.map(|(first_row, id_column)| RowsOutsideHorizon {
-            id_column: id_column.to_string(),
-            first_row,
-            receipts_left: AtomicU64::new(limit),
+        let early_rows = first_id.filter(|(_, first_row)| *first_row > 0).map(|(id_column, first_row)| {
+            RowsOutsideHorizon { id_column, first_row, receipts_left: AtomicU64::new(limit) }
         });
-        Ok(Some(ReceiptPolicy {
-            plan: columns::receipt_plan(config, table, &mapping, &mapped),
-            is_for_after_publish: config.after_publish != AfterPublish::Keep,
+        Ok(ReceiptPolicy {
+            plan: Some(columns::receipt_plan(config, table, &mapping, &mapped)),
             is_only_evidence: AtomicBool::new(not_plain.is_some()),
-            may_read_table,
             early_rows,
-        }))
+            ..without_receipts
+        })
     }
 
     pub fn table_oid(&self) -> u32 {
-        self.plan.table_oid
+        self.identity.table_oid
     }
 
     /// Gives every later row a receipt that lasts until the row is deleted.
@@ -102,7 +109,7 @@ impl ReceiptPolicy {
     fn need_of(&self, id: Option<&[u8]>) -> Option<bool> {
         let is_early = || self.early_rows.as_ref().zip(id).is_some_and(|(early_rows, id)| early_rows.takes_receipt(id));
         let is_only_evidence = self.is_only_evidence.load(Ordering::Relaxed) || is_early();
-        (self.may_read_table && (self.is_for_after_publish || is_only_evidence)).then_some(is_only_evidence)
+        (self.is_for_after_publish || is_only_evidence).then_some(is_only_evidence)
     }
 }
 
@@ -115,16 +122,30 @@ pub struct ReceiptIssuer {
     has_one_table: bool,
     /// The plans of the relations seen so far. The last entry belongs to the most recent row.
     readers: Vec<RelationReceiptPlan>,
-    /// The receipts of the rows in flight, each with a flag that says whether it is kept after the row is marked.
-    in_flight: HashMap<usize, (Receipt, bool)>,
+    /// The rows in flight, ordered by their tickets. A settled row leaves an empty entry until it is the oldest.
+    in_flight: VecDeque<(Ticket, RowInFlight)>,
 }
 
-/// Describes how receipts are built for the rows of one relation.
+/// What must be stored about a row, depending on its outcome.
+#[derive(Debug, Default)]
+struct RowInFlight {
+    key: Option<RowKey>,
+    /// The receipt, with a flag that says whether it is kept after the row is marked.
+    receipt: Option<(Receipt, bool)>,
+}
+
+impl RowInFlight {
+    fn is_empty(&self) -> bool {
+        self.key.is_none() && self.receipt.is_none()
+    }
+}
+
+/// Describes how the rows of one relation are identified. Logical messages and unknown tables have no readers.
 #[derive(Debug)]
 struct RelationReceiptPlan {
     relation: Arc<Relation>,
-    /// The policy and the reader of the table, or None for logical messages and unknown tables.
-    table: Option<(Arc<ReceiptPolicy>, ReceiptReader)>,
+    identity: Option<IdentityReader>,
+    receipts: Option<(Arc<ReceiptPolicy>, ReceiptReader)>,
     /// The position of [`RowsOutsideHorizon::id_column`].
     id: Option<usize>,
 }
@@ -136,65 +157,97 @@ impl ReceiptIssuer {
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
     }
 
-    fn read(&mut self, row: &Row) -> Option<(Receipt, bool)> {
+    fn plan_of(&mut self, row: &Row) -> Option<&RelationReceiptPlan> {
         if self.policies.is_empty() {
             return None;
         }
         if !self.readers.last().is_some_and(|last| Arc::ptr_eq(&last.relation, &row.relation)) {
             self.switch_to(&row.relation);
         }
-        let RelationReceiptPlan { table, id, .. } = self.readers.last()?;
-        let (policy, reader) = table.as_ref()?;
-        let is_only_evidence = policy.need_of(id.and_then(|index| column_bytes(row, index)))?;
-        Some((reader.read(row)?, is_only_evidence))
+        self.readers.last()
+    }
+
+    fn read(&mut self, row: &Row) -> RowInFlight {
+        let Some(RelationReceiptPlan { identity, receipts, id, .. }) = self.plan_of(row) else {
+            return RowInFlight::default();
+        };
+        let receipt = receipts.as_ref().and_then(|(policy, reader)| {
+            let is_only_evidence = policy.need_of(id.and_then(|index| column_bytes(row, index)))?;
+            Some((reader.read(row)?, is_only_evidence))
+        });
+        RowInFlight { key: identity.as_ref().and_then(|identity| identity.read(row)), receipt }
     }
 
     fn switch_to(&mut self, relation: &Arc<Relation>) {
         // The reader for an earlier form of the same table is replaced.
         let known = self.readers.iter().position(|it| it.relation.oid == relation.oid);
         let known = known.map(|index| self.readers.swap_remove(index)).filter(|it| Arc::ptr_eq(&it.relation, relation));
-        let receipts = known.unwrap_or_else(|| {
+        let plan = known.unwrap_or_else(|| {
             let policy = self.policies.iter().find(|policy| policy.table_oid() == relation.oid || self.has_one_table);
             let policy = policy.filter(|_| relation.oid != MESSAGES_OID);
-            let table = policy.map(|policy| (policy.clone(), ReceiptReader::new(&policy.plan, relation)));
+            let identity = policy.and_then(|policy| IdentityReader::new(&policy.identity, relation));
+            let receipts = policy.and_then(|policy| {
+                Some((policy.clone(), ReceiptReader::new(policy.plan.as_ref()?, identity.as_ref(), relation)))
+            });
             let early_rows = policy.and_then(|policy| policy.early_rows.as_ref());
             let id = early_rows.and_then(|rows| relation.columns.iter().position(|it| it.name == rows.id_column));
-            RelationReceiptPlan { relation: relation.clone(), table, id }
+            RelationReceiptPlan { relation: relation.clone(), identity, receipts, id }
         });
-        self.readers.push(receipts);
+        self.readers.push(plan);
     }
 
-    /// Keeps the row's receipt until its ticket is settled.
+    /// Returns the positions of the columns that identify this row.
+    pub(super) fn key_positions(&mut self, row: &Row) -> &[usize] {
+        self.plan_of(row).and_then(|plan| plan.identity.as_ref()).map_or(&[], IdentityReader::positions)
+    }
+
+    /// Keeps the row's key and receipt until its ticket is settled.
     pub(super) fn hold(&mut self, ticket: Ticket, row: &Row) {
-        if let Some(receipt) = self.read(row) {
-            self.in_flight.insert(ticket.0, receipt);
+        debug_assert!(self.in_flight.back().is_none_or(|(last, _)| *last < ticket), "tickets are issued in order");
+        let row = self.read(row);
+        if !row.is_empty() {
+            self.in_flight.push_back((ticket, row));
         }
     }
 
-    pub(super) fn issue(&mut self, ticket: Ticket, outcome: impl FnOnce() -> ReceiptOutcome) {
-        if !self.in_flight.is_empty()
-            && let Some(((receipt, outlives_mark), queue)) = self.in_flight.remove(&ticket.0).zip(self.queue.as_ref())
-        {
+    fn take(&mut self, ticket: Ticket) -> RowInFlight {
+        let index = self.in_flight.binary_search_by_key(&ticket, |(own, _)| *own).ok();
+        let row = index.and_then(|index| self.in_flight.get_mut(index)).map(|(_, row)| std::mem::take(row));
+        while self.in_flight.front().is_some_and(|(_, row)| row.is_empty()) {
+            self.in_flight.pop_front();
+        }
+        row.unwrap_or_default()
+    }
+
+    /// Issues the receipt of a ticket, if it has one, and returns the row's key.
+    pub(super) fn issue(&mut self, ticket: Ticket, outcome: impl FnOnce() -> ReceiptOutcome) -> Option<RowKey> {
+        let RowInFlight { key, receipt } = self.take(ticket);
+        if let Some(((receipt, outlives_mark), queue)) = receipt.zip(self.queue.as_ref()) {
             queue.push(receipt, outcome(), outlives_mark);
         }
+        key
     }
 
     /// Issues a receipt for a row that the settings leave out on purpose.
     pub(super) fn discard(&mut self, row: &Row) {
-        if let Some(((receipt, outlives_mark), queue)) = self.read(row).zip(self.queue.as_ref()) {
+        if let Some(((receipt, outlives_mark), queue)) = self.read(row).receipt.zip(self.queue.as_ref()) {
             queue.push(receipt, ReceiptOutcome::Discarded, outlives_mark);
         }
     }
 
-    /// Withdraws the receipt of a ticket. Its row stays in the table, unless the horizon covers it.
-    pub(super) fn withdraw(&mut self, ticket: Ticket) {
-        self.in_flight.remove(&ticket.0);
+    /// Withdraws the receipt of a ticket, and returns the row's identity.
+    pub(super) fn withdraw(&mut self, ticket: Ticket) -> Option<RowIdentity> {
+        Some(self.take(ticket).key?.identity())
     }
 
-    /// Records that the horizon must not cover this message. It never covers a row without a message id.
-    pub(super) fn record_unsent(&self, message_id: Option<&[u8]>, outcome: UnsentReason) {
-        if let Some((message_id, queue)) = message_id.zip(self.queue.as_ref()) {
-            queue.push_unsent(message_id, outcome);
+    pub(super) fn identity(&mut self, row: &Row) -> Option<RowIdentity> {
+        Some(self.plan_of(row)?.identity.as_ref()?.read(row)?.identity())
+    }
+
+    /// Records that the horizon must not cover a row. It never covers one without a message id.
+    pub(super) fn record_unsent(&self, message_id: Option<&[u8]>, identity: Option<RowIdentity>, reason: UnsentReason) {
+        if let Some(queue) = self.queue.as_ref().filter(|_| message_id.is_some() || identity.is_some()) {
+            queue.push_unsent(message_id.unwrap_or_default(), identity.as_ref(), reason);
         }
     }
 

@@ -9,10 +9,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use crate::catalog::columns::ColumnsError;
+use crate::catalog::TableFacts;
+use crate::catalog::columns::{self, ColumnsError};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, SinkWaitReason};
+use crate::message::identity::IdentityReader;
 use crate::message::outbox::{Field, Mapping, is_ahead};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
@@ -25,7 +27,9 @@ use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::checkpoint;
-use crate::store::parked::{self, ContentDigestsByMessageId, ParkedStore};
+use crate::store::parked::recognition::{ParkedRows, content_digest};
+use crate::store::parked::{self, ParkedStore};
+use crate::store::parked_queues::reference::row_of_table_to_json;
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition, reroute};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
@@ -124,12 +128,17 @@ pub struct ValidatedTable<'a> {
 struct TableMapping {
     mapping: Mapping,
     id_column: Option<usize>,
+    identity: Option<IdentityReader>,
     /// The queue of the whole table, if the slot carries several.
     scope: Option<OrderingScope>,
 }
 
 impl<'a> ValidatedTable<'a> {
-    pub fn new(config: &'a Config, relation: &Arc<Relation>) -> Result<ValidatedTable<'a>, ColumnsError> {
+    pub fn new(
+        config: &'a Config,
+        table: &TableFacts,
+        relation: &Arc<Relation>,
+    ) -> Result<ValidatedTable<'a>, ColumnsError> {
         let mapping = Mapping::of_stream(relation, config)?;
         let mut router = Router::new(config)?;
         router.bind(relation, &mapping)?;
@@ -137,7 +146,8 @@ impl<'a> ValidatedTable<'a> {
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
         let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
-        let layout = TableMapping { mapping, id_column, scope };
+        let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
+        let layout = TableMapping { mapping, id_column, identity, scope };
         Ok(ValidatedTable { config, router, layout, is_new: true })
     }
 }
@@ -159,7 +169,8 @@ pub struct TablePublisher<'a> {
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: ParkingBuffer,
-    parked_ids: ContentDigestsByMessageId,
+    /// The rows that are omitted because they are parked.
+    pub parked_rows: ParkedRows,
     next_row: StreamPosition,
     pub tally: RowCounts,
 }
@@ -173,7 +184,7 @@ impl<'a> TablePublisher<'a> {
             store: None,
             receipts: None,
             parking: ParkingBuffer::default(),
-            parked_ids: ContentDigestsByMessageId::default(),
+            parked_rows: ParkedRows::default(),
             next_row: StreamPosition::default(),
             tally: RowCounts::default(),
         }
@@ -200,7 +211,7 @@ impl<'a> TablePublisher<'a> {
                     .correct_topics(client, &mut parked::TopicCorrection::default(), config, &mut router, name)
                     .await?;
             }
-            self.parked_ids = store.message_ids(client).await?;
+            self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
             store.load(client).await
         };
         match load.await {
@@ -241,7 +252,8 @@ impl<'a> TablePublisher<'a> {
         reader: &mut TableReader,
     ) -> Result<(), ConnectError> {
         let mut tally = self.take_tally(source);
-        let queues = &self.parking.queues;
+        let parking = take(&mut self.parking);
+        let queues = &parking.queues;
         while !reader.is_at_end() {
             reader.fetch().await?;
             while let Some(row) = reader.row().await? {
@@ -260,7 +272,7 @@ impl<'a> TablePublisher<'a> {
                 }
             }
         }
-        self.tally = tally;
+        (self.tally, self.parking) = (tally, parking);
         Ok(())
     }
 
@@ -367,7 +379,7 @@ impl<'a> TablePublisher<'a> {
 
     /// Routes a row, and counts it if it is sent or left out.
     fn prepare(
-        &self,
+        &mut self,
         TableRow { row, marked }: &TableRow,
         layout: &TableMapping,
         router: &mut Router,
@@ -379,20 +391,22 @@ impl<'a> TablePublisher<'a> {
             String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
         };
         let message = layout.mapping.message(row);
-        // Cleanup and later recoveries recognize a parked row by this id, even if the rest of the row is unreadable.
         let id = message
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // The row is published from the parked table after the messages that are ahead of it.
-        let contents = || {
-            let message = message.as_ref().ok();
-            let value = match message.map(|message| router.route_from_table(message, row, self.origin)) {
-                Some(Ok(PublishOrSkip::Publish(record))) => record.value,
-                _ => None,
-            };
-            message.and_then(|it| it.payload.clone()).into_iter().chain(value).chain([row.to_json().into()]).collect()
+        let describe = || {
+            let forms = [row.to_json(), row_of_table_to_json(row, None)];
+            let mut contents = Vec::from(forms.map(|columns| content_digest(&[columns.as_bytes()])));
+            if let Ok(Ok(PublishOrSkip::Publish(record))) =
+                message.as_ref().map(|message| router.route_from_table(message, row, self.origin))
+            {
+                let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
+                contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
+            }
+            (layout.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
         };
-        if self.parked_ids.contains(&id, contents) {
+        if self.parked_rows.take(&id, describe) {
             tally.parked += 1;
             return TableRowRouting::LeftOut;
         }

@@ -1,23 +1,44 @@
-//! `walpost.definitions` stores the columns that walpost has inferred for a table. Every command maps rows through the
-//! stored definition, so that neither a new column nor a new release changes a record.
+//! `walpost.definitions` stores the columns that walpost has inferred for a table, and the relay's settings for records.
+//! Every command maps rows through the stored definition, so that neither a new column, a new release nor the shell in
+//! which the command runs changes a record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
+use super::interval;
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
 use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::{self, Inspection, TableFacts, checkpoint, fingerprint};
-use crate::config::{ColumnDescription, Columns, Config, Converter, InferredMapping, TableDescription};
+use crate::catalog::{self, Inspection, TableFacts, checkpoint, columns, fingerprint};
+use crate::config::{
+    ColumnDescription, Columns, Config, Converter, InferredMapping, StoredColumnFacts, TableDescription,
+};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, FieldReader, Mapping};
 use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, Params, QueryError};
 
+mod settings;
+mod sweep;
+
+use settings::StoredSettings;
+pub use settings::complete;
+use sweep::FinishedSweep;
+pub use sweep::{set_swept_to, swept_to};
+
 const WHAT: &str = "walpost.definitions";
+/// The first Postgres version that has the predicate `IS JSON`.
+const IS_JSON: u32 = 160_000;
+
+/// The step that stores a definition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefinitionWriter {
+    Setup,
+    Relay,
+}
 
 /// The stored definition of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +56,36 @@ struct StoredTableDefinition {
     /// The slots whose first run stopped because a topic's keys would move. Their next run checks the topics again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     refusals: BTreeMap<String, ProgressWhenCheckFailed>,
+    /// See [`StoredColumnFacts::identity_column`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    identity_column: Option<i16>,
+    /// See [`StoredColumnFacts::message_ids`].
+    #[serde(default)]
+    message_ids: Vec<String>,
+    /// See [`swept_to`]. It is removed when a relay starts with another `after_publish`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sweep: Option<FinishedSweep>,
+    /// Only the main table has settings. An earlier release removes them when it stores its own definition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    settings: Option<StoredSettings>,
+}
+
+impl StoredTableDefinition {
+    fn column_facts(&self, config: &Config, is_same_table: bool) -> StoredColumnFacts {
+        let inferred = |field: Field| self.mapping.fields.get(field.name()).map(|it| it.as_ref().map(|it| &it.column));
+        let mut message_ids = self.message_ids.clone();
+        message_ids.extend([Field::MessageId, Field::Id].into_iter().filter_map(inferred).flatten().cloned());
+        StoredColumnFacts {
+            identity_column: self.identity_column.filter(|_| is_same_table),
+            message_ids,
+            // The mapping has no entry for a field that a setting named.
+            id_setting_has_changed: match (inferred(Field::Id), config.columns.id.first()) {
+                (Some(Some(inferred)), Some(named)) => inferred != named,
+                (inferred, named) => inferred.is_none() && named.is_none(),
+            },
+            validates_json: false,
+        }
+    }
 }
 
 /// The point at which a topic check stopped a first run.
@@ -48,7 +99,7 @@ pub enum ProgressWhenCheckFailed {
 
 /// Returns the settings, completed with the stored definition of each table.
 pub async fn apply(client: &Client, config: &Config) -> Result<Config, QueryError> {
-    let mut config = config.clone();
+    let mut config = complete(client, config).await?;
     apply_to_table(client, &mut config).await?;
     for index in 0..config.additional_tables.len() {
         let mut table = config.for_table(&config.additional_tables[index]);
@@ -63,6 +114,10 @@ async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), Quer
     let lookup = catalog::table(client, &name).await?;
     let stored = read(client, config, lookup.found()).await?;
     config.postgres.dropped_oid = None;
+    let is_same_table = |oid: &u32| lookup.found().is_some_and(|table| table.oid == *oid);
+    let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(config, is_same_table(oid)));
+    let validates_json = catalog::server_version(client).await? >= IS_JSON;
+    config.columns.stored = StoredColumnFacts { validates_json, ..facts.unwrap_or_default() };
     if config.connect.is_used() {
         let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
         config.columns.described = describe(client, lookup.found(), key_column).await?;
@@ -157,7 +212,12 @@ async fn streamed_so_far(
 ///
 /// Returns a diagnosis instead if the key changes while messages are parked. Parked records keep their key, so rows
 /// with the new key would overtake them.
-pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<Diagnosis>, QueryError> {
+pub async fn store(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+    writer: DefinitionWriter,
+) -> Result<Option<Diagnosis>, QueryError> {
     let relation = table.relation();
     let Ok(mapping) = Mapping::resolve(&relation, &config.columns, config.preset) else { return Ok(None) };
     if receipts::access(client).await? != ReceiptAccess::Writable {
@@ -168,7 +228,16 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     let key_column =
         config.columns.described.columns.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
     let stored = read(client, config, Some(table)).await?;
+    let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.found(field));
+    let ids = ids.flat_map(FieldReader::alternatives).map(|id| id.name().to_string());
+    let message_ids: BTreeSet<String> = ids.chain(config.columns.stored.message_ids.clone()).collect();
+    let identity = columns::identity(config, table).columns;
+    let sweep = stored.as_ref().filter(|(oid, _)| *oid == table.oid).and_then(|(_, stored)| stored.sweep.clone());
     let definition = StoredTableDefinition {
+        sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(config)),
+        identity_column: identity.first().map(|column| column.number).filter(|_| !table.has_primary_key),
+        message_ids: message_ids.into_iter().collect(),
+        settings: settings::to_store(config, writer, stored.as_ref().and_then(|(_, stored)| stored.settings.clone())),
         refusals: stored.as_ref().map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
         mapping: mapping.inferred(&relation, &config.columns),
         key_column: key_column.cloned(),
@@ -192,6 +261,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
             "the key of {name} changes from {old} to {new}; records with the new key are not ordered with earlier ones"
         );
     }
+    interval::adopt(client, config, table, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
     let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.oid, &json];

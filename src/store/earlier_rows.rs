@@ -53,7 +53,7 @@ impl RowHashExpression {
     pub(super) async fn is_earlier(&self, client: &Client) -> Result<Option<String>, QueryError> {
         let words = [("key_hash", &*self.expression), ("key_definition", &self.definition), ("list_id", &self.list_id)];
         let [has_list, is_listed] =
-            [statement!(first_rows, has_list), statement!(first_rows, is_listed)].map(|sql| fill(sql, &words));
+            [statement!(interval, has_list), statement!(interval, is_listed)].map(|sql| fill(sql, &words));
         let is_valid: bool = query::read(client, WHAT).one(&has_list, &[]).await?;
         Ok(is_valid.then(|| format!("NOT ({has_list}) OR {is_listed}")))
     }
@@ -61,7 +61,7 @@ impl RowHashExpression {
 
 pub(super) async fn forget(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
     if has_own_table(client, "earlier_rows").await? {
-        query::write(client, WHAT).execute(statement!(first_rows, forget_list), &[&outbox, &table_oid]).await?;
+        query::write(client, WHAT).execute(statement!(interval, forget_list), &[&outbox, &table_oid]).await?;
     }
     Ok(())
 }

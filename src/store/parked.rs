@@ -1,10 +1,9 @@
 //! Reads and writes `walpost.parked_messages`. [`super::parked_queues`] decides what is parked.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 use tokio_postgres::{Client, Row};
 
+use crate::message::identity::RowIdentity;
 use crate::message::router::Header;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{QueryError, SqlError};
@@ -12,13 +11,14 @@ use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedQueues, ParkedRow, ParkingCause, StreamPosition, headers_from_json,
     headers_to_json,
 };
-use crate::store::receipts::ReceiptStore;
+use crate::store::receipts::{ReceiptStore, with_identities};
 use crate::units::Lsn;
 
 mod in_table;
 pub mod left_behind;
 mod misrouted;
 mod outbox_rows;
+pub mod recognition;
 
 pub use misrouted::TopicCorrection;
 
@@ -93,24 +93,6 @@ pub struct RetryBatchResults {
     pub scopes: Vec<OrderingScope>,
 }
 
-/// The ids of the parked messages, each with the digests of their contents.
-#[derive(Clone, Debug, Default)]
-pub struct ContentDigestsByMessageId(HashMap<String, Vec<Option<Vec<u8>>>>);
-
-impl ContentDigestsByMessageId {
-    /// The length from which a message id is assumed to be unique. An id that is shorter than a UUID may have been
-    /// reused, for example after `TRUNCATE ... RESTART IDENTITY`.
-    const UNIQUE_ID_BYTES: usize = 32;
-
-    /// Returns whether the row with this message id is parked. If the id is short, one of the row's `contents` must
-    /// also match.
-    pub fn contains(&self, id: &[u8], contents: impl FnOnce() -> Vec<Bytes>) -> bool {
-        let Some(digests) = str::from_utf8(id).ok().and_then(|id| self.0.get(id)) else { return false };
-        let agrees = |content: &Bytes| digests.contains(&Some(openssl::sha::sha256(content).to_vec()));
-        id.len() >= Self::UNIQUE_ID_BYTES || digests.contains(&None) || contents().iter().any(agrees)
-    }
-}
-
 fn read(client: &Client) -> ErrorLabelingClient<'_> {
     query::read(client, "walpost.parked_messages")
 }
@@ -146,14 +128,6 @@ impl ParkedStore {
         write(client).execute(statement!(parked, advance_epoch), params).await.map(drop)
     }
 
-    pub async fn message_ids(&self, client: &Client) -> Result<ContentDigestsByMessageId, QueryError> {
-        let mut ids = ContentDigestsByMessageId::default();
-        for (id, digest) in read(client).all(statement!(parked, ids), &[&self.slot]).await? {
-            ids.0.entry(id).or_default().push(digest);
-        }
-        Ok(ids)
-    }
-
     /// Parks messages in the given order, skipping those that already exist or have since been confirmed. Returns the
     /// size of what was added, and a WAL flush position that includes this commit.
     pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
@@ -178,9 +152,10 @@ impl ParkedStore {
             &column(&states, |(_, reason, _)| *reason),
             &column(&states, |(.., error)| without_nul(error)),
             &self.holder,
+            &column(messages, |message| message.identity.as_ref().map(RowIdentity::to_json)),
         ];
         let (messages, bytes, superseded): (i64, i64, i64) =
-            write(client).one(statement!(parked, insert), params).await?;
+            write(client).one(&with_identities(client, statement!(parked, insert)).await?, params).await?;
         if superseded > 0 {
             return Err(QueryError::Superseded(superseded));
         }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use crate::config::ParkedLimits;
+use crate::message::identity::RowIdentity;
 use crate::message::router::{Header, PositionToken, Record};
 use crate::pgoutput::JsonColumnValue;
 use crate::units::Lsn;
@@ -94,6 +95,8 @@ pub struct ParkedMessage {
     pub position: StreamPosition,
     /// `None` if the row has no readable id.
     pub message_id: Option<String>,
+    /// `None` for a logical message, and if the publication omits the table's primary key.
+    pub identity: Option<RowIdentity>,
     /// `None` if the topic could not be determined.
     pub topic: Option<Arc<str>>,
     pub key: Option<Bytes>,

@@ -10,12 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use tokio_postgres::Client;
 
-use super::first_rows;
+use super::interval;
 use super::parked::RetryBatchResults;
-use crate::catalog::setup_plan;
+use crate::catalog::{self, setup_plan};
 use crate::diagnosis::ErrorChainText as _;
+use crate::message::identity::RowIdentity;
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
+use crate::sql::fill;
 
 const WHAT: &str = "walpost.receipts";
 
@@ -44,10 +46,13 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
     })
 }
 
-/// Adds the tables that a schema of an earlier release lacks, if the role is permitted to.
+/// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to.
 pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
-    if found != ReceiptAccess::Missing {
+    if found != ReceiptAccess::Missing
+        && (catalog::has_identity_columns(client).await?
+            || !query::read(client, WHAT).one::<bool>(statement!(receipts, may_alter), &[]).await?)
+    {
         return Ok(found);
     }
     // A batch is one transaction. If another relay wins the race, this one fails and then finds the tables.
@@ -56,6 +61,15 @@ pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryEr
         tracing::debug!(error = error.text(), "could not add the missing tables to the schema walpost");
     }
     access(client).await
+}
+
+/// Completes a statement that stores identities. A schema of an earlier release has no column for them, and its entries
+/// then protect every row with their message id.
+pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<String, QueryError> {
+    let value = format!(", {}", statement!(receipts, identity_value));
+    let [column, value] =
+        if catalog::has_identity_columns(client).await? { [", row_identity", &value] } else { [""; 2] };
+    Ok(fill(statement, &[("identity_column", column), ("identity_value", value)]))
 }
 
 /// Removes the receipts and the unsent messages of an outbox that is torn down, and its definitions unless they are
@@ -81,6 +95,14 @@ pub enum UnsentReason {
     DeadLetter,
 }
 
+/// A row of `walpost.unsent_messages` that is not committed yet.
+#[derive(Clone, Debug)]
+struct UnsentMessage {
+    message_id: String,
+    identity: Option<String>,
+    reason: UnsentReason,
+}
+
 /// The receipts that one statement writes.
 #[derive(Debug)]
 struct ReceiptBatch {
@@ -101,7 +123,7 @@ struct QueuedReceipts {
     closed: VecDeque<Arc<ReceiptBatch>>,
     count: usize,
     dropped: u64,
-    unsent: Vec<(String, UnsentReason)>,
+    unsent: Vec<UnsentMessage>,
     is_failing: bool,
 }
 
@@ -150,9 +172,10 @@ impl ReceiptQueue {
         }
     }
 
-    pub fn push_unsent(&self, message_id: &[u8], outcome: UnsentReason) {
+    pub fn push_unsent(&self, message_id: &[u8], identity: Option<&RowIdentity>, reason: UnsentReason) {
+        let message_id = String::from_utf8_lossy(message_id).replace('\0', "\u{fffd}");
         let mut queued = self.lock();
-        queued.unsent.push((String::from_utf8_lossy(message_id).replace('\0', "\u{fffd}"), outcome));
+        queued.unsent.push(UnsentMessage { message_id, identity: identity.map(RowIdentity::to_json), reason });
         if queued.unsent.len().is_multiple_of(BATCH_ROWS) {
             self.0.1.notify_one();
         }
@@ -234,14 +257,16 @@ impl ReceiptStore {
             return Ok(());
         }
         let outcome = |outcome| if outcome == UnsentReason::Skipped { "skipped" } else { "dead_letter" };
-        let (ids, outcomes): (Vec<&str>, Vec<&str>) = unsent.iter().map(|(id, of)| (&**id, outcome(*of))).unzip();
-        let params: Params<'_> = &[&self.outbox, &ids, &outcomes];
+        let (ids, outcomes): (Vec<&str>, Vec<&str>) =
+            unsent.iter().map(|it| (&*it.message_id, outcome(it.reason))).unzip();
+        let identities: Vec<Option<&str>> = unsent.iter().map(|message| message.identity.as_deref()).collect();
+        let params: Params<'_> = &[&self.outbox, &ids, &outcomes, &identities];
         let insert = async {
             let table = query::write(client, "walpost.unsent_messages");
-            table.execute(statement!(receipts, insert_unsent), params).await.map(drop)
+            table.execute(&with_identities(client, statement!(receipts, insert_unsent)).await?, params).await.map(drop)
         };
         if let Some(error) = in_transaction(client, insert).await? {
-            let consequence = match first_rows::forget(client, &self.outbox, None).await {
+            let consequence = match interval::end(client, &self.outbox, None).await {
                 Ok(()) => "cleanup now keeps all earlier rows, so that it does not delete those of unsent messages",
                 Err(error) if error.sqlstate().is_none() => return Err(error),
                 Err(_) => "cleanup may delete the rows of messages that were skipped or sent as dead letters",
@@ -256,7 +281,8 @@ impl ReceiptStore {
     pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryBatchResults) -> Result<(), QueryError> {
         if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
             let params: Params<'_> = &[&self.outbox, &outcome.done, &outcome.discarded];
-            query::write(client, WHAT).execute(statement!(receipts, resolve_parked), params).await?;
+            let statement = with_identities(client, statement!(receipts, resolve_parked)).await?;
+            query::write(client, WHAT).execute(&statement, params).await?;
         }
         Ok(())
     }
@@ -289,7 +315,7 @@ mod tests {
             let receipt = Receipt { columns: columns.clone(), key: Vec::new(), witness: Witness::default() };
             queue.push(receipt, ReceiptOutcome::Published, false);
         }
-        queue.push_unsent(b"7", UnsentReason::Skipped);
+        queue.push_unsent(b"7", None, UnsentReason::Skipped);
         assert_eq!((queue.take_dropped(), queue.take_dropped()), (3, 0));
         let queued = queue.lock();
         assert_eq!((queued.closed.len(), queued.unsent.len()), (QUEUED_MAX / BATCH_ROWS, 1));

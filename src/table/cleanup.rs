@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::evidence::{HorizonEvidence, InspectedOutbox, WITHHELD, created_at};
+use super::evidence::{HorizonEvidence, InspectedOutbox, created_at};
+use super::unsent::UnsentKind;
 use crate::catalog::RowAccessKind;
 use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Config};
@@ -197,14 +198,8 @@ impl Cleaner {
         evidence: &HorizonEvidence,
         table: &str,
     ) -> Result<String, QueryError> {
-        let words = [
-            ("outbox_messages", table),
-            ("is_covered", evidence.covers.as_deref().unwrap_or("false")),
-            ("horizon", &evidence.horizon.to_string()),
-            ("exception_ids", &evidence.exceptions),
-            ("has_no_receipt", &self.outbox.has_no_receipt(client).await?),
-        ];
-        Ok(self.sql(statement!(cleanup, without_evidence), &words))
+        let words = [("outbox_messages", table), ("has_no_receipt", &self.outbox.has_no_receipt(client).await?)];
+        Ok(self.sql(statement!(cleanup, without_evidence), &[&words[..], &evidence.words()].concat()))
     }
 
     /// Counts the rows that are due. This reads the whole table, so only commands call it.
@@ -212,10 +207,10 @@ impl Cleaner {
         let table = self.outbox.table.sql();
         let words = [
             ("without_evidence", &*self.rows_without_evidence(client, evidence, &table).await?),
-            ("parked_ids", self.outbox.parked_ids()),
-            ("unsent_ids", &self.outbox.unsent_ids(WITHHELD)),
+            ("is_parked", &self.outbox.may_be_unsent(&[UnsentKind::Parked])),
+            ("is_withheld", &self.outbox.may_be_unsent(&[UnsentKind::Withheld])),
             ("is_passed", &self.outbox.passes()),
-            ("horizon", &evidence.horizon.to_string()),
+            ("is_confirmed", &evidence.is_confirmed),
         ];
         let counts: Vec<(String, i64)> =
             query::read(client, &table).all(&self.sql(statement!(cleanup, count), &words), &[]).await?;

@@ -4,22 +4,25 @@
 //! There are two kinds of evidence. A *receipt* identifies a row as it was sent. The *horizon* covers all rows of older
 //! transactions, but only in a plain table, where every such row must have been in the stream. A row without evidence
 //! is kept.
+//!
+//! The horizon and the start of its interval appear here only as SQL that reads them, so the statement that marks or
+//! deletes a row sees both in one snapshot, however long ago the table was inspected.
 
 use tokio_postgres::Client;
 
 use super::recovery::{self, COMPARABLE};
+use super::unsent::UnsentKind;
 use crate::catalog::row_filter::RowFilter;
-use crate::catalog::{self, PublicationFacts, RelationKind, RelationName, TableFacts, row_moves};
+use crate::catalog::{PublicationFacts, RelationKind, RelationName, TableFacts, row_moves};
 use crate::config::Config;
+use crate::message::identity::IdentityColumns;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{self, LastHolderState};
-use crate::store::first_rows;
+use crate::store::interval::{self, Interval};
 use crate::store::receipts::ReceiptAccess;
-use crate::store::shard_layout::{self, ShardState};
 use crate::store::shards::reopened;
 
 /// The rows of a table that the horizon can cover.
@@ -29,6 +32,8 @@ pub struct HorizonScope {
     pub condition: Option<String>,
     /// The reason why new rows of the table need receipts. `None` means that the table is plain.
     pub not_plain: Option<&'static str>,
+    /// See [`Interval::first_id`].
+    pub first_id: Option<(String, i64)>,
 }
 
 impl HorizonScope {
@@ -43,29 +48,29 @@ impl HorizonScope {
     ) -> Result<HorizonScope, QueryError> {
         let outbox = config.postgres.outbox();
         let oid = table.oid;
-        let none = |why| Ok(HorizonScope { condition: None, not_plain: Some(why) });
+        let none = |why| Ok(HorizonScope { condition: None, not_plain: Some(why), first_id: None });
         if RowFilter::parse(filter.map(reopened)).own.is_some_and(|own| own != "true") {
             return none("the publication has a row filter");
         }
         if !row_moves::moving_columns_of(&table.moving_columns, config, mapping).is_empty() {
             return none("rows can move between partitions");
         }
-        let no_integer_id = first_rows::integer_id(table, mapping).is_none().then_some("the table has no integer id");
-        let Some(is_earlier) = first_rows::earlier_rows(client, outbox, table, mapping).await? else {
+        let no_integer_id = interval::integer_id(table, mapping).is_none().then_some("the table has no integer id");
+        let Some(Interval { contains, first_id }) = interval::read(client, config, table, mapping).await? else {
             return none(no_integer_id.unwrap_or("`walpost setup` has not recorded where walpost's rows begin"));
         };
         let (place, other_rows) = if table.kind == RelationKind::Partitioned {
-            let attached = first_rows::attached_partitions(outbox, oid);
+            let attached = interval::attached_partitions(outbox, oid);
             let attaching =
-                fill(statement!(first_rows, attaching_transactions), &[("outbox_oid", &format!("{oid}::oid"))]);
+                fill(statement!(interval, attaching_transactions), &[("outbox_oid", &format!("{oid}::oid"))]);
             let has_attached = !query::read(client, "the partitions").all::<u32>(&attached, &[]).await?.is_empty();
             let place = format!("tableoid <> ALL (ARRAY({attached})) AND xmin <> ALL (ARRAY({attaching}))");
             (place, has_attached.then_some("a partition existed before it was attached"))
         } else {
             (format!("tableoid = {oid}::oid"), (!table.children.is_empty()).then_some("other tables inherit from it"))
         };
-        let condition = format!("{} AND {place} AND NOT ({is_earlier})", is_same_table(table));
-        Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows) })
+        let condition = format!("{} AND {place} AND {contains}", is_same_table(table));
+        Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows), first_id })
     }
 }
 
@@ -74,15 +79,27 @@ fn is_same_table(table: &TableFacts) -> String {
     format!("{}::regclass = {}::oid", quote_literal(&table.sql()), table.oid)
 }
 
-/// The evidence that the checkpoints provide at one point in time.
+/// The SQL conditions under which the checkpoints are evidence for a row.
 #[derive(Clone, Debug)]
 pub struct HorizonEvidence {
-    /// Kafka has acknowledged the streamed rows of all transactions that are older than this one.
-    pub horizon: u64,
-    /// The SQL condition for rows that are known to have been streamed. `None` means that there are none.
+    /// The row is known to have been streamed. `None` means that there is no such row.
     pub covers: Option<String>,
-    /// A query for the ids of the messages among those rows that are not in Kafka.
-    pub exceptions: String,
+    /// The horizon has passed the row.
+    pub is_confirmed: String,
+    /// The checkpoints still belong to the inspected publications, wherever their horizon is.
+    pub is_current: String,
+    /// The row's message may not be in Kafka, although it was streamed.
+    pub is_exception: String,
+    /// The horizon when these conditions were built. It only tells whether another sweep could find more rows.
+    pub progress: u64,
+}
+
+impl HorizonEvidence {
+    /// Returns the values of the placeholders in `cleanup.sql`.
+    pub(super) fn words(&self) -> [(&'static str, &str); 3] {
+        let covers = self.covers.as_deref().unwrap_or("false");
+        [("is_covered", covers), ("is_confirmed", &self.is_confirmed), ("is_exception", &self.is_exception)]
+    }
 }
 
 /// The reasons why the checkpoints currently provide no horizon.
@@ -119,6 +136,11 @@ pub struct InspectedOutbox {
     pub mapping: Mapping,
     /// The publication of each open shard. Together, they pass every row that should be published.
     pub publications: Vec<SlotPublication>,
+    /// The slots that still have rows to send after a resharding.
+    pub closing_slots: Vec<String>,
+    pub identity: IdentityColumns,
+    /// The columns and expressions that have served as the message id.
+    pub earlier_message_ids: Vec<String>,
     pub scope: HorizonScope,
     pub receipts: ReceiptAccess,
 }
@@ -165,40 +187,6 @@ impl InspectedOutbox {
         format!("tableoid IN ({}::oid{}) AND {filter}", self.table.oid, children.collect::<String>())
     }
 
-    /// Returns a query for the ids of parked messages. A `char(n)` id is parked with its padding.
-    pub(super) fn parked_ids(&self) -> &'static str {
-        "SELECT rtrim(message_id) FROM walpost.parked_messages"
-    }
-
-    /// Returns a query for the ids of this outbox's unsent messages that meet an SQL condition.
-    pub(super) fn unsent_ids(&self, condition: &str) -> String {
-        if self.receipts == ReceiptAccess::Missing {
-            return "SELECT NULL::text WHERE false".to_owned();
-        }
-        let outbox = quote_literal(&self.name);
-        format!("SELECT rtrim(message_id) FROM walpost.unsent_messages WHERE outbox = {outbox} AND {condition}")
-    }
-
-    pub async fn has_unsent_messages(&self, client: &Client) -> Result<bool, QueryError> {
-        query::read(client, "walpost.unsent_messages")
-            .one(&format!("SELECT EXISTS ({})", self.unsent_ids("true")), &[])
-            .await
-    }
-
-    /// Returns an SQL condition that is true if the row's message was discarded, skipped or sent as a dead letter, and
-    /// the row has not been written since. The second part keeps a recovery from omitting a new row that reuses the id.
-    pub fn was_given_up(&self, only_discarded: bool) -> String {
-        let Some(id) = self.mapping.message_id_sql().filter(|_| self.receipts != ReceiptAccess::Missing) else {
-            return "false".to_owned();
-        };
-        let words = [
-            ("outbox_name", &*quote_literal(&self.name)),
-            ("row_message_id", &id),
-            ("any_outcome", if only_discarded { "false" } else { "true" }),
-        ];
-        fill(statement!(cleanup, was_given_up), &words)
-    }
-
     /// Returns an SQL condition that is true if the row has no receipt. It must be a term of a top-level AND to be
     /// planned as a join.
     pub async fn has_no_receipt(&self, client: &Client) -> Result<String, QueryError> {
@@ -222,82 +210,80 @@ impl InspectedOutbox {
         Ok(conditions.join(" AND "))
     }
 
-    /// Returns the SQL expression for a witness of these columns, or `None` if one of them no longer exists.
-    pub(super) fn witness(&self, columns: &[String]) -> Option<String> {
+    /// Returns the SQL expression for the digest of these columns, or `None` if one of them no longer exists.
+    pub(super) fn digest(&self, columns: &[String]) -> Option<String> {
         let names: Option<Vec<String>> =
             columns.iter().map(|it| self.table.has_column(it).then(|| quote_ident(it))).collect();
-        let words = [("column_list", &*names?.join(", ")), ("stream_encoding", statement!(receipts, encoding))];
+        let names = names.filter(|names| !names.is_empty())?.join(", ");
+        let words = [("column_list", &*names), ("stream_encoding", statement!(receipts, encoding))];
         Some(fill(statement!(receipts, witness), &words))
     }
 
-    /// Reads the horizon. With `include_earlier`, the operator's assurance replaces the evidence: every row that the
-    /// publication would now pass is considered streamed, unless it is parked.
+    /// Returns the SQL expression that is compared with a witness of these columns.
+    ///
+    /// Without the whole primary key, a witness also matches any row with the same content. Such a row would have had
+    /// the same record, unless the publication excludes it.
+    pub(super) fn witness(&self, columns: &[String]) -> Option<String> {
+        let digest = self.digest(columns)?;
+        let is_exact = self.identity.is_unique && self.identity.columns.iter().all(|it| columns.contains(&it.name));
+        Some(if is_exact { digest } else { format!("(CASE WHEN {} THEN {digest} END)", self.passes()) })
+    }
+
+    /// Returns the conditions of the horizon, if the checkpoints currently provide one. With `include_earlier`, the
+    /// operator's assurance replaces the interval: every row that the publication would now pass is considered
+    /// streamed, unless it is parked.
     pub async fn horizon(
         &self,
         client: &Client,
         include_earlier: bool,
     ) -> Result<Result<HorizonEvidence, HorizonUnavailable>, QueryError> {
-        // All shards are read in one snapshot, because a new generation may take over at any time.
-        let query = query::read(client, "walpost.checkpoint");
-        query.batch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
-        let horizon = self.read_checkpoints(client).await;
-        let horizon = query.batch("ROLLBACK").await.and(horizon)?;
-        let (covers, exceptions) = if include_earlier {
-            (Some(format!("{} AND {}", is_same_table(&self.table), self.passes())), self.parked_ids().to_owned())
-        } else {
-            (self.scope.condition.clone(), format!("{} UNION {}", self.parked_ids(), self.unsent_ids(WITHHELD)))
+        let checkpoints = self.checkpoints();
+        let mut progress = u64::MAX;
+        let slots = query::checkpoint(client, "read").all::<(String, Option<i64>, Option<String>)>(&checkpoints, &[]);
+        for (slot, horizon, problem) in slots.await? {
+            let horizon = horizon.unwrap_or_default().unsigned_abs();
+            progress = progress.min(horizon);
+            return Ok(Err(match problem.as_deref() {
+                None => continue,
+                Some("missing") => HorizonUnavailable::NoCheckpoint(slot),
+                Some("recovering") => HorizonUnavailable::Recovering(slot),
+                Some("elsewhere") => HorizonUnavailable::OtherDatabase(slot),
+                Some("changed") => HorizonUnavailable::PublicationChanged,
+                Some(_) => {
+                    HorizonUnavailable::TooOld { slot, horizon, next: recovery::next_transaction(client).await? }
+                }
+            }));
+        }
+        let (covers, kinds): (_, &[UnsentKind]) = match include_earlier {
+            true => (Some(format!("{} AND {}", is_same_table(&self.table), self.passes())), &[UnsentKind::Parked]),
+            false => (self.scope.condition.clone(), &[UnsentKind::Parked, UnsentKind::Withheld]),
         };
-        let covers = covers.map(|covers| format!("{covers} AND {}", self.is_not_parked_by_row_id()));
-        Ok(horizon.map(|horizon| HorizonEvidence { horizon, covers, exceptions }))
+        let age = fill(statement!(cleanup, horizon_age), &[("inspected_checkpoints", &checkpoints)]);
+        // A row without a message id cannot have been published, and earlier releases did not list it.
+        let message_id = self.mapping.message_id_sql().unwrap_or_else(|| "NULL".to_owned());
+        Ok(Ok(HorizonEvidence {
+            covers,
+            is_confirmed: fill(statement!(cleanup, is_confirmed), &[("horizon_age", &age)]),
+            is_current: format!("{age} IS NOT NULL"),
+            is_exception: format!("({message_id} IS NULL OR {})", self.may_be_unsent(kinds)),
+            progress,
+        }))
     }
 
-    /// Returns an SQL condition that excludes the rows that were parked under their `id`, because their message id
-    /// column was missing. The settings may name that column by now, so the message id does not find these rows.
-    fn is_not_parked_by_row_id(&self) -> String {
-        match self.mapping.found(Field::MessageId).and(self.mapping.sql(Field::Id)) {
-            Some(id) => format!("({id}::text IN ({})) IS NOT TRUE", self.parked_ids()),
-            None => "true".to_owned(),
-        }
-    }
-
-    async fn read_checkpoints(&self, client: &Client) -> Result<Result<u64, HorizonUnavailable>, QueryError> {
-        let identity = catalog::identity(client).await?;
-        let division = shard_layout::read(client, &self.name).await?;
-        let in_use = division.in_state(ShardState::Open).chain(division.in_state(ShardState::Closing));
-        let mut slots: Vec<_> = in_use.map(|shard| (shard.slot.clone(), shard.state)).collect();
-        if !division.is_divided() {
-            slots = vec![(self.name.clone(), ShardState::Open)];
-        }
-        let next = recovery::next_transaction(client).await?;
-        let mut oldest = u64::MAX;
-        for (slot, state) in slots {
-            let Some(checkpoint) = checkpoint::read(client, &slot).await? else {
-                return Ok(Err(HorizonUnavailable::NoCheckpoint(slot)));
-            };
-            if checkpoint.state == LastHolderState::Recovering {
-                return Ok(Err(HorizonUnavailable::Recovering(slot)));
-            }
-            let origin = (&checkpoint.system_identifier, checkpoint.database_oid, checkpoint.table_oid);
-            if origin != (&identity.system_identifier, identity.database_oid, self.recorded_oid) {
-                return Ok(Err(HorizonUnavailable::OtherDatabase(slot)));
-            }
-            // A closing shard has another publication.
-            let is_unchanged = |seen: &SlotPublication| seen.slot == slot && checkpoint.fingerprint == seen.fingerprint;
-            if state == ShardState::Open && !self.publications.iter().any(is_unchanged) {
-                return Ok(Err(HorizonUnavailable::PublicationChanged));
-            }
-            let Some(horizon) = checkpoint.horizon else { return Ok(Err(HorizonUnavailable::NoCheckpoint(slot))) };
-            if next.checked_sub(horizon).is_none_or(|age| age >= COMPARABLE) {
-                return Ok(Err(HorizonUnavailable::TooOld { slot, horizon, next }));
-            }
-            oldest = oldest.min(horizon);
-        }
-        Ok(Ok(oldest))
+    /// Returns the query for the checkpoints of the inspected slots. A resharding changes the fingerprint of every open
+    /// slot, so the query cannot overlook a newer shard.
+    fn checkpoints(&self) -> String {
+        let open = self.publications.iter().map(|it| (&it.slot, quote_literal(&it.fingerprint)));
+        let closing = self.closing_slots.iter().map(|slot| (slot, "NULL".to_owned()));
+        let slots = open.chain(closing).map(|(slot, fingerprint)| format!("({}, {fingerprint})", quote_literal(slot)));
+        let words = [
+            ("inspected_slots", &*slots.collect::<Vec<_>>().join(", ")),
+            ("recorded_oid", &format!("{}::oid", self.recorded_oid)),
+            ("comparable", &COMPARABLE.to_string()),
+        ];
+        fill(statement!(cleanup, checkpoints), &words)
     }
 }
-
-/// The condition for unsent messages whose rows are kept, because the row may be the only complete copy.
-pub(super) const WITHHELD: &str = "outcome <> 'discarded'";
 
 /// Returns the SQL expression for a row's creation time. Returns `None` if the table has none, or stores it as a number
 /// of unknown unit.

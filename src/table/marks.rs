@@ -7,7 +7,7 @@ use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
-use crate::store::first_rows::integer_id;
+use crate::store::interval::integer_id;
 use crate::units::Lsn;
 
 /// Reads the marks of one table. All fields are SQL fragments.

@@ -6,13 +6,14 @@ use tokio_postgres::Client;
 use super::evidence::InspectedOutbox;
 use super::order;
 use super::recovery::{self, RowSelection};
+use super::unsent::UnsentKind;
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::Relation;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::store::first_rows::integer_id;
+use crate::store::interval::integer_id;
 
 /// The user's criteria. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,14 +131,13 @@ pub async fn rows(
     let words = [
         ("outbox_messages", &*name),
         ("row_id", &row_id),
-        ("row_message_id", &mapping.message_id_sql().unwrap_or_else(|| format!("{row_id}::text"))),
         ("row_key", ordering_scope.unwrap_or("0")),
         ("ordering", &order_by),
         ("chosen", &chosen),
         ("is_passed", &outbox.passes()),
         ("has_no_receipt", &outbox.has_no_receipt(client).await?),
-        ("parked_ids", outbox.parked_ids()),
-        ("discarded_ids", &outbox.unsent_ids("outcome = 'discarded'")),
+        ("is_parked", &outbox.is_unsent(&[UnsentKind::Parked])),
+        ("is_discarded", &outbox.is_discarded()),
         ("followed", if ordering_scope.is_some() { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use super::cleanup::{Cleaner, CleanupMode};
 use super::evidence::HorizonEvidence;
 use crate::postgres::query::{self, QueryError};
-use crate::store::first_rows::integer_id;
+use crate::store::interval::integer_id;
 use crate::store::receipts::BATCH_ROWS;
 
 /// Identifies a row as one transaction wrote it.
@@ -86,6 +86,13 @@ impl Cleaner {
         integer_id(&self.outbox.table, &self.outbox.mapping)
     }
 
+    /// Returns the highest id, or `None` if the table is empty or has no integer id.
+    pub async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
+        let Some(id) = self.integer_id() else { return Ok(None) };
+        let table = self.outbox.table.sql();
+        query::read(client, &table).one(&format!("SELECT max({id})::int8 FROM {table}"), &[]).await
+    }
+
     /// Like [`Cleaner::sql`], but also fills in the placeholders that identify the version of a row.
     fn sweep_sql(&self, statement: &str, words: &[(&str, &str)]) -> String {
         let (address, version, id) = match self.integer_id() {
@@ -104,9 +111,7 @@ impl Cleaner {
 
     /// Returns a query for the [`RowVersion`] of each row that the horizon covers once it has passed the row.
     pub fn versions(&self, evidence: &HorizonEvidence) -> String {
-        let words =
-            [("is_covered", evidence.covers.as_deref().unwrap_or("false")), ("exception_ids", &evidence.exceptions)];
-        self.sweep_sql(statement!(cleanup, versions), &words)
+        self.sweep_sql(statement!(cleanup, versions), &evidence.words())
     }
 
     /// Marks or deletes the covered rows of the next batch, and returns their number.
@@ -116,23 +121,16 @@ impl Cleaner {
         evidence: &HorizonEvidence,
         pass: &mut CleanupScan,
     ) -> Result<u64, QueryError> {
-        let Some(covers) = &evidence.covers else {
+        if evidence.covers.is_none() {
             pass.is_over = true;
             return Ok(0);
-        };
+        }
         let table = self.outbox.table.sql();
-        let horizon = evidence.horizon.to_string();
         let has_integer_id = self.integer_id().is_some();
         let query = query::read(client, &table);
         let scan = |scope: &str| {
             let scope = self.sweep_sql(scope, &[]);
-            let words = [
-                ("in_scope", &*scope),
-                ("is_covered", covers),
-                ("horizon", &horizon),
-                ("exception_ids", &evidence.exceptions),
-            ];
-            self.sweep_sql(statement!(cleanup, scan), &words)
+            self.sweep_sql(statement!(cleanup, scan), &[&[("in_scope", &*scope)][..], &evidence.words()].concat())
         };
         if !has_integer_id && pass.cursor_time.is_none() {
             // WITH HOLD keeps no snapshot, so vacuum continues while the batches are processed.
@@ -141,7 +139,7 @@ impl Cleaner {
             pass.cursor_time = Some(started.elapsed());
         }
         let select = match has_integer_id {
-            true => scan(&format!("row_id > {} ORDER BY row_id LIMIT {BATCH_ROWS}", pass.at)) + " ORDER BY scanned_id",
+            true => scan(&format!("row_id > {} ORDER BY outbox_messages.row_id LIMIT {BATCH_ROWS}", pass.at)),
             false => format!("FETCH {BATCH_ROWS} FROM walpost_scan"),
         };
         let rows = query.all(&select, &[]).await?.into_iter();
@@ -160,17 +158,22 @@ impl Cleaner {
                 query.batch("CLOSE walpost_scan").await?;
             }
         }
-        self.clean_rows(client, &due).await
+        self.clean_rows(client, evidence, &due).await
     }
 
-    /// Marks or deletes these rows, for which the caller must have evidence. Returns how many still existed.
-    pub async fn clean_rows(&self, client: &Client, rows: &[RowVersion]) -> Result<u64, QueryError> {
+    /// Marks or deletes those of these rows for which the evidence still holds, and returns their number.
+    pub async fn clean_rows(
+        &self,
+        client: &Client,
+        evidence: &HorizonEvidence,
+        rows: &[RowVersion],
+    ) -> Result<u64, QueryError> {
         if rows.is_empty() {
             return Ok(0);
         }
         let (ids, versions): (Vec<i64>, Vec<&str>) = rows.iter().map(|row| (row.id, &*row.written_by)).unzip();
         let table = self.outbox.table.sql();
-        let statement = self.sweep_sql(statement!(cleanup, by_version), &[]);
+        let statement = self.sweep_sql(statement!(cleanup, by_version), &evidence.words());
         query::to(client, self.mode.verb(), &table).execute(&statement, &[&ids, &versions]).await
     }
 }

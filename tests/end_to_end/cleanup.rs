@@ -3,5 +3,8 @@
 mod after_publish;
 mod combinations;
 mod evidence;
+mod identity;
+mod interval;
 mod privileges;
+mod stored_settings;
 mod unpublished_rows;

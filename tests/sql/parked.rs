@@ -14,6 +14,7 @@ fn parked_message(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool
     ParkedMessage {
         position: StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal },
         message_id: Some(format!("{key}-{commit_lsn}-{ordinal}")),
+        identity: None,
         topic: Some("orders".into()),
         key: Some(Bytes::from_static(key.as_bytes())),
         value: Some(Bytes::from_static(b"\x00\xffvalue")),
@@ -146,6 +147,7 @@ async fn a_referenced_value_is_read_from_the_outbox_or_reported_missing() {
         id_column: "message_id".into(),
         id_type_oid: 2950,
         id: id.into(),
+        key: Vec::new(),
         bytes: 10,
     };
     let other = "00000000-0000-4000-8000-000000000000";

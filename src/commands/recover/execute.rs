@@ -25,7 +25,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
 use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
-use crate::store::{definition, first_rows};
+use crate::store::{definition, interval};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
 use crate::units::Lsn;
@@ -54,7 +54,7 @@ impl Recovery<'_> {
         // Invalid settings and missing privileges must be detected before the slot is dropped.
         let mut sources = Vec::new();
         for rows in plan.tables() {
-            sources.push((rows, ValidatedTable::new(&rows.config, &rows.relation)?));
+            sources.push((rows, ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?));
             log_lock_wait("the table", rows.open(&mut reader)).await?;
         }
         let mut consistent_point = None;
@@ -108,7 +108,7 @@ impl Recovery<'_> {
         for rows in plan.tables() {
             let policy =
                 ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
-            policies.extend(policy.map(Arc::new));
+            policies.push(Arc::new(policy));
         }
         if plan.at_risk == RowsAtRisk::All || plan.publication_changed() {
             policies.iter().for_each(|policy| policy.require_receipts());
@@ -116,20 +116,19 @@ impl Recovery<'_> {
         Ok(policies)
     }
 
-    /// Removes all existing rows from the horizon's scope.
-    async fn reset_first_rows(&self, plan: &RecoveryPlan) -> CommandResult {
-        let client = &self.control;
-        let outbox = self.config.postgres.outbox();
-        let forgotten = first_rows::forget(client, outbox, None).await;
-        forgotten.map_err(|error| {
-            CommandError::from(error).with_remedy("run this command as the owner of the schema walpost")
-        })?;
+    /// Returns whether the horizon will pass rows whose records are not in Kafka. An earlier publication may have omitted
+    /// rows, and other settings produce other records.
+    fn breaks_interval(&self, plan: &RecoveryPlan) -> bool {
+        plan.publication_changed() || !self.config.differences_from_relay().is_empty()
+    }
+
+    /// Lets the horizon cover the rows that are written from now on.
+    async fn begin_intervals(&self, plan: &RecoveryPlan) {
         for rows in plan.tables() {
-            if let Err(error) = first_rows::record(client, outbox, &rows.table, &rows.mapping).await {
+            if let Err(error) = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await {
                 tracing::warn!("cleanup of {} will rely only on receipts: {}", rows.table.sql(), error.text());
             }
         }
-        Ok(())
     }
 
     /// Commits the state `recovering`.
@@ -141,10 +140,6 @@ impl Recovery<'_> {
         // with another recovery.
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
         tracing::info!("{}: publishing from the table {}", plan.reason, plan.first.table.sql());
-        // The earlier publication may have omitted rows, so no existing row can be assumed to be published.
-        if plan.publication_changed() {
-            self.reset_first_rows(plan).await?;
-        }
         let begun =
             log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
@@ -258,7 +253,14 @@ impl Recovery<'_> {
             kafka_cluster_id: self.cluster_id.as_deref(),
             fingerprint: &database.fingerprint,
         };
-        let begun = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new)).await?;
+        let finishing = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new));
+        let begun;
+        if self.breaks_interval(plan) {
+            begun = interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?;
+            self.begin_intervals(plan).await;
+        } else {
+            begun = finishing.await?;
+        }
         begun.map_or_else(|| try_again("the checkpoint was changed by another process"), Ok)
     }
 }

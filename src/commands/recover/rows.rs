@@ -17,6 +17,7 @@ use crate::table::evidence::InspectedOutbox;
 use crate::table::order;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RowSelection, RowsAtRisk};
+use crate::table::unsent::UnsentKind;
 use crate::units::counted;
 
 /// The rows of one table that are to be published.
@@ -97,9 +98,11 @@ impl Recovery<'_> {
             None => order::of_new_rows(&mapping, &columns),
         };
         let mut given_up = 0;
-        if outbox.has_unsent_messages(&self.control).await? {
+        let kinds: &[UnsentKind] =
+            if is_late { &[UnsentKind::Discarded, UnsentKind::Withheld] } else { &[UnsentKind::Discarded] };
+        if query::read(&self.control, "walpost.unsent_messages").one(&outbox.has_unsent(kinds), &[]).await? {
             let name = table.sql();
-            let was_given_up = outbox.was_given_up(!is_late);
+            let was_given_up = outbox.is_unsent(kinds);
             let count = format!("SELECT count(*) FROM {name} WHERE {condition} AND {was_given_up}");
             given_up = query::read(&self.control, &name).one::<i64>(&count, &[]).await?.unsigned_abs();
             condition = format!("{condition} AND NOT {was_given_up}");

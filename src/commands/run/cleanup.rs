@@ -230,7 +230,8 @@ impl CleanupWorker {
                     .cleanup
                     .oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
             }
-            let context = JobContext { session, outbox, metrics: &self.status.cleanup, name, is_by_day };
+            let context =
+                JobContext { session, config: &self.config, outbox, metrics: &self.status.cleanup, name, is_by_day };
             if let Some(cleaner) = &table.after_publish {
                 after_publish.run(&context, cleaner).await.map_err(outbox::with_grant_hint)?;
             }

@@ -9,30 +9,14 @@ use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::relay::continuity;
 use crate::store::backlog::{self, SlotCreationSnapshot};
-use crate::store::{checkpoint, definition, first_rows, shard_layout};
+use crate::store::definition::{self, DefinitionWriter};
+use crate::store::{checkpoint, interval};
 use crate::table::days;
 
 impl Setup<'_> {
-    /// Returns whether the recorded first row stays valid, and forgets it otherwise. Setup then records a new first row
-    /// at the end. Rows that commit in between are outside the horizon's scope, so cleanup keeps them.
-    pub(super) async fn reset_first_row(&mut self, config: &Config) -> CommandResult<bool> {
-        let outbox = &config.postgres.slot;
-        let is_used = shard_layout::read(self.client, outbox).await?.is_divided()
-            // Without the schema there is no checkpoint either.
-            || matches!(checkpoint::read(self.client, outbox).await, Ok(Some(_)));
-        if self.args.print || is_used && !self.args.accept_gap {
-            return Ok(true);
-        }
-        // Even if this run fails, no relay may treat the rows of a gap as published.
-        match first_rows::forget(self.client, outbox, None).await {
-            Err(error) if self.args.accept_gap => Err(error.into()),
-            _ => Ok(false),
-        }
-    }
-
-    /// Creates the next daily partitions, and stores the table's definition and first row. Streaming needs neither the
-    /// partitions nor the first row, so a failure to create them is only printed.
-    pub(super) async fn finish_table(&mut self, config: &Config, keeps_first_row: bool) -> CommandResult {
+    /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
+    /// neither the partitions nor the interval, so a failure to create them is only printed.
+    pub(super) async fn finish_table(&mut self, config: &Config) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
         let client = self.client;
@@ -49,15 +33,8 @@ impl Setup<'_> {
         if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
             return Ok(());
         }
-        refuse_if(definition::store(client, config, &table).await?)?;
-        let outbox = &config.postgres.slot;
-        let record = async {
-            let is_known =
-                keeps_first_row && first_rows::earlier_rows(client, outbox, &table, &mapping).await?.is_some();
-            let is_needed = !is_known && first_rows::integer_id(&table, &mapping).is_some();
-            if is_needed { first_rows::record(client, outbox, &table, &mapping).await } else { Ok(()) }
-        };
-        if let Err(error) = record.await {
+        refuse_if(definition::store(client, config, &table, DefinitionWriter::Setup).await?)?;
+        if let Err(error) = interval::begin(client, config, &table, &mapping).await {
             writeln!(out, "note: cleanup of {} will rely only on receipts: {}", table.sql(), error.text())?;
         }
         Ok(())

@@ -29,7 +29,7 @@ use crate::store::parked::{self, ParkedStore, left_behind};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
-use crate::store::{closing, first_rows};
+use crate::store::{closing, interval};
 use crate::table::recovery;
 use crate::units::counted;
 
@@ -100,7 +100,7 @@ impl Setup<'_> {
                 GapDecision::RecreateSlot => {
                     lock(client, slot, "recovered").await?;
                     // The horizons of the new shards have passed the rows of the gap, and must not cover them.
-                    first_rows::forget(client, outbox, None).await?;
+                    interval::end(client, outbox, None).await?;
                     closing::close(client, config, outbox, slot).await?;
                     writeln!(self.out, "slot {slot}: removed, because other slots have replaced it")?;
                 }
@@ -292,7 +292,9 @@ type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 /// Runs the transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
-    let mapped = columns::mapped_columns(config, table)?;
+    let mut mapped = columns::mapped_columns(config, table)?;
+    let key: Vec<String> = columns::key_columns(config, table).into_iter().filter(|it| !mapped.contains(it)).collect();
+    mapped.extend(key);
     let mut has_list = false;
     for (shard, _) in filters {
         let publication = catalog::publication(client, version, &shard.publication, Some(table)).await?;

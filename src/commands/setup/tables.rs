@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::names::TableName;
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::steps::FingerprintUpdate;
-use crate::store::{checkpoint, first_rows};
+use crate::store::{checkpoint, interval};
 use crate::units::counted;
 
 /// A table cannot be added while a relay streams, because the relay would mistake its rows for those of the first
@@ -91,13 +91,12 @@ impl Setup<'_> {
                 let current = checkpoint::read(self.client, &postgres.slot).await.ok().flatten();
                 let follow = current.as_ref().map(|it| following(it, &postgres.publication, first, database.version));
                 if is_new {
-                    // If the table was published earlier, its recorded first row says nothing about the rows since
-                    // then.
-                    first_rows::forget(self.client, &postgres.slot, Some(table.oid)).await?;
+                    // If the table was published earlier, its interval says nothing about the rows since then.
+                    interval::end(self.client, &postgres.slot, Some(table.oid)).await?;
                 }
                 self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: true, ..follow })).await?;
                 if is_new {
-                    self.finish_table(config, false).await?;
+                    self.finish_table(config).await?;
                 }
                 // For a new slot, the caller does this with the slot's own snapshot.
                 if is_new && of_first.slot.is_some() {

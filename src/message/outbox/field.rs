@@ -58,7 +58,7 @@ impl Field {
         Field::ALL.into_iter().find(|field| field.name() == name)
     }
 
-    pub(super) fn configured(self, columns: &Columns) -> &[String] {
+    pub(crate) fn configured(self, columns: &Columns) -> &[String] {
         match self {
             Field::Id => &columns.id,
             Field::MessageId => &columns.message_id,

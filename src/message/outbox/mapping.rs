@@ -37,6 +37,7 @@ pub struct Mapping {
     /// Whether each header value is base64, rather than the JSON as a whole.
     headers_are_base64: bool,
     described: TableDescription,
+    validates_json: bool,
 }
 
 /// The origin of a relation's description.
@@ -77,6 +78,7 @@ impl Mapping {
             mark: None,
             headers_are_base64: false,
             described: columns.described.clone(),
+            validates_json: columns.stored.validates_json,
         };
         for field in Field::ALL {
             let names = field.preset_names(mapping.preset);
@@ -97,7 +99,7 @@ impl Mapping {
                     None => names.iter().find_map(|name| FieldReader::column(relation, name)),
                 };
             }
-            mapping.found[field as usize] = found;
+            mapping.found[field as usize] = found.map(|found| mapping.with_server(found));
         }
         if let Some(headers) = &mut mapping.found[Field::Headers as usize] {
             mapping.headers_are_base64 = headers.take_base64();
@@ -216,7 +218,7 @@ impl Mapping {
         &self.lacking
     }
 
-    /// Returns the id of a row that cannot become a message. Cleanup recognizes a parked row by it.
+    /// Returns the id of a row that cannot become a message.
     pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
         let mapping = Mapping::resolve_rows(&row.relation, columns, None, RelationSource::Wal).ok()?;
         mapping.message_id(row).ok()?
@@ -236,7 +238,13 @@ impl Mapping {
             filtered.add_filters(&filters);
             return Ok(Some(filtered));
         }
-        FieldReader::named(relation, text)
+        Ok(FieldReader::named(relation, text)?.map(|found| self.with_server(found)))
+    }
+
+    /// Adapts the SQL of a reader to the server's version.
+    pub(crate) fn with_server(&self, mut reader: FieldReader) -> FieldReader {
+        reader.set_validates_json(self.validates_json);
+        reader
     }
 
     /// Returns the catalog's description of a column, or `None` if the column had another type when these rows were

@@ -15,6 +15,9 @@ use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::sql::fill;
 
+/// Before Postgres 16, SQL can only check that a text begins and ends like an object or an array.
+const LOOKS_LIKE_JSON: &str = "~ '^[[:space:]]*([{].*[}]|[[].*[]])[[:space:]]*$'";
+
 /// A column expression that was resolved against one relation, and that reads one value from each of its rows.
 #[derive(Clone, Debug, Default)]
 pub struct FieldReader {
@@ -29,6 +32,8 @@ pub struct FieldReader {
     /// The next column that the setting lists. It is read if this one is NULL, as it is in rows from before the column
     /// was added.
     fallback: Option<Box<FieldReader>>,
+    /// Whether the server has the predicate `IS JSON`.
+    validates_json: bool,
 }
 
 impl FieldReader {
@@ -71,6 +76,12 @@ impl FieldReader {
         self.fallback.iter_mut().for_each(|fallback| fallback.add_filters(filters));
     }
 
+    /// Tells this reader and its fallbacks whether their SQL may use the predicate `IS JSON`.
+    pub(super) fn set_validates_json(&mut self, validates_json: bool) {
+        self.validates_json = validates_json;
+        self.fallback.iter_mut().for_each(|fallback| fallback.set_validates_json(validates_json));
+    }
+
     /// Removes a final `|base64` from this reader and its fallbacks. Returns whether this reader had it.
     pub(super) fn take_base64(&mut self) -> bool {
         let had_it = self.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
@@ -107,11 +118,14 @@ impl FieldReader {
         self.index
     }
 
-    /// Returns the equivalent SQL expression. There is none for the whole row or for filters.
+    /// Returns the equivalent SQL expression, which is NULL if the column is not JSON. There is none for the whole row
+    /// or for filters.
     pub fn sql(&self) -> Option<String> {
         self.index.filter(|_| self.filters.is_empty())?;
         let name = quote_ident(&self.column);
-        let json = if self.is_bytea { format!("convert_from({name}, 'UTF8')::json") } else { format!("{name}::json") };
+        let document = if self.is_bytea { format!("convert_from({name}, 'UTF8')") } else { format!("{name}::text") };
+        let is_json = if self.validates_json { "IS JSON" } else { LOOKS_LIKE_JSON };
+        let json = fill(statement!(cleanup, json), &[("document", &document), ("is_json", is_json)]);
         Some(match self.path.as_slice() {
             [] => name,
             [parent @ .., PathStep::Like(names)] => {
@@ -252,7 +266,11 @@ mod tests {
         let reader = FieldReader::named(&relation, "body.a").unwrap().unwrap();
         let value = format!("\\x{}", hex::encode(r#"{"a": "b"}"#));
         assert_eq!(reader.read(&row(&relation, &[("body", value.as_bytes())])), Ok(Some("b".into())));
-        assert_eq!(reader.sql().unwrap(), "(convert_from(body, 'UTF8')::json->>'a')");
+        let sql = reader.sql().unwrap();
+        assert!(
+            sql.contains("regexp_replace(convert_from(body, 'UTF8'),") && sql.ends_with("::json END)->>'a')"),
+            "{sql}"
+        );
         assert!(reader.read(&row(&relation, &[("body", b"{}")])).unwrap_err().contains("bytea_output"));
     }
 

@@ -9,7 +9,7 @@ use crate::catalog::{self, RelationKind, TableFacts};
 use crate::config::{AfterPublish, Config};
 use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
-use crate::store::first_rows;
+use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess};
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
@@ -81,7 +81,7 @@ impl WatchedTable {
     }
 
     async fn check_partitions(&mut self, client: &Client, outbox: &str) -> Result<(), QueryError> {
-        let statement = first_rows::attached_partitions(outbox, self.facts.oid);
+        let statement = interval::attached_partitions(outbox, self.facts.oid);
         let attached: Vec<u32> = query::read(client, "the partitions").all(&statement, &[]).await?;
         if self.attached.as_ref().is_some_and(|known| attached.iter().any(|oid| !known.contains(oid))) {
             tracing::warn!(

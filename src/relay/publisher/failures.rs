@@ -81,8 +81,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RowSource::Table(origin) => self.router.fallback_record_from_table(row, message.as_ref(), origin),
                 };
                 let ticket = self.ticket(row, position);
-                self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::DeadLetter);
+                let identity = self.receipts.withdraw(ticket);
+                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
                 self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
                 self.observer.dead_lettered();
             }
@@ -93,7 +93,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     row = row_json(row),
                     "skipped a row that cannot be published, because on_poison is \"skip\": {description}: {poison}"
                 );
-                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::Skipped);
+                let identity = self.receipts.identity(row);
+                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
                 self.observer.skipped();
             }
             (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
@@ -132,8 +133,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 );
                 self.observer.withdrawn(&record.topic);
                 self.observer.dead_lettered();
-                self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::DeadLetter);
+                let identity = self.receipts.withdraw(ticket);
+                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
                 self.sink.replace(ticket, dead_letter::of(self.config, record, reason, error));
             }
             OnPoison::Skip => {
@@ -143,8 +144,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     record = record.to_json(),
                     "skipped a message that Kafka refuses, because on_poison is \"skip\": {description}: {error}"
                 );
+                let identity = self.receipts.withdraw(ticket);
                 self.abandon(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::Skipped);
+                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
                 self.observer.withdrawn(&record.topic);
                 self.observer.skipped();
                 self.rows_settled = true;

@@ -25,7 +25,7 @@ use crate::units::Lsn;
 const ROUTE: &str = "route";
 
 impl<O: PublishObserver> Publisher<'_, O> {
-    fn park(&mut self, ticket: Ticket, message: ParkedMessage) {
+    fn park(&mut self, ticket: Ticket, mut message: ParkedMessage) {
         if let ParkingCause::Parked { reason, error } = &message.state {
             tracing::error!(
                 reason,
@@ -40,7 +40,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let StreamPosition { commit_lsn, ordinal } = message.position;
         let slot = &self.config.postgres.slot;
         let id = message.message_id.as_deref().unwrap_or_default();
-        self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
+        let key = self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
+        message.identity = key.map(|key| key.identity());
         self.retries.on_parked();
         self.parking.add(ticket, message);
     }
@@ -53,8 +54,17 @@ impl<O: PublishObserver> Publisher<'_, O> {
         // A message without an id gets a generated one when it is parked, which changes its hash if it has no key.
         let follows_key =
             partition_hash == by_key && (message_id.is_some() || key.as_ref().is_some_and(|key| !key.is_empty()));
-        let mut message =
-            ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
+        let mut message = ParkedMessage {
+            position,
+            message_id,
+            identity: None,
+            topic: Some(topic),
+            key,
+            value,
+            headers,
+            row: None,
+            state,
+        };
         let bytes = message.value.as_ref().map_or(0, Bytes::len);
         let source = self.source_rows.remove(&ticket).and_then(|row| SourceRow::of(row, message.value.as_ref()));
         let partition_hash = (!follows_key || timestamp.is_some() || source.is_some()).then_some(partition_hash);
@@ -106,10 +116,20 @@ impl<O: PublishObserver> Publisher<'_, O> {
         description: &str,
     ) {
         let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
-        let locator = mapping.and_then(|mapping| IdColumnAndValue::of(row, mapping));
+        let locator = mapping.and_then(|mapping| IdColumnAndValue::of(row, mapping, self.receipts.key_positions(row)));
         let json = self.row_json(row, locator.as_ref());
         let headers = Vec::new();
-        let message = ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(json), state };
+        let message = ParkedMessage {
+            position,
+            message_id,
+            identity: None,
+            topic,
+            key,
+            value: None,
+            headers,
+            row: Some(json),
+            state,
+        };
         match self.reserve(row, position, message.bytes()) {
             Some(ticket) => self.park(ticket, message),
             None => self.stop_full(description),

@@ -152,7 +152,8 @@ async fn receipt_policies(
     for table in &section.tables {
         let config = config.of_table(&table.facts.schema, &table.facts.name);
         let policy = ReceiptPolicy::read(client, &config, &table.facts, table.row_filter.as_deref()).await?;
-        policies.extend(policy.inspect(ReceiptPolicy::require_receipts).map(Arc::new));
+        policy.require_receipts();
+        policies.push(Arc::new(policy));
     }
     Ok(policies)
 }

@@ -12,8 +12,9 @@ use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::store::backlog::{self, SlotCreationSnapshot};
+use crate::store::definition::{self, DefinitionWriter};
+use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
-use crate::store::{definition, first_rows};
 
 impl SessionStarter {
     /// Logs the warnings about each table. `publication` describes the publication as it relates to the first table.
@@ -65,15 +66,15 @@ impl SessionStarter {
             return Ok(());
         }
         for (config, table) in self.config.tables().iter().zip(tables) {
-            definition::store(client, config, table)
+            definition::store(client, config, table, DefinitionWriter::Relay)
                 .await?
                 .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
             let (None, Ok(mapping)) = (&inspection.checkpoint, columns::mapping(config, table)) else { continue };
             let outbox = config.postgres.outbox();
             let slot = &config.postgres.slot;
-            first_rows::forget(client, outbox, Some(table.oid)).await?;
+            interval::end(client, outbox, Some(table.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
-            let _ = first_rows::record(client, outbox, table, &mapping).await;
+            let _ = interval::begin(client, config, table, &mapping).await;
             if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, slot).await? {
                 backlog::note(client, slot, table.oid, &rows).await?;
             }
@@ -110,7 +111,7 @@ impl SessionStarter {
                 let publication =
                     catalog::publication(client, version, &config.postgres.publication, Some(table)).await?;
                 let row_filter = publication.as_ref().and_then(PublicationFacts::row_filter);
-                policies.extend(ReceiptPolicy::read(client, config, table, row_filter).await?.map(Arc::new));
+                policies.push(Arc::new(ReceiptPolicy::read(client, config, table, row_filter).await?));
             }
         } else if self.warned.insert(StartWarning::NoReceipts) {
             tracing::warn!(

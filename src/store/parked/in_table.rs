@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use super::ActionableMessage;
-use crate::names::quote_ident;
+use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
 use crate::sql::fill;
@@ -102,25 +102,37 @@ fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>
 /// Reads one value. The outer error concerns the connection or the server, and the inner error concerns only this
 /// value.
 async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Bytes, String>, QueryError> {
-    let ValueReference { schema, table, column, type_oid, id_column, id_type_oid, id, bytes } = reference;
-    let named = format!("{schema}.{table} with {id_column} = {id}");
-    let oid = i64::from(*id_type_oid);
+    let ValueReference { schema, table, column, type_oid, id_column, id_type_oid, id, key, bytes } = reference;
+    let by_id = [(id_column.clone(), *id_type_oid, id.clone())];
+    let key = if key.is_empty() { &by_id } else { key.as_slice() };
+    let values: Vec<String> = key.iter().map(|(name, _, text)| format!("{name} = {text}")).collect();
+    let named = format!("{schema}.{table} with {}", values.join(" and "));
     let outbox = query::read(client, "the value of a parked message");
-    let Some(id_type) = outbox.first::<Option<String>>(statement!(parked, type_name), &[&oid]).await?.flatten() else {
-        return Ok(Err(format!("the type of the id column no longer exists, so the row in {named} cannot be read")));
-    };
+    let mut conditions = Vec::new();
+    for (name, oid, text) in key {
+        let oid = i64::from(*oid);
+        let Some(id_type) = outbox.first::<Option<String>>(statement!(parked, type_name), &[&oid]).await?.flatten()
+        else {
+            return Ok(Err(format!(
+                "the type of the id column no longer exists, so the row in {named} cannot be read"
+            )));
+        };
+        conditions.push(format!("{} = {}::text::{id_type}", quote_ident(name), quote_literal(text)));
+    }
     let column = quote_ident(column);
     let value = match *type_oid {
         BYTEA_OID => column,
         _ => fill(statement!(parked, text), &[("payload", &column)]),
     };
     let table = format!("{}.{}", quote_ident(schema), quote_ident(table));
-    let id_column = quote_ident(id_column);
-    let words =
-        [("value", value.as_str()), ("outbox_messages", &table), ("message_id", &id_column), ("id_type", &id_type)];
+    let words = [("value", value.as_str()), ("outbox_messages", &table), ("is_row", &conditions.join(" AND "))];
     let select = fill(statement!(parked, value), &words);
-    Ok(match timeout(READ_WITHIN, outbox.first::<Option<Vec<u8>>>(&select, &[id])).await {
-        Ok(Ok(value)) => value.flatten().map(Bytes::from).ok_or_else(|| {
+    Ok(match timeout(READ_WITHIN, outbox.all::<Option<Vec<u8>>>(&select, &[])).await {
+        Ok(Ok(rows)) if rows.len() > 1 => Err(format!(
+            "its value was left in the outbox because it is large, and there are several rows in {named}: give the \
+             other rows another value in that column"
+        )),
+        Ok(Ok(mut rows)) => rows.pop().flatten().map(Bytes::from).ok_or_else(|| {
             format!("its value was left in the outbox because it is large, and the row in {named} no longer exists")
         }),
         // The table or the column was dropped, or the role may not read it.

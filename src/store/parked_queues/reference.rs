@@ -24,23 +24,34 @@ pub struct ValueReference {
     pub id_type_oid: u32,
     /// The row's id, as text.
     pub id: String,
+    /// The name, the type's OID and the text of each column of the row's identity. Earlier releases use only the id,
+    /// which several rows may share.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key: Vec<(String, u32, String)>,
     /// The size of the value.
     pub bytes: usize,
 }
 
-/// The id column and its value, which together identify a row.
+/// The columns and values by which a row is found again.
 #[derive(Clone, Debug)]
 pub struct IdColumnAndValue {
     id_column: usize,
     id: String,
+    key: Vec<(String, u32, String)>,
 }
 
 impl IdColumnAndValue {
-    /// Uses the message id, or else the row's id. Returns `None` if neither is a column with a value.
-    pub fn of(row: &Row, mapping: &Mapping) -> Option<IdColumnAndValue> {
+    /// The id is the message id, or else the row's id. Returns `None` if neither is a column with a value. `key` has the
+    /// positions of the row's identity.
+    pub fn of(row: &Row, mapping: &Mapping, key: &[usize]) -> Option<IdColumnAndValue> {
+        let text = |index: usize| String::from_utf8(row.text(index)?.into()).ok();
+        let of_key = |index: &usize| {
+            let column = row.relation.columns.get(*index)?;
+            Some((column.name.clone(), column.type_oid, text(*index)?))
+        };
+        let key = key.iter().map(of_key).collect::<Option<Vec<_>>>().unwrap_or_default();
         let mut columns = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.column(field));
-        let locator =
-            |id_column| Some(IdColumnAndValue { id_column, id: String::from_utf8(row.text(id_column)?.into()).ok()? });
+        let locator = |id_column| Some(IdColumnAndValue { id_column, id: text(id_column)?, key: key.clone() });
         columns.find_map(locator).filter(|_| row.relation.oid != MESSAGES_OID)
     }
 
@@ -55,6 +66,7 @@ impl IdColumnAndValue {
             id_column: of_id.name.clone(),
             id_type_oid: of_id.type_oid,
             id: self.id.clone(),
+            key: self.key.clone(),
             bytes,
         })
     }
@@ -72,11 +84,11 @@ pub enum LargeRowReference {
 impl LargeRowReference {
     /// Returns `None` if the row is small enough to be copied, or cannot be found again.
     #[inline]
-    pub fn of(row: &Row, mapping: &Mapping, config: &Config) -> Option<LargeRowReference> {
+    pub fn of(row: &Row, mapping: &Mapping, key: &[usize], config: &Config) -> Option<LargeRowReference> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
-        let locator = IdColumnAndValue::of(row, mapping)?;
+        let locator = IdColumnAndValue::of(row, mapping, key)?;
         // A framed or converted value differs from the contents of the column.
         let table = config.additional_table(&row.relation.schema, &row.relation.name);
         let converter = table.map_or(config.connect.value, |table| table.connect.value);
@@ -133,14 +145,14 @@ mod tests {
     #[test]
     fn a_large_column_stays_in_the_table_and_the_small_ones_are_kept() {
         let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, Some("m"), "payload");
-        let json = row_to_json(&row, IdColumnAndValue::of(&row, &mapping).as_ref());
+        let json = row_to_json(&row, IdColumnAndValue::of(&row, &mapping, &[0]).as_ref());
         assert!(json.len() < 1_000, "{} bytes", json.len());
         let columns: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!((columns[0][2].as_str(), columns[2][2].as_str()), (Some("7"), Some("k")));
         let reference = from_json(&columns[3][2]).unwrap();
         assert_eq!((&*reference.column, &*reference.id_column, &*reference.id), ("payload", "message_id", "m"));
         assert_eq!(reference.bytes, KEPT_BYTES_MAX + 1);
-        let large = LargeRowReference::of(&row, &mapping, &Config::default());
+        let large = LargeRowReference::of(&row, &mapping, &[0], &Config::default());
         assert!(matches!(large, Some(LargeRowReference::Payload(payload)) if payload == reference));
         assert!(Row::from_json(&json).is_none(), "it cannot be made again before the value is read");
     }
@@ -150,7 +162,7 @@ mod tests {
         for payload in ["*", "payload->>'v'"] {
             let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, None, payload);
             let Some(LargeRowReference::Computed(_, locator)) =
-                LargeRowReference::of(&row, &mapping, &Config::default())
+                LargeRowReference::of(&row, &mapping, &[0], &Config::default())
             else {
                 panic!("{payload}")
             };
@@ -161,7 +173,7 @@ mod tests {
     #[test]
     fn a_small_or_unreferenceable_value_is_stored_in_full() {
         let (small, mapping) = outbox_row(KEPT_BYTES_MAX, Some("m"), "payload");
-        assert_eq!(row_to_json(&small, IdColumnAndValue::of(&small, &mapping).as_ref()), small.to_json());
+        assert_eq!(row_to_json(&small, IdColumnAndValue::of(&small, &mapping, &[0]).as_ref()), small.to_json());
         let (large, _) = outbox_row(KEPT_BYTES_MAX + 1, Some("m"), "payload");
         assert_eq!(row_to_json(&large, None).len(), large.to_json().len());
         for odd in ["{}", "[]", "null", r#"{"in_table": {}}"#, r#"{"in_table": 1}"#] {

@@ -6,8 +6,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalog::ColumnFacts;
 use crate::commands::CommandResult;
+use crate::config::Config;
 use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
+use crate::store::definition;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
@@ -29,6 +31,7 @@ const ROTATING_BATCHES: u32 = 10;
 /// The session, table and metrics that a cleanup job uses.
 pub(super) struct JobContext<'a> {
     pub session: &'a SqlSession,
+    pub config: &'a Config,
     pub outbox: &'a InspectedOutbox,
     pub metrics: &'a CleanupMetrics,
     /// The table's name in the settings.
@@ -74,7 +77,7 @@ fn after_sweep(started: Instant) -> Instant {
 ///
 /// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings,
 /// are swept until the horizon has passed the start of this job, and again when a message that was parked by then is
-/// resolved. The job starts over when a column changes, because the receipts of that moment may no longer match their
+/// resolved. The last id is then stored, and the next process sweeps only later rows. The job starts over when a column changes, because the receipts of that moment may no longer match their
 /// rows.
 #[derive(Default)]
 pub(super) struct AfterPublishJob {
@@ -86,23 +89,38 @@ pub(super) struct AfterPublishJob {
     /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
     parked: (i64, i64),
     columns: Vec<ColumnFacts>,
+    /// The id after which the sweeps begin, if an earlier process has stored one.
+    stored_id: Option<i64>,
+    /// The highest id at the first pass. It is `None` once it has been stored.
+    last_id: Option<i64>,
 }
 
 impl AfterPublishJob {
     pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult {
         let JobContext { session, outbox, .. } = *context;
         if self.columns != outbox.table.columns {
-            *self = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
+            let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
+            if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
+                job.last_id = cleaner.last_id(session).await?;
+                if self.columns.is_empty() {
+                    job.stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
+                }
+            }
+            *self = job;
         }
         let evidence = context.evidence().await?;
         let mut pass = ReceiptScan::default();
         while !pass.is_over() {
             context.on_changed(cleaner.mode, pass.step(session, outbox, Some(cleaner)).await?).await;
         }
-        if evidence.covers.is_some() && self.needs_sweep(context, evidence.horizon).await? {
+        if evidence.covers.is_some() && self.needs_sweep(context, evidence.progress).await? {
             let started = Instant::now();
-            context.sweep(cleaner, &evidence, i64::MIN).await?;
-            (self.swept_to, self.sweep_at) = (evidence.horizon, Some(after_sweep(started)));
+            context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
+            (self.swept_to, self.sweep_at) = (evidence.progress, Some(after_sweep(started)));
+            let is_complete = self.parked.1 == 0 && self.sweeps_until.is_some_and(|until| self.swept_to >= until);
+            if let Some(id) = self.last_id.take_if(|_| is_complete) {
+                definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+            }
         }
         if cleaner.mode != CleanupMode::Mark {
             context.metrics.pruned(context.name);

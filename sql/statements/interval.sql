@@ -1,14 +1,31 @@
 -- name: read
--- $1 outbox, $2 the table's oid.
-SELECT row_id FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
+-- If the schema of an earlier release lacks the column id_column, the name refers to the NULL on the left.
+SELECT stored.* FROM (SELECT NULL::int2 AS id_column) absent, LATERAL (
+    SELECT f.row_id AS first_id, id_column::int4 FROM walpost.first_rows f
+    WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid) stored
+
+-- name: contains
+-- A condition on a row of the outbox. It is not true if the interval has ended, or now refers to another column.
+row_id >= (SELECT first_id FROM (read) stored
+           WHERE stored.id_column IS NULL OR stored.id_column = (
+               SELECT attnum FROM pg_attribute WHERE attrelid = outbox_oid AND attname = id_name))
+
+-- name: contains_all
+EXISTS (SELECT FROM (read) stored WHERE first_id = 0)
 
 -- name: set
--- $1 outbox, $2 the table's oid, $3 the row's id.
-INSERT INTO walpost.first_rows (outbox, table_oid, row_id) VALUES ($1::text, $2::oid, $3::int8)
+INSERT INTO walpost.first_rows (outbox, table_oid, row_id) VALUES (outbox_name, outbox_oid, first_id)
 ON CONFLICT (outbox, table_oid) DO UPDATE SET row_id = excluded.row_id
 
--- name: forget
+-- name: set_column
+UPDATE walpost.first_rows SET id_column = id_number WHERE outbox = outbox_name AND table_oid = outbox_oid
+
+-- name: exists
 -- $1 outbox, $2 the table's oid (null: all of them).
+SELECT EXISTS (SELECT FROM walpost.first_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid))
+
+-- name: end
+-- The same parameters as `exists`.
 DELETE FROM walpost.first_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid)
 
 -- name: attached
@@ -50,5 +67,5 @@ EXISTS (SELECT FROM (SELECT key_hash) own (hash), walpost.earlier_rows list
             AND own.hash = ANY (list.hashes))
 
 -- name: forget_list
--- The same parameters as `forget`.
+-- The same parameters as `exists`.
 DELETE FROM walpost.earlier_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid)

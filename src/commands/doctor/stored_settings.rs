@@ -1,0 +1,28 @@
+//! Completes the settings of `doctor` with those that the relay has stored, and reports how they differ.
+
+use super::CheckResult;
+use crate::commands::connect;
+use crate::config::Config;
+use crate::store::definition;
+
+const NAME: &str = "settings.stored";
+
+/// Returns the settings unchanged if the database is unavailable, which the other checks report.
+pub(super) async fn complete(config: &Config) -> Config {
+    let completed = async {
+        let (_, session) = connect::postgres(config, "walpost doctor").await.ok()?;
+        definition::complete(&session, config).await.ok()
+    };
+    completed.await.unwrap_or_else(|| config.clone())
+}
+
+pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
+    let Some(comparison) = &config.record_settings.comparison else { return Vec::new() };
+    let taken = comparison.taken.join(", ");
+    let taken = (!taken.is_empty()).then(|| CheckResult::ok(NAME, format!("using the relay's settings for {taken}")));
+    let differences = comparison.differences.iter().map(|difference| {
+        let why = "a relay with these settings publishes other records than the last one did";
+        CheckResult::warn(NAME, difference.to_string(), why, "if the change is intended, restart the relay with it")
+    });
+    taken.into_iter().chain(differences).collect()
+}

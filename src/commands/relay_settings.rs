@@ -1,0 +1,42 @@
+//! Tells the operator how a command's settings relate to those that the relay has stored.
+
+use std::io::Write as _;
+
+use super::{CommandError, CommandResult, Console, exit};
+use crate::config::Config;
+use crate::postgres::Client;
+use crate::store::definition;
+
+/// The consequence of different settings for a command that publishes rows.
+pub(super) const NO_EVIDENCE: &str = "the records will differ from the relay's, so cleanup will keep their rows";
+
+/// Returns the settings of a command that publishes or deletes rows, completed with the stored definition. Prints each
+/// given value that differs from the relay's, and then the `consequence`.
+pub(super) async fn follow(
+    client: &Client,
+    config: &Config,
+    consequence: &str,
+    is_json: bool,
+    console: &mut Console<'_>,
+) -> CommandResult<Config> {
+    let config = definition::apply(client, config).await?;
+    let comparison = config.record_settings.comparison.clone().unwrap_or_default();
+    if !comparison.unknown.is_empty() {
+        let keys = comparison.unknown.join(", ");
+        return Err(CommandError::new(
+            exit::CONFIGURATION,
+            format!("the relay's settings include {keys}, which an earlier release of walpost did not store"),
+            "run this command with the relay's configuration, or start a relay of this release first",
+        ));
+    }
+    if !comparison.taken.is_empty() {
+        tracing::info!("using the relay's stored settings for {}", comparison.taken.join(", "));
+    }
+    if !comparison.differences.is_empty() {
+        console.dialog(is_json, |console| {
+            comparison.differences.iter().try_for_each(|difference| writeln!(console, "warning: {difference}"))?;
+            writeln!(console, "warning: {consequence}; omit these settings to use the relay's")
+        })?;
+    }
+    Ok(config)
+}

@@ -1,0 +1,262 @@
+//! Defines the settings that decide a row's record and its destination, in the form in which the relay stores them.
+//!
+//! A command takes from the stored settings each one that it was not given, so that it produces the relay's records in
+//! any shell. The relay itself never does, because a setting could then not be removed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::accept::RawValue;
+use super::settings::{self, SETTINGS, Setting};
+use super::{Config, EffectiveSetting, SettingSource, TableConfig, defaults, tables};
+use crate::names::TableName;
+
+/// The settings that decide a record or its destination, as keys or prefixes of keys.
+const DECIDING: [&str; 6] = ["preset", "route.topic", "route.partitioner", "columns.", "headers.", "connect."];
+/// These are stored too, but a command that is given another value still produces the relay's records.
+const ACCOMPANYING: [&str; 5] = ["name", "postgres.publication", "on_null_", "after_publish", "topics."];
+
+fn is_among(keys: &[&str], key: &str) -> bool {
+    keys.iter().any(|own| key == *own || own.ends_with(['.', '_']) && key.starts_with(own))
+}
+
+type ValuesByKey = BTreeMap<String, Value>;
+
+/// The values that were given for the stored settings. A setting that has its default is absent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordSettings {
+    values: ValuesByKey,
+    /// The additional tables, each with the values in its own section.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<(String, ValuesByKey)>,
+}
+
+/// How a process treats the stored settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StoredSettingsUse {
+    /// The relay uses only its own settings, and stores them.
+    #[default]
+    Replace,
+    /// `setup`, `doctor` and `tail` complete their settings with those of a relay, but not with those of an earlier
+    /// `setup`, which the user may be correcting.
+    Prepare,
+    /// The other commands complete their settings with whatever is stored.
+    Follow,
+}
+
+/// A process's own settings for records, and their relation to the stored ones.
+#[derive(Clone, Debug, Default)]
+pub struct RecordSettingsState {
+    pub own: RecordSettings,
+    pub stored_use: StoredSettingsUse,
+    /// Whether `postgres.table` was given.
+    pub names_table: bool,
+    /// `None` until the stored settings have been read.
+    pub comparison: Option<SettingsComparison>,
+}
+
+/// How the given settings differ from the stored ones.
+#[derive(Clone, Debug, Default)]
+pub struct SettingsComparison {
+    /// The keys whose values were taken from the stored settings.
+    pub taken: Vec<String>,
+    pub differences: Vec<SettingDifference>,
+    /// The keys that an earlier release was given but did not store, and that this process lacks.
+    pub unknown: Vec<String>,
+}
+
+/// A given value with which the relay's records would be different.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettingDifference {
+    /// The additional table to which the value applies.
+    pub table: Option<String>,
+    pub key: String,
+    pub given: Value,
+    /// `None` if the setting is not set for the relay.
+    pub stored: Option<Value>,
+}
+
+impl fmt::Display for SettingDifference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SettingDifference { table, key, given, stored } = self;
+        let stored = stored.as_ref().map_or_else(|| "not set".to_owned(), Value::to_string);
+        write!(f, "{} is {given} here, but {stored} for the relay", full_key(table.as_deref(), key))
+    }
+}
+
+fn full_key(table: Option<&str>, key: &str) -> String {
+    table.map_or_else(|| key.to_owned(), |table| format!("{}.{key}", tables::section(table)))
+}
+
+fn is_same_table(one: &str, other: &str) -> bool {
+    TableName::parse(one).ok() == TableName::parse(other).ok()
+}
+
+impl RecordSettingsState {
+    /// Collects the values that `config` was loaded from.
+    pub(super) fn of(config: &Config, sources: &[EffectiveSetting]) -> RecordSettingsState {
+        let given = || sources.iter().filter(|setting| !matches!(setting.source, SettingSource::Default));
+        let values = |prefix: &str, topic: &str| {
+            let value = |setting: &EffectiveSetting| {
+                let key = setting.key.strip_prefix(prefix)?;
+                // The variables in the topic are resolved.
+                let value =
+                    if key == "route.topic" { topic.into() } else { serde_json::json!(setting.value.as_ref()?) };
+                (is_among(&DECIDING, key) || is_among(&ACCOMPANYING, key)).then(|| (key.to_owned(), value))
+            };
+            given().filter_map(value).collect::<ValuesByKey>()
+        };
+        let of_table = |table: &TableConfig| {
+            let mut own = values(&full_key(Some(&table.name), ""), &table.topic);
+            own.retain(|key, _| key != "route.topic" || table.topic != config.route.topic);
+            (table.name.clone(), own)
+        };
+        let tables = config.additional_tables.iter().map(of_table).collect();
+        RecordSettingsState {
+            own: RecordSettings { values: values("", &config.route.topic), tables },
+            names_table: given().any(|setting| setting.key == "postgres.table"),
+            ..RecordSettingsState::default()
+        }
+    }
+}
+
+impl RecordSettings {
+    /// Returns whether no value decides a record.
+    pub fn is_default(&self) -> bool {
+        self.tables.is_empty() && !self.values.keys().any(|key| is_among(&DECIDING, key))
+    }
+
+    /// Leaves a setting out.
+    pub fn remove(&mut self, key: &str) {
+        self.values.remove(key);
+    }
+
+    fn of_table(&self, name: &str) -> Option<&ValuesByKey> {
+        self.tables.iter().find(|(own, _)| is_same_table(own, name)).map(|(_, values)| values)
+    }
+}
+
+/// Applies values in the order of the table of settings, in which a profile precedes the names that it sets.
+fn apply(values: &ValuesByKey, config: &mut Config) -> Result<(), String> {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    for (setting, value) in SETTINGS.iter().filter_map(|setting| Some((setting, values.get(setting.key)?))) {
+        let raw = match value {
+            Value::Array(items) => RawValue::List(items.iter().map(text).collect()),
+            Value::Object(map) => RawValue::Map(map.iter().map(|(name, value)| (name.clone(), text(value))).collect()),
+            value => RawValue::Text(text(value)),
+        };
+        setting.accept(config, &raw).map_err(|problem| format!("{} {problem}", setting.key))?;
+    }
+    Ok(())
+}
+
+impl Config {
+    /// Returns these settings, completed with the stored ones. The error describes an invalid stored value.
+    pub fn completed_with(&self, stored: &RecordSettings) -> Result<Config, String> {
+        let own = &self.record_settings.own;
+        let mut relay = Config::default();
+        apply(&stored.values, &mut relay)?;
+        let mut comparison = SettingsComparison::default();
+        let mut merge = |table: Option<&str>, given: Option<&ValuesByKey>, kept: Option<&ValuesByKey>| {
+            let [given, mut merged] = [given, kept].map(|values| values.cloned().unwrap_or_default());
+            comparison
+                .taken
+                .extend(merged.keys().filter(|key| !given.contains_key(*key)).map(|key| full_key(table, key)));
+            for (key, given) in given {
+                let default = |setting: &Setting| Some(serde_json::json!(defaults::default_value(setting, &relay)?));
+                let value = merged.insert(key.clone(), given.clone()).or_else(|| stored.values.get(&key).cloned());
+                let stored = value.or_else(|| settings::find(&key).and_then(default));
+                let is_unset = stored.is_none() && [serde_json::json!([]), serde_json::json!({})].contains(&given);
+                // A table that the relay does not know has no records to differ from.
+                if is_among(&DECIDING, &key) && kept.is_some() && !is_unset && stored.as_ref() != Some(&given) {
+                    comparison.differences.push(SettingDifference {
+                        table: table.map(str::to_owned),
+                        key,
+                        given,
+                        stored,
+                    });
+                }
+            }
+            merged
+        };
+        let mut merged =
+            RecordSettings { values: merge(None, Some(&own.values), Some(&stored.values)), tables: Vec::new() };
+        let mut config = self.clone();
+        let Config { columns, headers, connect, .. } = Config::default();
+        (config.columns, config.headers, config.connect) = (columns, headers, connect);
+        config.additional_tables.clear();
+        apply(&merged.values, &mut config)?;
+
+        let mut tables = Vec::new();
+        let only_stored = stored.tables.iter().filter(|(name, _)| own.of_table(name).is_none());
+        for (name, _) in own.tables.iter().chain(only_stored.clone()) {
+            let values = merge(Some(name), own.of_table(name), stored.of_table(name));
+            let mut table = config.clone();
+            table.postgres.table.clone_from(name);
+            apply(&values, &mut table)?;
+            table.connect.complete();
+            // These two settings are not stored, and those of the main table must not spread to another one.
+            let given = self.additional_tables.iter().find(|table| table.name == *name);
+            table.route.row_filter = given.map(|table| table.row_filter.clone()).unwrap_or_default();
+            table.prune.older_than = given.and_then(|table| table.prune.older_than);
+            tables.push(TableConfig::from(table));
+            merged.tables.push((name.clone(), values));
+        }
+        comparison.taken.extend(only_stored.map(|(name, _)| tables::section(name)));
+        config.connect.complete();
+        config.postgres.others = tables.iter().filter_map(|table| TableName::parse(&table.name).ok()).collect();
+        config.additional_tables = tables;
+        config.record_settings.own = merged;
+        config.record_settings.comparison = Some(comparison);
+        Ok(config)
+    }
+
+    /// Returns the given values with which this process produces other records than the relay.
+    pub fn differences_from_relay(&self) -> &[SettingDifference] {
+        self.record_settings.comparison.as_ref().map_or(&[], |comparison| &comparison.differences)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tables::tests::loaded;
+
+    const RELAY: &str = "after_publish = \"delete\"\non_null_key = \"allow\"\n[route]\ntopic = \"orders\"\n\
+        partitioner = \"crc32\"\n[columns]\naggregate_id = [\"customer\", \"body->>'c'\"]\n[headers]\n\
+        profile = \"plain\"\ntoken = \"\"\nfixed = { source = \"a,b=c\" }\n[connect]\nexpand_json = true\n\
+        [tables.\"billing.outbox\"]\nroute.topic = \"bills\"\ncolumns.payload = \"body\"\n[tables.\"audit.outbox\"]\n";
+
+    fn completed(given: &str) -> Config {
+        let stored = serde_json::to_string(&loaded(RELAY).unwrap().record_settings.own).unwrap();
+        loaded(given).unwrap().completed_with(&serde_json::from_str(&stored).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_command_without_settings_or_with_the_same_ones_gets_the_configuration_of_the_relay() {
+        let text = |config: Config| format!("{:?}", Config { record_settings: Default::default(), ..config });
+        for given in ["", RELAY] {
+            assert_eq!(text(completed(given)), text(loaded(RELAY).unwrap()));
+            assert_eq!(completed(given).differences_from_relay(), []);
+        }
+    }
+
+    #[test]
+    fn a_given_value_takes_precedence_and_is_a_difference_only_if_it_changes_records() {
+        let config = completed(
+            "after_publish = \"keep\"\n[route]\ntopic = \"other\"\n[headers]\nid = \"message_id\"\n[columns]\n\
+             event_type = \"\"\n[tables.\"billing.outbox\"]\ncolumns.payload = \"text\"\n",
+        );
+        let topics: Vec<String> = config.tables().into_iter().map(|table| table.route.topic).collect();
+        assert_eq!(topics, ["other", "bills", "other"]);
+        let differences: Vec<String> = config.differences_from_relay().iter().map(ToString::to_string).collect();
+        let expected = [
+            r#"route.topic is "other" here, but "orders" for the relay"#,
+            r#"tables."billing.outbox".columns.payload is ["text"] here, but ["body"] for the relay"#,
+        ];
+        assert_eq!(differences, expected);
+    }
+}

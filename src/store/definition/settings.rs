@@ -1,0 +1,136 @@
+//! Completes a command's settings with those that are stored in the definition of the outbox's main table.
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Client;
+
+use super::{DefinitionWriter, ProgressWhenCheckFailed, StoredTableDefinition, WHAT};
+use crate::catalog;
+use crate::config::{Config, RecordSettings, SettingDifference, SettingsComparison, StoredSettingsUse};
+use crate::message::outbox::Field;
+use crate::names::TableName;
+use crate::postgres::ErrorKind;
+use crate::postgres::query::{self, Json, QueryError};
+
+/// The stored settings of an outbox.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredSettings {
+    #[serde(flatten)]
+    settings: RecordSettings,
+    /// Whether a relay has stored them. `setup` stores its settings only until one has.
+    by_relay: bool,
+}
+
+/// Returns the settings that the definition of this table should contain.
+pub(super) fn to_store(
+    config: &Config,
+    writer: DefinitionWriter,
+    stored: Option<StoredSettings>,
+) -> Option<StoredSettings> {
+    let own = &config.record_settings;
+    let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
+    match stored {
+        _ if config.postgres.first_table.is_some() => None,
+        Some(stored) if !by_relay && (stored.by_relay || own.own.is_default()) => Some(stored),
+        // A relay of an earlier release may be running with settings that this process was not given.
+        None if !by_relay && own.own.is_default() => None,
+        _ => Some(StoredSettings { settings: own.own.clone(), by_relay }),
+    }
+}
+
+/// One row of `walpost.definitions`, as the table's name in the settings, its OID and its definition.
+type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
+
+/// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
+pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryError> {
+    let state = &config.record_settings;
+    let mut config = config.clone();
+    if state.stored_use == StoredSettingsUse::Replace
+        || state.comparison.is_some()
+        || config.postgres.first_table.is_some()
+    {
+        return Ok(config);
+    }
+    config.record_settings.comparison = Some(SettingsComparison::default());
+    if !catalog::has_own_table(client, "definitions").await? {
+        return Ok(config);
+    }
+    let definitions = query::read(client, WHAT);
+    let rows: Vec<DefinitionRow> =
+        match definitions.all(statement!(definition, all), &[&config.postgres.outbox()]).await {
+            Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(config),
+            rows => rows?,
+        };
+    let Some((name, _, Json(definition))) = main_table(client, &config, &rows).await? else { return Ok(config) };
+    let is_following = state.stored_use == StoredSettingsUse::Follow;
+    // A relay that a topic check has stopped before its first record sets no precedent.
+    let was_refused = definition.refusals.values().any(|when| *when == ProgressWhenCheckFailed::BeforeAnyRecord);
+    let stored = definition.settings.clone().map(|it| StoredSettings { by_relay: it.by_relay && !was_refused, ..it });
+    let Some(stored) = stored.filter(|stored| stored.by_relay || is_following) else {
+        // Earlier releases stored only the columns that no setting named.
+        let is_unknown = |field: &Field| {
+            field.configured(&config.columns).is_empty() && !definition.mapping.fields.contains_key(field.name())
+        };
+        let unknown = Field::ALL.into_iter().filter(is_unknown).map(|field| format!("columns.{}", field.name()));
+        config.record_settings.comparison =
+            Some(SettingsComparison { unknown: unknown.collect(), ..Default::default() });
+        return Ok(config);
+    };
+    let StoredSettings { mut settings, by_relay } = stored;
+    if !is_following {
+        // `setup --adopt` gives the checkpoint the command's own name.
+        settings.remove("name");
+    }
+    if !state.names_table && find(client, &config.postgres.table).await?.is_none() {
+        config.postgres.table.clone_from(name);
+    }
+    let publication =
+        config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?.postgres.publication;
+    for (table, values) in std::mem::take(&mut settings.tables) {
+        let is_given = config.named(&table).is_some();
+        if is_given || is_still_served(client, &table, &publication).await? {
+            settings.tables.push((table, values));
+        }
+    }
+    let mut config = config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?;
+    if let Some(comparison) = &mut config.record_settings.comparison {
+        comparison.differences.retain(|it| by_relay && !names_inferred_column(it, definition, &rows));
+    }
+    Ok(config)
+}
+
+async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts>, QueryError> {
+    let Ok(name) = TableName::parse(table) else { return Ok(None) };
+    Ok(catalog::table(client, &name).await?.found().cloned())
+}
+
+/// Returns the definition of `postgres.table`. If that setting was not given and its default names no table, it returns
+/// the definition of the relay's main table.
+async fn main_table<'a>(
+    client: &Client,
+    config: &Config,
+    rows: &'a [DefinitionRow],
+) -> Result<Option<&'a DefinitionRow>, QueryError> {
+    let table = find(client, &config.postgres.table).await?;
+    let by_oid = rows.iter().find(|(_, oid, _)| table.as_ref().is_some_and(|table| table.oid == *oid));
+    let by_name = || rows.iter().find(|(name, ..)| *name == config.postgres.table);
+    let may_be_any = table.is_none() && !config.record_settings.names_table;
+    let main = || rows.iter().find(|(.., Json(definition))| may_be_any && definition.settings.is_some());
+    Ok(by_oid.or_else(by_name).or_else(main))
+}
+
+/// Returns false if a table has been dropped or removed from the publication since the settings were stored.
+async fn is_still_served(client: &Client, table: &str, publication: &str) -> Result<bool, QueryError> {
+    let Some(table) = find(client, table).await? else { return Ok(false) };
+    let version = catalog::server_version(client).await?;
+    Ok(catalog::publication(client, version, publication, Some(&table)).await?.is_none_or(|it| it.covers()))
+}
+
+/// Returns whether a given value only names the column that the relay has detected by itself.
+fn names_inferred_column(difference: &SettingDifference, main: &StoredTableDefinition, rows: &[DefinitionRow]) -> bool {
+    let of_table = |table: &String| rows.iter().find(|(name, ..)| name == table).map(|(.., Json(it))| it);
+    let inferred = || {
+        let definition = difference.table.as_ref().map_or(Some(main), of_table)?;
+        definition.mapping.fields.get(difference.key.strip_prefix("columns.")?)?.as_ref()
+    };
+    difference.stored.is_none() && inferred().is_some_and(|it| difference.given == serde_json::json!([it.column]))
+}

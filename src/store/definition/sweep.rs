@@ -1,0 +1,42 @@
+//! Stores how far `after_publish` has swept the rows that were published without receipts, so that a restart does not
+//! read them again. The position only saves work, and is no evidence.
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Client;
+
+use super::WHAT;
+use crate::catalog::TableFacts;
+use crate::config::{AfterPublish, Config};
+use crate::postgres::query::{self, Params, QueryError};
+
+/// A sweep that has handled every covered row up to an id, with the settings that it used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FinishedSweep {
+    last_id: i64,
+    deletes: bool,
+    id: Vec<String>,
+    published_at: Vec<String>,
+}
+
+impl FinishedSweep {
+    fn new(config: &Config, last_id: i64) -> FinishedSweep {
+        let (id, published_at) = (config.columns.id.clone(), config.columns.published_at.clone());
+        FinishedSweep { last_id, deletes: config.after_publish == AfterPublish::Delete, id, published_at }
+    }
+
+    pub(super) fn is_for(&self, config: &Config) -> bool {
+        config.after_publish != AfterPublish::Keep && *self == FinishedSweep::new(config, self.last_id)
+    }
+}
+
+/// Returns the id up to which the table has been swept with these settings.
+pub async fn swept_to(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<i64>, QueryError> {
+    let stored = super::read(client, config, Some(table)).await?.filter(|(oid, _)| *oid == table.oid);
+    Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(config)).map(|sweep| sweep.last_id))
+}
+
+pub async fn set_swept_to(client: &Client, config: &Config, table: &TableFacts, id: i64) -> Result<(), QueryError> {
+    let sweep = serde_json::json!({ "sweep": FinishedSweep::new(config, id) }).to_string();
+    let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &sweep];
+    query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)
+}

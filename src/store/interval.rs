@@ -1,0 +1,162 @@
+//! The horizon is evidence only for an unbroken interval of the stream. `walpost.first_rows` stores where that interval
+//! begins in each table, as the value of an integer column. Rows with lower ids predate the slot or lie in a gap.
+//!
+//! Whatever breaks the stream must call [`end`] before it commits. The boundary never leaves the database: a statement
+//! that marks or deletes rows reads it in its own snapshot, together with the horizon.
+
+use tokio_postgres::Client;
+
+use super::earlier_rows::{self, RowHashExpression};
+use crate::catalog::{self, ColumnFacts, TableFacts, has_own_table};
+use crate::config::Config;
+use crate::message::outbox::{Field, Mapping};
+use crate::names::{quote_ident, quote_literal};
+use crate::postgres::query::{self, QueryError};
+use crate::sql::fill;
+
+const WHAT: &str = "walpost.first_rows";
+
+/// The interval of one table.
+#[derive(Clone, Debug)]
+pub struct Interval {
+    /// An SQL condition that is true for the rows in the interval that exists when the condition is evaluated.
+    pub contains: String,
+    /// The id column and the first id, as they were when the interval was read. They only decide which rows need
+    /// receipts, and are no evidence.
+    pub first_id: Option<(String, i64)>,
+}
+
+fn is_integer(column: &&ColumnFacts) -> bool {
+    matches!(column.type_name.as_str(), "bigint" | "integer")
+}
+
+fn id_column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnFacts> {
+    table.columns.get(mapping.column(Field::Id)?).filter(is_integer)
+}
+
+/// Returns the quoted column of [`Field::Id`], if it is an integer.
+pub fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    id_column(table, mapping).map(|column| quote_ident(&column.name))
+}
+
+/// Fills in the placeholders that name the outbox and the table.
+fn of_table(statement: &str, outbox: &str, table_oid: u32, words: &[(&str, &str)]) -> String {
+    let own = [("outbox_name", &*quote_literal(outbox)), ("outbox_oid", &format!("{table_oid}::oid"))];
+    fill(statement, &[&own, words].concat())
+}
+
+/// Returns the first id and the attribute number of its column, which earlier releases did not store.
+async fn stored(client: &Client, outbox: &str, table_oid: u32) -> Result<Option<(i64, Option<i32>)>, QueryError> {
+    if !has_own_table(client, "first_rows").await? {
+        return Ok(None);
+    }
+    query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox, table_oid, &[]), &[]).await
+}
+
+/// Returns the table's interval, or `None` if the horizon covers none of its rows.
+pub async fn read(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<Option<Interval>, QueryError> {
+    let outbox = config.postgres.outbox();
+    let Some((first, number)) = stored(client, outbox, table.oid).await? else { return Ok(None) };
+    let column = match number {
+        Some(number) => table.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
+        None => id_column(table, mapping).filter(|_| !config.columns.stored.id_setting_has_changed),
+    };
+    let read = of_table(statement!(interval, read), outbox, table.oid, &[]);
+    let without_id = |contains| Interval { contains, first_id: None };
+    Ok(match (first, column) {
+        (earlier_rows::UNLISTED, _) => None,
+        (earlier_rows::LISTED, _) => {
+            let is_earlier = RowHashExpression::new(outbox, table, mapping).is_earlier(client).await?;
+            is_earlier.map(|is_earlier| without_id(format!("NOT ({is_earlier})")))
+        }
+        (_, Some(column)) => {
+            let words =
+                [("row_id", &*quote_ident(&column.name)), ("id_name", &quote_literal(&column.name)), ("read", &read)];
+            let contains = of_table(statement!(interval, contains), outbox, table.oid, &words);
+            Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
+        }
+        // The table was empty, or an earlier release has published all of its rows.
+        (0, None) => Some(without_id(fill(statement!(interval, contains_all), &[("read", &read)]))),
+        (_, None) => None,
+    })
+}
+
+/// Returns a query for the OIDs of partitions that may contain rows from before they were attached.
+pub fn attached_partitions(outbox: &str, table_oid: u32) -> String {
+    of_table(statement!(interval, attached), outbox, table_oid, &[])
+}
+
+/// Begins an interval after the existing rows, unless the table has one. A table without an integer id gets none.
+pub async fn begin(client: &Client, config: &Config, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
+    let Some(column) = id_column(table, mapping) else { return Ok(()) };
+    if read(client, config, table, mapping).await?.is_some() {
+        return Ok(());
+    }
+    let name = table.sql();
+    let next = format!("SELECT coalesce(max({})::int8 + 1, 0) FROM {name}", quote_ident(&column.name));
+    // A row that a policy hides must not be mistaken for a later one.
+    let first: i64 = query::read(client, &name).one_with("SET LOCAL row_security = off", &next, &[]).await?;
+    let outbox = config.postgres.outbox();
+    let number = column.number.to_string();
+    let words = [("first_id", &*first.to_string()), ("id_number", &number)];
+    let mut statements = vec![statement!(interval, set)];
+    if catalog::has_identity_columns(client).await? {
+        statements.push(statement!(interval, set_column));
+    }
+    // A batch is one transaction.
+    query::write(client, WHAT).batch(&of_table(&statements.join(";\n"), outbox, table.oid, &words)).await
+}
+
+/// Stores the column of an interval that an earlier release has begun, or ends the interval if the column is unknown.
+/// This must precede a change of the stored definition, which is the only record of that column.
+pub(super) async fn adopt(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<(), QueryError> {
+    let outbox = config.postgres.outbox();
+    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox, table.oid).await? else { return Ok(()) };
+    let Some(column) = id_column(table, mapping).filter(|_| !config.columns.stored.id_setting_has_changed) else {
+        return end(client, outbox, Some(table.oid)).await;
+    };
+    if !catalog::has_identity_columns(client).await? {
+        return Ok(());
+    }
+    // The update makes the interval look younger than the partitions that have been attached since it began.
+    let update =
+        of_table(statement!(interval, set_column), outbox, table.oid, &[("id_number", &column.number.to_string())]);
+    let update = format!("{update} AND NOT EXISTS ({})", attached_partitions(outbox, table.oid));
+    query::write(client, WHAT).batch(&update).await
+}
+
+/// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
+/// needs no privileges if there is no interval, so it can be part of any transaction.
+pub async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+    if has_own_table(client, "first_rows").await?
+        && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox, &table_oid]).await?
+    {
+        query::write(client, WHAT).execute(statement!(interval, end), &[&outbox, &table_oid]).await?;
+        earlier_rows::forget(client, outbox, table_oid).await?;
+    }
+    Ok(())
+}
+
+/// Runs `breaking`, which moves the checkpoint past rows that may not be in Kafka or removes it, and ends the intervals
+/// of the outbox in the same transaction.
+pub async fn end_with<T>(
+    client: &Client,
+    outbox: &str,
+    breaking: impl Future<Output = Result<T, QueryError>>,
+) -> Result<T, QueryError> {
+    let table = query::write(client, WHAT);
+    table.batch("BEGIN").await?;
+    let result = async { end(client, outbox, None).await.map(|()| breaking)?.await }.await;
+    let ended = table.batch(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
+    result.and_then(|value| ended.map(|()| value))
+}
