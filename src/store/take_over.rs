@@ -125,9 +125,10 @@ async fn read_any(client: &Client, outbox: &str) -> Result<Option<TakeOver>, Que
 /// Gives up the unfinished takeovers, and returns the names of their slots.
 pub async fn abandon(client: &Client, outbox: &str) -> Result<Vec<String>, QueryError> {
     let Some(mut stored) = read_any(client, outbox).await? else { return Ok(Vec::new()) };
-    let unfinished = stored.connectors.extract_if(.., |_, connector| connector.stopped_at.is_none());
-    let slots: Vec<String> = unfinished.map(|(slot, _)| slot).collect();
+    let unfinished = stored.connectors.iter().filter(|(_, connector)| connector.stopped_at.is_none());
+    let slots: Vec<String> = unfinished.map(|(slot, _)| slot.clone()).collect();
     if !slots.is_empty() {
+        stored.connectors.retain(|_, connector| connector.stopped_at.is_some());
         stored.save(client, outbox).await?;
     }
     Ok(slots)
