@@ -31,6 +31,7 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
     // An unmapped JSON column makes a column list worthwhile.
     let type_oid = if name == "attempts" { crate::pgoutput::oid::JSONB } else { 25 };
     ColumnFacts {
+        number: 1,
         name: name.into(),
         type_oid,
         value_type_oid: type_oid,
@@ -100,6 +101,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        key: Vec::new(),
         all_columns: false,
         removes_list: false,
     };
@@ -137,6 +139,7 @@ fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        key: Vec::new(),
         all_columns: false,
         removes_list: false,
     };
@@ -267,6 +270,7 @@ fn odd_names_are_quoted_everywhere() {
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        key: Vec::new(),
         all_columns: false,
         removes_list: false,
     };

@@ -50,6 +50,7 @@ fn odd(
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        key: Vec::new(),
         all_columns: false,
         removes_list: false,
     };
