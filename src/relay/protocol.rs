@@ -56,6 +56,9 @@ pub enum FallbackCause {
 /// Decoding restarts at `restart_lsn`, which stays at or before the first change of every transaction until the
 /// transaction has ended and its end is confirmed. This also covers a rollback, which protocol version 1 never reports.
 pub(super) fn is_past(slot: Option<&SlotFacts>, lsn: Lsn) -> bool {
+    if injected_bug!(ResumesStreamingEarly) {
+        return true;
+    }
     let is_past = slot.and_then(|slot| slot.restart_lsn).is_some_and(|restart_lsn| restart_lsn > lsn);
-    is_past && !injected_bug!(NeverResumesStreaming) || injected_bug!(ResumesStreamingEarly)
+    is_past && !injected_bug!(NeverResumesStreaming)
 }
