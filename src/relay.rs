@@ -36,7 +36,7 @@ pub mod control;
 pub mod copied_slot;
 mod condition;
 mod dead_letter;
-pub mod history_check;
+pub mod ending;
 mod repeated_failure;
 mod checkpoint_tracker;
 mod parking;
@@ -193,8 +193,7 @@ impl Relay {
                     self.waiting_since = None;
                     self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
                     let config = self.starter.config();
-                    // The rows that follow those of a closing slot are in other slots.
-                    let until = start.until.filter(|_| start.closes_at.is_none());
+                    let goal = start.goal;
                     let context = SessionContext {
                         config: &config,
                         telemetry: &self.telemetry,
@@ -210,7 +209,7 @@ impl Relay {
                         self.backoff = backoff();
                     }
                     self.detect_repeated_failure(&end, result.progressed, result.confirmed);
-                    let has_caught_up = until.is_some_and(|until| result.confirmed >= until);
+                    let has_caught_up = goal.ends_run(result.confirmed);
                     self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
@@ -306,7 +305,7 @@ impl Relay {
             SessionEnd::Closed => Duration::ZERO,
             // The slot is reserved only for a short time.
             SessionEnd::SwitchesProtocol(_) => Duration::ZERO,
-            SessionEnd::RoomAgain => {
+            SessionEnd::ParkedFirst => {
                 let reason = "parked messages were retried or discarded, so there may be space to park more";
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY_DELAY_MIN

@@ -1,5 +1,35 @@
-//! Decides whether a relay may stream from a slot, and from which position. The decision is a pure function of the
-//! slot, the checkpoint, the server's identity and the progress of this process. The rules apply in this order:
+//! Detects that the history of the WAL has changed, and decides whether and from where a relay may stream.
+//!
+//! # Positions
+//!
+//! Positions are comparable only within one history. There, they have this order:
+//!
+//! ```text
+//!  slot <= confirmed <= checkpoint <= confirmable <= watermark <= read_to <= received <= the server's flush_lsn
+//! ```
+//!
+//! - `received` is the furthest position that a frame has named, and `read_to` the end of the last whole transaction.
+//! - `watermark` is the position up to which all rows are settled.
+//! - `confirmable` is the watermark, but is held back until `received` has passed `flushed`, the commit of the parking
+//!   transactions.
+//! - `checkpoint` is the last confirmable position that was committed to `walpost.checkpoint`.
+//! - `confirmed` is the last position that was reported to Postgres, which then moves the `slot`. It passes the
+//!   checkpoint only if that cannot be written.
+//!
+//! A session can start ahead of the slot, and `received` then stays behind until the server has caught up.
+//!
+//! # Signs of another history
+//!
+//! - At the start of a session, [`judge`] compares the server with the checkpoint and with the [`HistoryMemory`].
+//! - In the stream, [`HistoryCheck`] notices a new transaction at a position that was already read.
+//! - When an SQL connection reconnects, [`is_streamed_wal`] checks that it has reached the server of the stream.
+//!
+//! A new process cannot see a restore that moved the slot and the checkpoint back together. `store::epoch` therefore
+//! begins a new epoch after every restart of Postgres.
+//!
+//! # The decision
+//!
+//! [`judge`] is a pure function, whose rules apply in this order:
 //!
 //! 1. Ownership. A slot of another kind or database is refused, as is a checkpoint of another relay or Kafka cluster.
 //! 2. Integrity. Rows may be missing, and a manual decision is required, if the slot is lost or ahead of the
@@ -14,6 +44,12 @@ use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
+
+mod memory;
+mod stream_check;
+
+pub use memory::HistoryMemory;
+pub use stream_check::HistoryCheck;
 
 /// The cluster id of the mock broker that `--to-stdout` uses instead of Kafka.
 pub const MOCK_CLUSTER_ID: &str = "stand-in";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
-use crate::relay::protocol::ProtocolSwitchRequest;
+use crate::relay::ending::{Ending, SessionGoal};
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
@@ -20,25 +20,32 @@ pub(super) struct ReadPauseReasons {
     pub(super) next_row: Option<StreamPosition>,
     /// The last commit, or a later position that the server reported.
     pub(super) read_to: Lsn,
-    /// Transactions that committed at or after this position are not read.
-    pub(super) ends_before: Option<Lsn>,
+    pub(super) goal: SessionGoal,
     pub(super) remembered: DeliveredRows,
     /// The time until which the slot's previous holder may have requests in flight.
     pub(super) quiet_until: Option<Instant>,
     /// The deadline of the publication check, if one is in progress.
     pub(super) checking_until: Option<Instant>,
-    /// The deadline of a graceful stop.
-    pub(super) draining_until: Option<Instant>,
-    /// The switch for which the session is ending, and its deadline. It is set only between transactions.
-    pub(super) switching: Option<(ProtocolSwitchRequest, Instant)>,
+    pub(super) ending: Option<Ending>,
 }
 
 impl ReadPauseReasons {
     /// Returns whether reading may continue. [`ReadPauseReasons::may_stop`] explains `parked_passed`.
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
-        let drained = self.is_draining() && self.may_stop(parked_passed);
-        let at_end = self.next_row.is_none() && self.ends_before.is_some_and(|end| self.read_to >= end);
-        !drained && !at_end && self.switching.is_none() && self.quiet_until.is_none() && self.checking_until.is_none()
+        let is_done = match self.ending {
+            None => false,
+            Some(Ending::Drain { may_read: true, .. }) => self.may_stop(parked_passed),
+            Some(_) => true,
+        };
+        let at_end = self.next_row.is_none() && self.goal.ends_before.is_some_and(|end| self.read_to >= end);
+        !is_done && !at_end && self.quiet_until.is_none() && self.checking_until.is_none()
+    }
+
+    pub(super) fn end(&mut self, next: Ending) {
+        self.ending = Some(match self.ending.take() {
+            Some(first) => first.then(next),
+            None => next,
+        });
     }
 
     /// Returns whether a stop at this point causes no duplicates, once everything that was read is confirmed. The
@@ -51,12 +58,12 @@ impl ReadPauseReasons {
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        self.draining_until.is_some()
+        matches!(self.ending, Some(Ending::Drain { .. }))
     }
 
     /// Returns whether the session is about to end, and should begin no new work.
     pub(super) fn is_ending(&self) -> bool {
-        self.is_draining() || self.switching.is_some()
+        matches!(self.ending, Some(Ending::Drain { .. } | Ending::Switch { .. }))
     }
 
     /// Notes that the server has sent everything that committed before `lsn`. This has no effect inside a transaction.
@@ -73,7 +80,8 @@ impl ReadPauseReasons {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        [self.quiet_until, self.checking_until, self.draining_until].into_iter().flatten().min()
+        let ends_at = self.ending.as_ref().and_then(Ending::deadline);
+        [self.quiet_until, self.checking_until, ends_at].into_iter().flatten().min()
     }
 }
 
@@ -98,8 +106,8 @@ mod tests {
     #[test]
     fn a_graceful_stop_keeps_reading_until_no_duplicates_would_result() {
         let remembered = AckTracker::new(Lsn(100)).into_remembered();
-        let mut gate =
-            ReadPauseReasons { draining_until: Some(Instant::now()), remembered, ..ReadPauseReasons::default() };
+        let mut gate = ReadPauseReasons { remembered, ..ReadPauseReasons::default() };
+        gate.end(Ending::Drain { deadline: Instant::now(), may_read: true });
         assert!(gate.is_open(true), "an earlier session delivered more");
         gate.advance(Lsn(100));
         assert!(!gate.is_open(true) && gate.is_open(false));
@@ -110,7 +118,7 @@ mod tests {
     #[test]
     fn a_keepalive_inside_a_transaction_does_not_reach_the_end() {
         let mut gate = ReadPauseReasons {
-            ends_before: Some(Lsn(50)),
+            goal: SessionGoal { ends_before: Some(Lsn(50)), ..SessionGoal::default() },
             next_row: Some(StreamPosition::default()),
             ..ReadPauseReasons::default()
         };

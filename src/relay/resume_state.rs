@@ -5,17 +5,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::catalog::DatabaseIdentity;
-use crate::catalog::history::{self, ResumeFacts, ResumeVerdict, StreamProgress};
+use crate::catalog::history::{HistoryCheck, HistoryMemory, ResumeFacts, ResumeVerdict, StreamProgress};
 use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
-use crate::relay::history_check::HistoryCheck;
 use crate::relay::protocol::{self, PgoutputMode};
 use crate::relay::session::SessionCarryover;
 use crate::store::checkpoint::{Checkpoint, LastHolderState as RecordState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.
-const QUIET: Duration = Duration::from_secs(5);
+pub const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 
 /// Remembers how far this process has read and confirmed, on which history of the WAL, and which later rows it has
 /// already delivered.
@@ -23,18 +22,13 @@ const QUIET: Duration = Duration::from_secs(5);
 pub struct ResumeState {
     /// The name of this process in the checkpoint, by which it recognizes its own entry after a reconnect.
     holder: String,
-    /// The progress on the history of the WAL that the last session read.
-    memory: Option<StreamProgress>,
+    history: HistoryMemory,
     remembered: DeliveredRows,
-    history: HistoryCheck,
-    epoch: Option<i64>,
-    /// The epoch in which the server's history was seen to change. No session may continue in it.
-    changed_in: Option<i64>,
     /// The time until which another holder of the slot may have requests in flight. It is kept if a session is
     /// interrupted before then.
     quiet_until: Option<Instant>,
     /// Whether the last session ended so that parked messages could be retried or discarded.
-    makes_room: bool,
+    parked_first: bool,
     /// See [`PgoutputMode::Fallback`].
     fallback_until: Option<Lsn>,
 }
@@ -65,43 +59,22 @@ impl ResumeState {
     }
 
     pub fn memory(&self) -> Option<&StreamProgress> {
-        self.memory.as_ref()
+        self.history.progress.as_ref()
     }
 
-    /// Decides how to resume, from `seen` and from this process's own memory, which replaces `seen.memory`.
-    ///
-    /// The memory applies only within its own epoch, because whoever began another epoch had newer facts. A loss of WAL
-    /// is remembered, because the server looks intact again once its WAL has grown.
+    /// Decides how to resume. See [`HistoryMemory::judge`].
     pub fn judge(&mut self, seen: ResumeFacts<'_>) -> ResumeVerdict {
-        let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
-        let older = epoch < self.epoch;
-        if epoch != self.epoch {
-            self.memory = None;
-        }
+        let verdict = self.history.judge(seen);
         // An LSN from another history of the WAL has no meaning in this one.
-        self.fallback_until.take_if(|until| epoch != self.epoch || protocol::is_past(seen.slot, *until));
-        let verdict = history::judge(&ResumeFacts { memory: self.memory.as_ref(), ..seen });
-        match verdict {
-            ResumeVerdict::NewEpoch { .. } => {
-                self.changed_in = epoch;
-                self.fallback_until = None;
-            }
-            ResumeVerdict::Resume { .. } if older => {
-                let why = "the checkpoint is from an earlier epoch: the server is running on an older copy of its disk";
-                return ResumeVerdict::NewEpoch { why: why.to_owned() };
-            }
-            ResumeVerdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
-                let why = "the server has lost WAL or was replaced since the epoch began".to_owned();
-                return ResumeVerdict::NewEpoch { why };
-            }
-            _ => {}
-        }
+        let is_other_history = matches!(verdict, ResumeVerdict::NewEpoch { .. })
+            || seen.record.is_some_and(|record| Some(record.epoch) != self.epoch());
+        self.fallback_until.take_if(|until| is_other_history || protocol::is_past(seen.slot, *until));
         verdict
     }
 
     /// The epoch of the last session.
     pub fn epoch(&self) -> Option<i64> {
-        self.epoch
+        self.history.epoch()
     }
 
     /// Returns the rows that the next session on the same history need not publish.
@@ -111,24 +84,24 @@ impl ResumeState {
 
     /// Returns what the next session compares its transactions with.
     pub fn history(&self) -> HistoryCheck {
-        self.history
+        self.history.check
     }
 
     /// Returns the position at which a session on the same history resumes. It is ahead of the checkpoint if the
     /// checkpoint could not be written.
     pub fn confirmed(&self, recorded: Lsn) -> Lsn {
-        self.memory.as_ref().map_or(recorded, |memory| memory.confirmed.max(recorded))
+        self.memory().map_or(recorded, |memory| memory.confirmed.max(recorded))
     }
 
     /// Stores the result of a session. At most `most` delivered rows and transactions are remembered.
     pub fn keep(&mut self, left: SessionCarryover, most: usize) {
-        self.makes_room = left.makes_room;
-        self.history = left.history;
+        self.parked_first = left.parked_first;
+        self.history.check = left.history;
         if left.history_changed {
-            self.changed_in = self.epoch;
+            self.history.on_changed();
         }
         self.fallback_until = left.fallback_until.or(self.fallback_until);
-        if let Some(memory) = &mut self.memory {
+        if let Some(memory) = &mut self.history.progress {
             memory.confirmed = memory.confirmed.max(left.confirmed);
             memory.received = memory.received.max(left.received);
             memory.recorded = memory.recorded.max(left.recorded);
@@ -146,35 +119,31 @@ impl ResumeState {
 
     /// Notes that the slot was acquired and that a session is about to begin.
     pub fn begin(&mut self, taken: &AcquiredSlot<'_>) {
-        if self.epoch != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
+        if self.epoch() != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
             self.remembered = DeliveredRows::default();
-        }
-        if self.epoch != Some(taken.epoch) {
-            self.history = HistoryCheck::default();
         }
         let quiet = match taken.record {
             // A new checkpoint has no previous holder. Without a checkpoint table, a previous holder cannot have signed
             // off.
-            None => !taken.kept && self.memory.is_none(),
+            None => !taken.kept && self.memory().is_none(),
             Some(record) if record.state == RecordState::SignedOff => false,
             Some(record) => record.holder.as_ref().is_none_or(|holder| holder.as_str() != self.holder),
         };
         // This must be decided before signing on, which replaces the previous holder in the checkpoint.
         if quiet && !injected_bug!(TakesOverAtOnce) {
-            self.quiet_until = Some(taken.now + QUIET);
+            self.quiet_until = Some(taken.now + TAKEOVER_DELAY);
         } else if injected_bug!(ForgetsTheWaitOnReconnect) {
             self.quiet_until = None;
         }
-        self.epoch = Some(taken.epoch);
-        let before = self.memory.take().filter(|_| taken.same_history);
+        let before = self.memory().filter(|_| taken.same_history);
         let received = before.map_or(taken.confirmed, |memory| memory.received);
         let recorded = match taken.record {
             Some(record) if taken.same_history => record.confirmed_lsn,
             _ if taken.kept => taken.confirmed,
             _ => Lsn::INVALID,
         };
-        self.memory =
-            Some(StreamProgress { confirmed: taken.confirmed, received, recorded, identity: taken.identity.clone() });
+        let identity = taken.identity.clone();
+        self.history.enter(taken.epoch, StreamProgress { confirmed: taken.confirmed, received, recorded, identity });
     }
 
     /// Returns the protocol for the next replication connection.
@@ -188,7 +157,7 @@ impl ResumeState {
 
     /// Returns whether parked messages must be retried before any new row is read.
     pub fn parked_first(&self) -> bool {
-        self.makes_room
+        self.parked_first
     }
 
     /// Returns the time before which nothing may be produced, if that is in the future.
@@ -294,7 +263,7 @@ mod tests {
                 recorded,
                 remembered,
                 progressed: true,
-                makes_room: false,
+                parked_first: false,
                 fallback_until: None,
                 reservation: None,
             },

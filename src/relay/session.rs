@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use crate::catalog::history::HistoryCheck;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
@@ -15,9 +16,9 @@ use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpoint_tracker::CheckpointTracker;
 use crate::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest};
-use crate::relay::history_check::HistoryCheck;
+use crate::relay::ending::Ending;
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
+use crate::relay::protocol::PgoutputMode;
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
 use crate::relay::read_gate::ReadPauseReasons;
@@ -26,6 +27,7 @@ use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
 use crate::units::Lsn;
 
+mod finishing;
 mod lifecycle;
 mod metrics;
 mod reading;
@@ -67,18 +69,14 @@ pub struct Session<'a, S = Socket> {
     checkpoint_tracker: CheckpointTracker,
     server: ServerWatch,
     reporter: StateReporter,
-    until: Option<Lsn>,
-    closes_at: Option<Lsn>,
-    /// Whether the parking limits were reached and there may be space again.
-    room_again: bool,
-    /// The error for a row that the server could not convert, and the time at which the session ends with that error.
-    unconvertible: Option<(StreamError, Instant)>,
+    /// See [`SessionCarryover::fallback_until`].
+    fallback_until: Option<Lsn>,
 }
 
 impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
-        let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
+        let SessionStart { epoch, confirmed, remembered, quiet_until, goal, .. } = start;
         sink.begin(confirmed, start.clock_ahead_ms);
         let source = RowSource::Stream { epoch };
         let metrics = PublishMetricsRecorder::new(config, telemetry, topics);
@@ -98,13 +96,7 @@ impl<'a, S: Transport> Session<'a, S> {
             stream: start.stream,
             protocol: start.protocol,
             control: start.control,
-            gate: ReadPauseReasons {
-                read_to: confirmed,
-                remembered,
-                quiet_until,
-                ends_before,
-                ..ReadPauseReasons::default()
-            },
+            gate: ReadPauseReasons { read_to: confirmed, remembered, quiet_until, goal, ..ReadPauseReasons::default() },
             history: start.history,
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
@@ -112,10 +104,7 @@ impl<'a, S: Transport> Session<'a, S> {
             checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
             server: ServerWatch::default(),
             reporter,
-            until: start.until,
-            closes_at: start.closes_at,
-            room_again: false,
-            unconvertible: None,
+            fallback_until: None,
         }
     }
 
@@ -169,8 +158,8 @@ impl<'a, S: Transport> Session<'a, S> {
             history,
             history_changed: matches!(end, SessionEnd::Failed(SessionError::OtherHistory(_))),
             progressed: checkpoint_tracker.has_progressed(),
-            makes_room: matches!(end, SessionEnd::RoomAgain),
-            fallback_until: gate.switching.and_then(|(switch, _)| switch.fallback_until()),
+            parked_first: matches!(end, SessionEnd::ParkedFirst),
+            fallback_until: self.fallback_until,
             reservation,
         };
         (end, result)
@@ -270,8 +259,8 @@ impl<'a, S: Transport> Session<'a, S> {
         if !self.server.counts_us_as_standby {
             self.checkpoint_tracker.confirm_if_overdue(confirmable, now);
         }
-        let reaches = |end: Lsn| self.checkpoint_tracker.confirmed < end && confirmable >= end;
-        let ending = self.gate.is_ending() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
+        let ending =
+            self.gate.is_ending() || self.gate.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
         if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
@@ -299,19 +288,23 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlConnectionEvent::ParkedSize(size) => {
                 // Deletions whose response was lost have freed space, and a poll may find nothing.
-                self.room_again |= publisher.on_parked_size(size);
+                if publisher.on_parked_size(size) {
+                    self.gate.end(Ending::ParkedFirst);
+                }
             }
             // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
             // begins with these messages.
             ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
-                self.room_again = true
+                self.gate.end(Ending::ParkedFirst)
             }
             ControlConnectionEvent::Resolved(messages) => {
                 publisher.on_resolved(messages, &self.mapper.mappings.known, now)
             }
             ControlConnectionEvent::Settled { gone, empty } => {
                 // The relay can reach the parking limits during a round.
-                self.room_again |= publisher.parking().full && gone.messages > 0;
+                if publisher.parking().full && gone.messages > 0 {
+                    self.gate.end(Ending::ParkedFirst);
+                }
                 publisher.on_retries_settled(gone, &empty, now);
             }
             ControlConnectionEvent::Slot(slot) => {
@@ -324,7 +317,7 @@ impl<'a, S: Transport> Session<'a, S> {
                     return Err(SessionError::WalsenderGone);
                 }
             }
-            ControlConnectionEvent::Closes(at) => self.closes_at = Some(at),
+            ControlConnectionEvent::Closes(at) => self.gate.goal.closes_at = Some(at),
             ControlConnectionEvent::Synchronous(standbys) => {
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;
@@ -398,61 +391,5 @@ impl<'a, S: Transport> Session<'a, S> {
         if let ParkingBuffer { enabled: true, queues, .. } = self.publisher.parking() {
             self.telemetry.parked(queues.messages(), queues.scopes() as u64);
         }
-    }
-
-    fn begin_draining(&mut self, now: Instant, why: &str) {
-        let timeout = self.publisher.config().shutdown.timeout;
-        tracing::info!(
-            timeout_seconds = timeout.as_secs(),
-            in_flight = self.publisher.tracker().in_flight().0,
-            "{why}: walpost finishes reading the current transaction and delivers all rows"
-        );
-        self.gate.draining_until = Some(now + timeout);
-        // A graceful stop may have to read more, which only a fallback rules out.
-        self.gate.switching.take_if(|(switch, _)| matches!(switch, ProtocolSwitchRequest::Resume));
-        self.report_state(now);
-    }
-
-    fn finished(&mut self, now: Instant) -> Option<SessionEnd> {
-        if self.server.is_shutting_down() {
-            return Some(SessionEnd::ServerStopping("the server requests replies continuously".to_owned()));
-        }
-        if self.room_again {
-            return Some(SessionEnd::RoomAgain);
-        }
-        let confirmable = self.confirmable();
-        let confirmed = self.checkpoint_tracker.confirmed;
-        let checkpointed = self.checkpoint_tracker.is_up_to_date(confirmable);
-        let is_delivered = checkpointed && self.publisher.tracker().in_flight().0 == 0;
-        if let Some((error, _)) = self.unconvertible.take_if(|(_, deadline)| is_delivered || now >= *deadline) {
-            return Some(SessionEnd::Failed(error.into()));
-        }
-        // Waiting does not help the rows behind a poison message.
-        let stuck = checkpointed && self.publisher.has_stopped_fully();
-        match self.until {
-            Some(_) if stuck => return self.publisher.stopped().cloned().map(SessionEnd::Stopped),
-            Some(until) if confirmed >= until && !self.gate.is_draining() => self.begin_draining(now, "caught up"),
-            _ => {}
-        }
-        let publisher = &self.publisher;
-        let settled =
-            || publisher.is_idle() && self.gate.may_stop(publisher.parking().is_passed(self.stream.received()));
-        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() {
-            return Some(SessionEnd::Closed);
-        }
-        let Some(deadline) = self.gate.draining_until else {
-            return self.due_switch(checkpointed, now).map(SessionEnd::SwitchesProtocol);
-        };
-        if settled() && checkpointed {
-            return Some(SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false }));
-        }
-        let undelivered = publisher.tracker().in_flight().0;
-        let stopped = publisher.stopped().is_some();
-        let cannot_read_on = self.gate.switching.is_some() && publisher.is_idle() && checkpointed;
-        (now >= deadline || stuck || cannot_read_on).then_some(SessionEnd::Drained(DrainResult {
-            undelivered,
-            confirmed: false,
-            stopped,
-        }))
     }
 }

@@ -25,6 +25,7 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::control::{
     self, ConnectorWatch, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
 };
+use crate::relay::ending::SessionGoal;
 use crate::relay::protocol::PgoutputMode;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
@@ -88,10 +89,7 @@ pub struct SessionStarter {
     /// The relay that held the slot at the last attempt.
     seen_leader: Option<LeaderStatus>,
     telemetry: Arc<Telemetry>,
-    /// The run ends when this position is confirmed.
-    until: Option<Lsn>,
-    /// Transactions that committed at or after this position are not read.
-    ends_before: Option<Lsn>,
+    goal: SessionGoal,
     /// The checks of existing topics, if this is the first run of the slot.
     topic_gate: Option<TopicGate>,
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
@@ -148,8 +146,7 @@ impl SessionStarter {
             reservation: None,
             seen_leader: None,
             telemetry,
-            until: ends_before,
-            ends_before,
+            goal: SessionGoal { until: ends_before, ends_before, closes_at: None },
         }
     }
 
@@ -418,9 +415,9 @@ impl SessionStarter {
             connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
         };
-        if self.until_caught_up && self.until.is_none() {
+        if self.until_caught_up && self.goal.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
-            self.until = Some(catalog::identity(&control).await?.flush_lsn);
+            self.goal.until = Some(catalog::identity(&control).await?.flush_lsn);
         }
         let clock_ahead_ms = catalog::clock_ahead_ms(&control).await?;
         Ok(SessionStart {
@@ -433,9 +430,7 @@ impl SessionStarter {
             remembered: self.resume_state.remembered().clone(),
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
-            until: self.until,
-            ends_before: self.ends_before,
-            closes_at: plan.closes_at,
+            goal: SessionGoal { closes_at: plan.closes_at, ..self.goal },
             tables,
             queues,
             // A run that ends by itself must first carry out the stored requests to retry or discard.

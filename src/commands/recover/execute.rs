@@ -22,6 +22,7 @@ use crate::commands::{CommandError, CommandResult, Console, exit, shards};
 use crate::diagnosis::ErrorChainText as _;
 use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
+use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
 use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
@@ -30,8 +31,6 @@ use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
 use crate::units::Lsn;
 
-/// Requests from a relay that has died can still reach the brokers for this long.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Recovery<'_> {

@@ -12,11 +12,10 @@ use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
+use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::store::checkpoint::{self, CheckpointWriter, HoldingCommand, LastHolderState};
 use crate::units::Lsn;
 
-/// Requests from a relay that has died can still reach the brokers for this long.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 /// This interval is short enough to detect a lost connection before the slot's next holder publishes.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 

@@ -35,7 +35,7 @@ pub(super) struct ParkedRetries {
     in_flight: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
     outcome: RetryBatchResults,
     /// No new transaction is read until a poll finds nothing to do.
-    exclusive: bool,
+    parked_first: bool,
     /// The round includes the queue of a whole table.
     has_table: bool,
     /// How many more messages may be parked before the round ends, if the queues must shrink.
@@ -81,12 +81,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let retries = &self.retries;
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
         let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
-        !queues.is_empty() && (retries.exclusive || outgrows())
+        !queues.is_empty() && (retries.parked_first || outgrows())
     }
 
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
     pub fn retry_before_reading(&mut self) {
-        self.retries.exclusive = true;
+        self.retries.parked_first = true;
     }
 
     /// Advances the round. Returns what the control connection must do for it.
@@ -150,7 +150,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     pub fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
-        self.retries.exclusive &= !messages.is_empty();
+        self.retries.parked_first &= !messages.is_empty();
         self.retries.has_table = false;
         let mut blocked = Vec::new();
         for message in messages {

@@ -1,6 +1,7 @@
 //! The inputs and the results of a session.
 
 use super::KnownTables;
+use crate::catalog::history::HistoryCheck;
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::kafka::KafkaSink;
@@ -13,7 +14,7 @@ use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
-use crate::relay::history_check::HistoryCheck;
+use crate::relay::ending::SessionGoal;
 use crate::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
@@ -47,12 +48,7 @@ pub struct SessionStart<S = Socket> {
     pub history: HistoryCheck,
     /// The time before which nothing is produced, because the slot's previous holder may still have requests in flight.
     pub quiet_until: Option<tokio::time::Instant>,
-    /// The session ends when this position is confirmed.
-    pub until: Option<Lsn>,
-    /// Transactions that committed at or after this position are not read.
-    pub ends_before: Option<Lsn>,
-    /// The position at which other shards take over. The slot sends nothing that committed after it.
-    pub closes_at: Option<Lsn>,
+    pub goal: SessionGoal,
     pub tables: KnownTables,
     /// The parked queues, or None if parking is unavailable.
     pub queues: Option<ParkedQueues>,
@@ -76,7 +72,7 @@ pub enum SessionEnd {
     /// A manual decision is required. This ends the session only with `--until-caught-up`.
     Stopped(Diagnosis),
     /// The parking limits were reached, and a retry or a discard may now make space.
-    RoomAgain,
+    ParkedFirst,
     /// Other shards have taken over, and everything that this slot had to send is confirmed.
     Closed,
     /// The relay reconnects at once with the other protocol version.
@@ -133,8 +129,8 @@ pub struct SessionCarryover {
     pub history_changed: bool,
     /// Whether the confirmed position has advanced.
     pub progressed: bool,
-    /// Whether the session ended with [`SessionEnd::RoomAgain`].
-    pub makes_room: bool,
+    /// Whether the session ended with [`SessionEnd::ParkedFirst`].
+    pub parked_first: bool,
     /// Set if the session has fallen back to protocol version 1: see [`PgoutputMode::Fallback`].
     pub fallback_until: Option<Lsn>,
     /// The connection that keeps standbys from taking the slot while the relay switches the protocol.

@@ -12,6 +12,7 @@ use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
 use crate::postgres::{ServerError, StreamError};
 use crate::relay::control::ControlConnectionRequest;
+use crate::relay::ending::Ending;
 use crate::relay::protocol::FallbackCause;
 use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
 use crate::status::Activity;
@@ -28,7 +29,6 @@ impl<S: Transport> Session<'_, S> {
         self.gate.is_open(self.publisher.parking().is_passed(self.stream.received()))
             && self.publisher.can_send()
             && self.publisher.stopped().is_none()
-            && self.unconvertible.is_none()
             // Retries run between transactions, so an open transaction is read to its end.
             && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
     }
@@ -72,7 +72,8 @@ impl<S: Transport> Session<'_, S> {
             // A row that is never committed must not block the slot, and the same error would end every session.
             self.fall_back(FallbackCause::Server(error.message), now);
         } else if matches!(&*error.sqlstate, "22021" | "22P05") {
-            self.unconvertible = Some((StreamError::Server(error), now + DELIVER_EARLIER_ROWS_WITHIN));
+            let deadline = now + DELIVER_EARLIER_ROWS_WITHIN;
+            self.gate.end(Ending::Fail { error: StreamError::Server(error), deadline });
         } else {
             return Err(StreamError::Server(error));
         }
@@ -108,7 +109,7 @@ impl<S: Transport> Session<'_, S> {
     fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {
         match event {
             SourceEvent::Begin { final_lsn, commit_time, .. } => {
-                if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
+                if let Some(end) = self.gate.goal.ends_before.filter(|end| final_lsn >= *end) {
                     // Transactions arrive in commit order, so everything before the end has been read.
                     self.gate.advance(end);
                     self.publisher.keepalive(end);

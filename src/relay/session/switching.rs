@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::Session;
 use crate::catalog::slot::SlotFacts;
 use crate::postgres::replication::stream::Transport;
+use crate::relay::ending::Ending;
 use crate::relay::protocol::{self, FallbackCause, PgoutputMode, ProtocolSwitchRequest};
 
 /// A switch waits this long for records in flight. The next session reads any that are still undelivered again.
@@ -27,7 +28,9 @@ impl<S: Transport> Session<'_, S> {
         );
         self.telemetry.metrics.streamed("fallback");
         let until = self.stream.received().max(self.gate.read_to);
-        self.gate.switching = Some((ProtocolSwitchRequest::FallBack { until, cause }, now + DELIVER_WITHIN));
+        let request = ProtocolSwitchRequest::FallBack { until, cause };
+        self.fallback_until = request.fallback_until();
+        self.gate.end(Ending::Switch { request, deadline: now + DELIVER_WITHIN });
     }
 
     /// Begins the return to streaming if the fallback is over and the relay has caught up.
@@ -40,13 +43,7 @@ impl<S: Transport> Session<'_, S> {
                 "walpost reconnects with streaming of uncommitted transactions (pgoutput protocol 2), because the \
                  large transaction has ended"
             );
-            self.gate.switching = Some((ProtocolSwitchRequest::Resume, now + DELIVER_WITHIN));
+            self.gate.end(Ending::Switch { request: ProtocolSwitchRequest::Resume, deadline: now + DELIVER_WITHIN });
         }
-    }
-
-    /// Returns the pending switch once everything that was read is delivered and confirmed, or the wait has timed out.
-    pub(super) fn due_switch(&self, checkpointed: bool, now: Instant) -> Option<ProtocolSwitchRequest> {
-        let (switch, deadline) = self.gate.switching.as_ref()?;
-        (checkpointed && self.publisher.is_idle() || now >= *deadline).then(|| switch.clone())
     }
 }

@@ -21,7 +21,7 @@ impl HistoryCheck {
     /// Notes the first row of a transaction, and returns whether the transaction fits the history that was read.
     ///
     /// Transactions without rows must not be passed, because Postgres does not send the same ones in every session.
-    pub(super) fn note_transaction(&mut self, commit_lsn: Lsn, commit_time: SystemTime) -> bool {
+    pub fn note_transaction(&mut self, commit_lsn: Lsn, commit_time: SystemTime) -> bool {
         let fits = commit_lsn >= self.read_to || Some(commit_time) <= self.latest_commit;
         self.latest_commit = self.latest_commit.max(Some(commit_time));
         // Rows of this transaction may be delivered before its commit is read.
@@ -30,7 +30,7 @@ impl HistoryCheck {
     }
 
     /// Notes that every transaction that committed before `lsn` was read.
-    pub(super) fn advance(&mut self, lsn: Lsn) {
+    pub fn advance(&mut self, lsn: Lsn) {
         self.read_to = self.read_to.max(lsn);
     }
 }

@@ -1,0 +1,58 @@
+//! What one process knows about the history of the WAL from its earlier sessions. This module performs no I/O.
+
+use super::{HistoryCheck, ResumeFacts, ResumeVerdict, StreamProgress, judge};
+
+/// The epoch of the last session, with the progress that was made in it.
+#[derive(Default)]
+pub struct HistoryMemory {
+    pub progress: Option<StreamProgress>,
+    pub check: HistoryCheck,
+    epoch: Option<i64>,
+    /// The epoch in which the server's history was seen to change. No session may continue in it.
+    changed_in: Option<i64>,
+}
+
+impl HistoryMemory {
+    /// Decides how to resume, from `seen` and from this memory, which replaces `seen.memory`.
+    ///
+    /// The memory applies only within its own epoch, because whoever began another epoch had newer facts. A loss of WAL
+    /// is remembered, because the server looks intact again once its WAL has grown.
+    pub fn judge(&mut self, seen: ResumeFacts<'_>) -> ResumeVerdict {
+        let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
+        if epoch != self.epoch {
+            self.progress = None;
+        }
+        let verdict = judge(&ResumeFacts { memory: self.progress.as_ref(), ..seen });
+        let why = match verdict {
+            ResumeVerdict::Resume { .. } if epoch < self.epoch => {
+                "the checkpoint is from an earlier epoch: the server is running on an older copy of its disk"
+            }
+            ResumeVerdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
+                "the server has lost WAL or was replaced since the epoch began"
+            }
+            ResumeVerdict::NewEpoch { .. } => {
+                self.changed_in = epoch;
+                return verdict;
+            }
+            _ => return verdict,
+        };
+        ResumeVerdict::NewEpoch { why: why.to_owned() }
+    }
+
+    pub fn epoch(&self) -> Option<i64> {
+        self.epoch
+    }
+
+    /// Notes that the stream has shown another history.
+    pub fn on_changed(&mut self) {
+        self.changed_in = self.epoch;
+    }
+
+    /// Notes that a session begins in this epoch.
+    pub fn enter(&mut self, epoch: i64, progress: StreamProgress) {
+        if self.epoch.replace(epoch) != Some(epoch) {
+            self.check = HistoryCheck::default();
+        }
+        self.progress = Some(progress);
+    }
+}
