@@ -18,5 +18,6 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/rust
       # Some tests mount file systems and create namespaces, and in CI no test may be skipped.
       - run: .ci/as-root .ci/run

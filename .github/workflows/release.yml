@@ -25,6 +25,7 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/release check "$GITHUB_REF_NAME"
+      - uses: ./.github/actions/rust
       - run: command -v buildah || { sudo apt-get update && sudo apt-get install -y buildah; }
       - run: .ci/as-root scripts/release build dist --pull
       - uses: actions/upload-artifact@v4

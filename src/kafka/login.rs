@@ -19,6 +19,14 @@ const CERTIFICATE_ALERTS: [&str; 7] = [
     "alert unknown ca",
 ];
 
+/// The texts of refusals after which the same credentials can succeed, each with its explanation. Any broker sends the
+/// first, and Amazon MSK sends the others.
+const TEMPORARY_REFUSALS: [(&str, &str); 3] = [
+    ("Cannot change principals", "the renewed credentials have another session name, which needs a new connection"),
+    ("Too many connects", "it limits the rate of new connections; if this lasts, raise reconnect.backoff.ms"),
+    ("Internal error", "it could not check the credentials"),
+];
+
 /// Turns connection errors into diagnoses, using the Kafka settings.
 #[derive(Clone, Debug)]
 pub struct ConnectionDiagnoser(config::Kafka);
@@ -28,7 +36,7 @@ impl ConnectionDiagnoser {
         ConnectionDiagnoser(config.kafka.clone())
     }
 
-    /// The remedy is empty unless the error concerns the login. `error` must not contain secrets.
+    /// The remedy is empty unless the login needs a correction. `error` must not contain secrets.
     pub fn of_error(&self, code: Code, error: String) -> Diagnosis {
         let (what, remedy) = match code {
             _ if CERTIFICATE_ALERTS.iter().any(|alert| error.contains(alert)) => self.client_certificate(),
@@ -49,7 +57,18 @@ impl ConnectionDiagnoser {
                  listener"
                     .to_owned(),
             ),
-            Code::Authentication => self.sasl_credential(),
+            // Amazon MSK sends this. The remedy also causes an early renewal.
+            Code::Authentication if error.contains("Session too short") => (
+                "the broker refused a token that is about to expire".to_owned(),
+                "a relay renews the token automatically; if this lasts, check the lifetime of the credentials and the \
+                 clock of this host"
+                    .to_owned(),
+            ),
+            Code::Authentication => match TEMPORARY_REFUSALS.iter().find(|(text, _)| error.contains(text)) {
+                // Without a remedy, commands keep trying, and the token is not replaced.
+                Some((_, why)) => (format!("the broker refused a login temporarily, because {why}"), String::new()),
+                None => self.sasl_credential(),
+            },
             _ => return Diagnosis::new(self.with_origin(error), ""),
         };
         Diagnosis::new(format!("{what} ({error})"), remedy)
@@ -182,6 +201,19 @@ mod tests {
             ConnectionDiagnoser(config::Kafka::default()).of_error(Code::Authentication, error.into()).remedy,
             ""
         );
+    }
+
+    #[test]
+    fn a_temporary_refusal_is_not_attributed_to_credentials() {
+        let blames_credentials = |text: &str| {
+            let error = format!("sasl_ssl://k:9098/1: SASL authentication error: [4c1-92]: {text} (after 9ms)");
+            let diagnosis = ConnectionDiagnoser(config::Kafka::default()).of_error(Code::Authentication, error);
+            diagnosis.to_string().contains("sasl.password")
+        };
+        for text in ["Too many connects", "Cannot change principals", "Internal error", "Session too short"] {
+            assert!(!blames_credentials(text), "{text}");
+        }
+        assert!(blames_credentials("Access denied"));
     }
 
     #[test]

@@ -13,6 +13,9 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 
 mod credentials;
 mod io;
+mod process;
+mod profiles;
+mod sts;
 
 /// The longest lifetime that both services accept.
 const LIFETIME_MAX: Duration = Duration::from_secs(900);
@@ -23,7 +26,10 @@ pub fn token(audience: &Audience) -> Result<AccessToken, Diagnosis> {
         Audience::Postgres { host, .. } => host,
         Audience::Kafka { brokers } => brokers,
     };
-    let region = region_of(hosts).or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+    let region = match region_of(hosts).or_else(region_variable) {
+        None => profiles::Profiles::read()?.setting("region"),
+        known => known,
+    };
     let region = region.ok_or_else(|| Diagnosis::new("the host name contains no AWS region", "set AWS_REGION"))?;
     // These crates log session tokens and command lines at their lowest levels.
     tracing::dispatcher::with_default(&tracing::Dispatch::none(), || {
@@ -31,6 +37,11 @@ pub fn token(audience: &Audience) -> Result<AccessToken, Diagnosis> {
     })
 }
 
+fn region_variable() -> Option<String> {
+    variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"))
+}
+
+/// An empty variable counts as unset, because templates for containers often produce them.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -1,5 +1,5 @@
-//! Runs a real Kubernetes control plane, which the tests of one process share. It has no nodes, so a test sets a pod's
-//! readiness itself.
+//! Runs a real Kubernetes control plane, which the tests of one process share. It has no kubelet, so a test sets a
+//! pod's readiness itself.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -72,6 +72,14 @@ impl Namespace {
 
     pub fn helm(&self, arguments: &str) -> Command {
         self.program("helm", arguments)
+    }
+
+    /// Returns the command that runs a scheduler for the whole cluster.
+    pub fn scheduler(&self) -> Command {
+        let mut command = Command::new(CLUSTER.programs.join("kube-scheduler"));
+        command.args(["--secure-port=0", "--leader-elect=false", "--kubeconfig"]).arg(&CLUSTER.kubeconfig);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        command
     }
 
     /// `what` is a kind, optionally followed by a name or by options.

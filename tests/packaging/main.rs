@@ -12,6 +12,7 @@ mod deps;
 mod image;
 mod kubernetes;
 mod release;
+mod scheduling;
 mod shell;
 #[path = "../support/skip.rs"]
 mod skip;

@@ -15,6 +15,7 @@ mod schedule;
 #[path = "../support/skip.rs"]
 mod skip;
 mod sources;
+mod workflows;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -107,8 +107,8 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}
-# By default, pods prefer different zones and nodes. An entry without a labelSelector selects the pods of its own
-# Deployment.
+# If this is empty, pods prefer different nodes, and also different zones if the nodes have zone labels. The preference
+# for zones is added to `affinity`. An entry without a labelSelector selects the pods of its own Deployment.
 topologySpreadConstraints: []
 
 podDisruptionBudget:

@@ -1,7 +1,6 @@
-//! Provides HTTP, files, commands and hashes to the credential chain, each with walpost's limits. Every call blocks.
+//! Provides variables, HTTP, files and hashes to the credential providers, with walpost's limits. Every call blocks.
 
-use std::io::ErrorKind;
-use std::process::Command;
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,78 +10,97 @@ use http::{Request, Response};
 use openssl::hash::MessageDigest;
 use openssl::pkey::PKey;
 use openssl::sign::Signer;
+use reqsign_aws_core::Credential;
 use reqsign_core::crypto::CryptoProvider;
-use reqsign_core::{CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, OsEnv, Result};
+use reqsign_core::{Context, Error, FileRead, HttpSend, ProvideCredentialDyn, Result, StaticEnv};
 
+use super::profiles::Profiles;
 use super::variable;
 use crate::config::redact;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::files::{SECRET_BYTES_MAX, SETTINGS_BYTES_MAX, read_limited};
-use crate::subprocess::output_limited;
-use crate::token::external::without_secrets;
 use crate::units::human_bytes;
 
 /// The timeout is short, because the instance metadata service does not respond outside of EC2.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The variables that name the files of a profile.
-const PROFILE_FILES: [&str; 2] = ["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
-
-/// The I/O of the credential chain. It remembers a failure that the chain might discard.
-#[derive(Clone, Debug, Default)]
-struct CredentialIo {
-    failure: Arc<OnceLock<String>>,
+/// Runs the credential providers of `reqsign`.
+pub struct CredentialClient {
+    runtime: tokio::runtime::Runtime,
+    context: Context,
+    io: CredentialIo,
 }
 
-/// Returns a context, and the cell in which it records why a configured profile gave no credentials.
-pub fn context() -> (Context, Arc<OnceLock<String>>) {
-    let io = CredentialIo::default();
-    let context = Context::new().with_env(OsEnv).with_file_read(io.clone()).with_http_send(io.clone());
-    (context.with_command_execute(io.clone()).with_crypto(io.clone()), io.failure)
-}
+impl CredentialClient {
+    pub fn new(profiles: &Profiles) -> std::result::Result<CredentialClient, Diagnosis> {
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let runtime = runtime.map_err(|error| Diagnosis::new(format!("cannot start a runtime: {error}"), ""))?;
+        let ca_bundle = profiles.setting("ca_bundle").or_else(|| variable("SSL_CERT_FILE"));
+        let io = CredentialIo { ca_bundle, failure: Arc::default() };
+        let context = Context::new().with_env(environment(profiles)).with_file_read(io.clone());
+        Ok(CredentialClient { runtime, context: context.with_http_send(io.clone()).with_crypto(io.clone()), io })
+    }
 
-impl FileRead for CredentialIo {
-    async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        read_limited(path.as_ref(), SETTINGS_BYTES_MAX).map_err(|error| {
-            let why = format!("{}: {error}", redact::path(path.as_ref()));
-            // The default files are often out of reach, for example under systemd's `ProtectHome`.
-            let is_named = PROFILE_FILES.into_iter().any(|name| variable(name).is_some_and(|named| named == path));
-            if error.kind() == ErrorKind::FileTooLarge || is_named && error.kind() == ErrorKind::PermissionDenied {
-                self.failure.get_or_init(|| why.clone());
-            }
-            Error::config_invalid(why)
+    pub fn context(&self) -> &Context {
+        &self.context
+    }
+
+    pub fn fetch(
+        &self,
+        provider: &dyn ProvideCredentialDyn<Credential = Credential>,
+    ) -> std::result::Result<Option<Credential>, String> {
+        let found = self.runtime.block_on(provider.provide_credential_dyn(&self.context));
+        found.map_err(|error| match (error.text(), self.io.failure.get()) {
+            (text, Some(cause)) if !text.contains(cause) => format!("{text}: {cause}"),
+            (text, _) => text,
         })
     }
 }
 
-impl CommandExecute for CredentialIo {
-    async fn command_execute(&self, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
-        let why = match output_limited(Command::new(program).args(arguments)) {
-            Ok(output) if output.status.success() => {
-                // This is reported only if the chain cannot use the output.
-                self.failure.get_or_init(|| "credential_process printed no valid credentials".to_owned());
-                return Ok(CommandOutput { status: 0, stdout: output.stdout, stderr: Vec::new() });
-            }
-            Ok(output) => format!("{}: {}", output.status, without_secrets(&output.stderr, arguments.iter().copied())),
-            Err(error) => error.to_string(),
-        };
-        Err(Error::unexpected(self.failure.get_or_init(|| format!("credential_process failed: {why}"))))
+/// Returns the variables that are not empty, and the settings that the providers accept only as variables.
+fn environment(profiles: &Profiles) -> StaticEnv {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let mut envs = HashMap::from_iter(names.filter_map(|name| variable(&name).map(|value| (name, value))));
+    envs.insert("AWS_PROFILE".to_owned(), profiles.selected().to_owned());
+    if let Some(mode) = profiles.setting("ec2_metadata_service_endpoint_mode") {
+        envs.insert("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE".to_owned(), mode);
+    }
+    StaticEnv { home_dir: std::env::home_dir(), envs }
+}
+
+/// The I/O of the providers.
+#[derive(Clone, Debug)]
+struct CredentialIo {
+    ca_bundle: Option<String>,
+    /// Why a request failed. Some providers discard that.
+    failure: Arc<OnceLock<String>>,
+}
+
+impl FileRead for CredentialIo {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
+        read_limited(path.as_ref(), SETTINGS_BYTES_MAX)
+            .map_err(|error| Error::config_invalid(format!("{}: {error}", redact::path(path.as_ref()))))
     }
 }
 
 impl HttpSend for CredentialIo {
     async fn http_send(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
         let host = request.uri().host().unwrap_or_default();
-        let (status, body) = send(&request).map_err(|error| match error.is_write_error() {
-            true => Error::unexpected(format!("{host} sent more than the limit of {}", human_bytes(SECRET_BYTES_MAX))),
-            false => Error::unexpected(format!("{host}: {}", error.description())),
+        let (status, body) = send(&request, self.ca_bundle.as_deref()).map_err(|error| {
+            let why = match error.is_write_error() {
+                true => format!("{host} sent more than the limit of {}", human_bytes(SECRET_BYTES_MAX)),
+                false => format!("{host}: {}", error.description()),
+            };
+            self.failure.get_or_init(|| why.clone());
+            Error::unexpected(why)
         })?;
         let response = Response::builder().status(u16::try_from(status).unwrap_or_default()).body(body.into());
         response.map_err(|error| Error::unexpected(format!("{host}: {error}")))
     }
 }
 
-fn send(request: &Request<Bytes>) -> std::result::Result<(u32, Vec<u8>), curl::Error> {
+fn send(request: &Request<Bytes>, ca_bundle: Option<&str>) -> std::result::Result<(u32, Vec<u8>), curl::Error> {
     let mut curl = Easy::new();
     let mut headers = List::new();
     let mut body = Vec::new();
@@ -93,7 +111,7 @@ fn send(request: &Request<Bytes>) -> std::result::Result<(u32, Vec<u8>), curl::E
         // These endpoints are local to the host, and their responses must not pass through a proxy.
         curl.noproxy("*")?;
     }
-    if let Some(bundle) = variable("AWS_CA_BUNDLE").or_else(|| variable("SSL_CERT_FILE")) {
+    if let Some(bundle) = ca_bundle {
         curl.cainfo(bundle)?;
     }
     if !request.body().is_empty() {

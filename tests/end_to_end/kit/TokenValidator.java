@@ -1,5 +1,5 @@
 // Lets a broker ask a URL whether an OAUTHBEARER token is valid.
-// The response is the token's expiry in milliseconds, or 0.
+// The response is the token's expiry in milliseconds, or 0. The principal or the reason can follow after a space.
 
 import java.io.IOException;
 import java.net.URI;
@@ -34,11 +34,12 @@ public class TokenValidator implements AuthenticateCallbackHandler {
       URLConnection connection = validator.toURL().openConnection();
       connection.setDoOutput(true);
       connection.getOutputStream().write(login.tokenValue().getBytes());
-      long expiry = Long.parseLong(new String(connection.getInputStream().readAllBytes()));
+      String[] response = new String(connection.getInputStream().readAllBytes()).split(" ", 2);
+      long expiry = Long.parseLong(response[0]);
       if (expiry == 0) {
-        login.error("invalid_token", null, null);
+        login.error(response.length > 1 ? response[1] : "invalid_token", null, null);
       } else {
-        login.token(new Token(login.tokenValue(), expiry, Set.of(), "relay", null));
+        login.token(new Token(login.tokenValue(), expiry, Set.of(), response.length > 1 ? response[1] : "relay", null));
       }
     }
   }

@@ -5,6 +5,8 @@ use std::fs;
 
 use crate::kit::*;
 
+mod chain;
+mod refusals;
 mod services;
 
 use services::{AcceptedLogins, IDENTITY, REGION, SECRET, SESSION};

@@ -187,22 +187,30 @@ spec:
         {{- end }}
       topologySpreadConstraints:
         {{- /* A standby helps little if it runs beside its leader. */}}
+        {{- $ownPods := dict "matchLabels" (print $selector $shardLabel | fromYaml) }}
         {{- $constraints := .Values.topologySpreadConstraints }}
+        {{- $affinity := deepCopy (.Values.affinity | default dict) }}
         {{- if not $constraints }}
-        {{- $constraints = list }}
-        {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-        {{- $constraints = append $constraints (dict "topologyKey" . "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "matchLabelKeys" (list "pod-template-hash")) }}
+        {{- $revision := list "pod-template-hash" }}
+        {{- $constraints = list (dict "topologyKey" "kubernetes.io/hostname" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "matchLabelKeys" $revision) }}
+        {{- /* Zones use anti-affinity: on a node that lacks one constraint's label, the scheduler ignores them all. */}}
+        {{- $zone := dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $ownPods }}
+        {{- if semverCompare ">=1.31.0-0" .Capabilities.KubeVersion.Version }}
+        {{- $_ := set $zone "matchLabelKeys" $revision }}
         {{- end }}
+        {{- $apart := $affinity.podAntiAffinity | default dict }}
+        {{- $preferred := "preferredDuringSchedulingIgnoredDuringExecution" }}
+        {{- $terms := append (get $apart $preferred | default list) (dict "weight" 100 "podAffinityTerm" $zone) }}
+        {{- $_ := set $affinity "podAntiAffinity" (set $apart $preferred $terms) }}
         {{- end }}
         {{- range $constraints }}
-        {{- $ownPods := dict "matchLabels" (print $selector $shardLabel | fromYaml) }}
         {{- set (deepCopy .) "labelSelector" (.labelSelector | default $ownPods) | list | toYaml | nindent 8 }}
         {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.affinity }}
+      {{- with $affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}

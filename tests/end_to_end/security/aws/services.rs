@@ -28,7 +28,7 @@ fn now() -> u64 {
     UNIX_EPOCH.elapsed().expect("a clock").as_secs()
 }
 
-/// Serves STS, the container endpoint and the instance metadata service.
+/// Serves STS, single sign-on, the container endpoint and the instance metadata service.
 pub fn credential_endpoints() -> String {
     serve(|request| {
         let expiry = |seconds| {
@@ -41,21 +41,71 @@ pub fn credential_endpoints() -> String {
             });
             fields.to_string()
         };
+        let xml = |action: &str, key: &str| {
+            format!(
+                "<{action}Response><{action}Result><Credentials><AccessKeyId>{key}</AccessKeyId>\
+                 <SecretAccessKey>{SECRET}</SecretAccessKey><SessionToken>{SESSION}</SessionToken>\
+                 <Expiration>{}</Expiration></Credentials></{action}Result></{action}Response>",
+                expiry(3600)
+            )
+        };
         let (body, is_authorized) = (String::from_utf8_lossy(&request.body), request.headers.contains(IDENTITY));
         match request.line.as_str() {
             "GET /container" if is_authorized => json(&format!("CONTAINER{}", now()), CONTAINER_SECONDS),
+            "GET /task" if is_authorized => json("TASK", 3600),
+            line if line.starts_with("GET /federation/credentials?") && is_authorized => {
+                let keys = serde_json::json!({
+                    "accessKeyId": "SSO", "secretAccessKey": SECRET, "sessionToken": SESSION,
+                    "expiration": (now() + 3600) * 1000
+                });
+                serde_json::json!({ "roleCredentials": keys }).to_string()
+            }
             "PUT /latest/api/token" => IDENTITY.to_owned(),
             "GET /latest/meta-data/iam/security-credentials/" if is_authorized => "relay".to_owned(),
             "GET /latest/meta-data/iam/security-credentials/relay" if is_authorized => json("INSTANCE", 3600),
-            "POST /" if body.contains(IDENTITY) && body.contains("RoleSessionName=walpost") => format!(
-                "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>WEB</AccessKeyId>\
-                 <SecretAccessKey>{SECRET}</SecretAccessKey><SessionToken>{SESSION}</SessionToken><Expiration>{}</Expiration>\
-                 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>",
-                expiry(3600)
-            ),
-            _ => "refused".to_owned(),
+            "POST /" if body.contains(IDENTITY) && body.contains("RoleSessionName=walpost") => {
+                xml("AssumeRoleWithWebIdentity", "WEB")
+            }
+            _ => assumed_key(request).map_or_else(|| "refused".to_owned(), |key| xml("AssumeRole", &key)),
         }
     })
+}
+
+/// Verifies a request for `AssumeRole`. Returns an access key that names the role and the caller's key.
+fn assumed_key(request: &HttpRequest) -> Option<String> {
+    let headers = request.headers.lines().filter_map(|line| line.split_once(": "));
+    let headers = BTreeMap::from_iter(headers.map(|(name, value)| (name.to_ascii_lowercase(), value)));
+    let field = |name| headers.get("authorization")?.split_once(name)?.1.split([',', '/']).next();
+    let (caller, names) = (field("Credential=")?, field("SignedHeaders=")?);
+    let (method, query) = request.line.split_once(" /")?;
+    let mut query = Vec::from_iter(query.trim_start_matches('?').split('&'));
+    query.sort_unstable();
+    let query = query.join("&");
+    let signed = String::from_iter(names.split(';').map(|name| format!("{name}:{}\n", headers[name])));
+    let canonical = format!("{method}\n/\n{query}\n{signed}\n{names}\n{}", hex::encode(sha256(&request.body)));
+    let parameters = query + &String::from_utf8_lossy(&request.body);
+    let role = parameters.split_once("role%2F")?.1.split('&').next()?;
+    let conditions: &[&str] = match role {
+        "strict" => &["ExternalId=a%3Ab%2Fc%2Bd", "RoleSessionName=orders", "DurationSeconds=900"],
+        _ => &["RoleSessionName=walpost"],
+    };
+    let session = (!["FILE", "PROCESS"].contains(&caller)).then_some(SESSION);
+    (signature_of(&canonical, headers.get("x-amz-date")?, "sts")? == field("Signature=")?
+        && headers.get("x-amz-security-token").copied() == session
+        && conditions.iter().all(|condition| parameters.split('&').any(|it| it == *condition)))
+    .then(|| format!("{role}_assumed_by_{caller}"))
+}
+
+/// Signs a canonical request.
+fn signature_of(request: &str, date: &str, service: &str) -> Option<String> {
+    let scope = [&date[..8], REGION, service, "aws4_request"];
+    let text = format!("AWS4-HMAC-SHA256\n{date}\n{}\n{}", scope.join("/"), hex::encode(sha256(request.as_bytes())));
+    let expected =
+        scope.into_iter().chain([text.as_str()]).try_fold(format!("AWS4{SECRET}").into_bytes(), |key, part| {
+            let key = PKey::hmac(&key).ok()?;
+            Signer::new(MessageDigest::sha256(), &key).ok()?.sign_oneshot_to_vec(part.as_bytes()).ok()
+        })?;
+    Some(hex::encode(expected))
 }
 
 /// Verifies a presigned `ADDRESS/?QUERY` by the specification of Signature Version 4. Returns its expiry.
@@ -66,18 +116,12 @@ fn verify(url: &str, address: &str, service: &'static str, logins: &AcceptedLogi
     let query = Vec::from_iter(parameters.iter().map(|(name, value)| format!("{name}={value}"))).join("&");
     let request = format!("GET\n/\n{query}\nhost:{address}\n\nhost\n{}", hex::encode(sha256(b"")));
     let date = *parameters.get("X-Amz-Date")?;
-    let scope = [&date[..8], REGION, service, "aws4_request"];
-    let text = format!("AWS4-HMAC-SHA256\n{date}\n{}\n{}", scope.join("/"), hex::encode(sha256(request.as_bytes())));
-    let expected =
-        scope.into_iter().chain([text.as_str()]).try_fold(format!("AWS4{SECRET}").into_bytes(), |key, part| {
-            let key = PKey::hmac(&key).ok()?;
-            Signer::new(MessageDigest::sha256(), &key).ok()?.sign_oneshot_to_vec(part.as_bytes()).ok()
-        })?;
+    let is_valid = signature_of(&request, date, service)? == signature && parameters.values().all(|it| !it.is_empty());
     let number = |at: usize| date[at..at + 2].parse::<u8>().expect("two digits");
     let day = rcgen::date_time_ymd(date[..4].parse().ok()?, number(4), number(6)).unix_timestamp() as u64;
     let signed_at = [9, 11, 13].into_iter().fold(0, |seconds, at| seconds * 60 + u64::from(number(at))) + day;
     let expiry = signed_at + parameters.get("X-Amz-Expires")?.parse::<u64>().ok()?;
-    (hex::encode(expected) == signature && now() < expiry).then(|| {
+    (is_valid && now() < expiry).then(|| {
         let key = parameters["X-Amz-Credential"].split('%').next().expect("an access key");
         logins.lock().expect("no panic").push((service, key.to_owned()));
         expiry

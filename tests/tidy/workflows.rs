@@ -1,0 +1,33 @@
+//! Checks that the GitHub Actions workflows do not depend on the runner's version of Rust.
+
+use yaml_rust2::{Yaml, YamlLoader};
+
+use crate::{RepositoryFile, files};
+
+fn parse(file: &RepositoryFile) -> Yaml {
+    YamlLoader::load_from_str(&file.text).expect("YAML").remove(0)
+}
+
+#[test]
+fn jobs_that_build_use_a_fixed_version_of_rust() {
+    let action = parse(&RepositoryFile::read(".github/actions/rust/action.yml"));
+    let numbers = |version: &str| Vec::from_iter(version.split('.').map_while(|part| part.parse::<u32>().ok()));
+    let version = numbers(action["runs"]["steps"][0]["env"]["VERSION"].as_str().expect("a version"));
+    assert!(version.len() == 3 && version >= numbers(env!("CARGO_PKG_RUST_VERSION")), "{version:?}");
+
+    let mut checked = 0;
+    for file in files(&[".github/workflows"], &[".yml"]) {
+        for (name, job) in parse(&file)["jobs"].as_hash().expect("jobs") {
+            let mut is_fixed = false;
+            for step in job["steps"].as_vec().into_iter().flatten() {
+                is_fixed |= step["uses"].as_str() == Some("./.github/actions/rust");
+                let command = step["run"].as_str().unwrap_or_default();
+                if [".ci/run", "release build", "cargo ", "make "].iter().any(|words| command.contains(words)) {
+                    assert!(is_fixed, "{}: the job {name:?} runs `{command}` with the runner's Rust", file.path);
+                    checked += 1;
+                }
+            }
+        }
+    }
+    assert!(checked >= 2, "the jobs that test and build were not found");
+}
