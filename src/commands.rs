@@ -17,6 +17,7 @@ mod import;
 mod man;
 mod outbox;
 mod parked;
+mod phantoms;
 mod progress;
 mod prune;
 mod recover;
@@ -72,6 +73,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> CommandRe
         Command::Recover(args) => args.run(&config()?, console).await,
         Command::Backfill(args) => args.run(&config()?, console).await,
         Command::Parked(args) => args.run(&config()?, console).await,
+        Command::Phantoms(args) => args.run(&config()?, console).await,
         Command::TakeOver(args) => args.run(&config()?, console).await,
         Command::Teardown(args) => args.run(&config()?, console).await,
         Command::Replay(args) => args.run(&config()?, console).await,

@@ -21,6 +21,7 @@ pub mod certificates;
 pub mod client;
 mod describe;
 mod events;
+mod failover;
 mod latency_histogram;
 mod summary;
 pub mod health;
@@ -40,6 +41,7 @@ pub use crate::units::{human_bytes, human_count, human_seconds, utc};
 pub use cleanup_metrics::CleanupMetrics;
 pub use describe::{facts, or_unknown};
 pub use events::Events;
+pub use failover::{PhantomStatus, RecoveryStatus};
 pub use health::{
     ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
     WalStatus,

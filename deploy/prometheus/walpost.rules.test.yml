@@ -187,6 +187,38 @@ tests:
           - {labels: '{alertname="WalpostNoLeader", database="db:5432/shop", slot="walpost"}', value: 1}
           - {labels: '{alertname="WalpostSlotLost", instance="d:9464", shard="1"}', value: 1}
 
+  - name: a relay recovers for ten minutes after a failover, and a new process finds phantoms before its first scrape
+    interval: 1m
+    input_series:
+      - *a
+      - *b
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x4 0x9 1x85"}
+      - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "0x100"}
+      - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "0x4 1x9 0x85"}
+      - {series: 'walpost_auto_recoveries_total{job="walpost", instance="a:9464", cause="failover"}', values: "0x14 1x85"}
+      - {series: 'walpost_phantom_records_total{job="walpost", instance="c:9464", shard="0"}', values: "_x15 150x85"}
+      - {series: 'process_start_time_seconds{job="walpost", instance="c:9464"}', values: "_x15 890x85"}
+    promql_expr_test:
+      - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 14m, exp_samples: []}
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="WalpostAutoRecovered", instance="a:9464"}', value: 1}
+          - {labels: '{alertname="WalpostPhantoms", instance="c:9464"}', value: 1}
+      - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 80m, exp_samples: []}
+
+  - name: a recovery never ends
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "1x130"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 125m
+        exp_samples:
+          - {labels: '{alertname="WalpostRecovering", instance="a:9464"}', value: 1}
+          - {labels: '{alertname="WalpostRecoveryStuck", instance="a:9464"}', value: 1}
+
   - name: no relay has ever been scraped
     interval: 1m
     input_series:

@@ -6,8 +6,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
-    bench, completions, doctor, hand_back, man, parked, prune, recover, replay, run, setup, status, tail, take_over,
-    teardown, version,
+    bench, completions, doctor, hand_back, man, parked, phantoms, prune, recover, replay, run, setup, status, tail,
+    take_over, teardown, version,
 };
 use crate::config::settings::{self, Kind};
 use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
@@ -84,6 +84,12 @@ pub enum Command {
     /// With --compare, it compares new rows with those that a running polling relay marks as published. With --compare
     /// --records, it compares them with the old relay's records in Kafka. It exits with code 1 if they differ.
     Tail(tail::TailArgs),
+    /// List the records whose transactions were lost in a failover
+    ///
+    /// With asynchronous replication, an event can reach Kafka although its transaction never reaches the standby that
+    /// is promoted. The command lists these records for the last five failovers. It changes nothing, and fails if the
+    /// list may be incomplete.
+    Phantoms(phantoms::PhantomsArgs),
     /// Measure throughput and latency on your servers
     ///
     /// The command creates a temporary table, publication, slot and topic. It writes a backlog and drains it, and then
@@ -234,6 +240,7 @@ impl ParsedArguments {
             | Command::Backfill(_)
             | Command::HandBack(_)
             | Command::Replay(_)
+            | Command::Phantoms(_)
             | Command::Bench(_) => RequiredServers { postgres: true, kafka: true },
             Command::Setup(args) => RequiredServers { postgres: !args.print, kafka: false },
             Command::Status(_)

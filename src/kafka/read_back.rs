@@ -26,6 +26,7 @@ mod backwards;
 mod events;
 mod identity;
 mod offsets;
+pub mod phantoms;
 mod scan;
 #[cfg(test)]
 mod scripted_tests;

@@ -33,7 +33,10 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         (shard.slot.name.clone().unwrap_or_else(|| format!("shard {index}")), Some(shard_line(shard)))
     });
     let cleanup = status.cleanup_error.as_ref().map(|error| ("cleanup", Some(format!("failing: {error}"))));
-    facts.into_iter().chain(cleanup).map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
+    let recovery = status.last_recovery.as_ref().map(|recovery| ("last recovery", Some(recovery.to_string())));
+    let phantoms = status.phantoms.as_ref().map(|phantoms| ("phantoms", Some(phantoms.to_string())));
+    let facts = facts.into_iter().chain(cleanup).chain(recovery).chain(phantoms);
+    facts.map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 
 pub fn or_unknown(value: Option<impl ToString>) -> String {
@@ -127,7 +130,8 @@ fn connection(status: &ConnectionStatus) -> Option<String> {
 fn shard_line(shard: &ShardStatus) -> String {
     let lag = shard.lag_bytes.map(|bytes| format!(", {} behind", human_bytes(bytes))).unwrap_or_default();
     let published = shard.published.map(|count| format!(", {count} published")).unwrap_or_default();
-    format!("{}{lag}{published}", shard.state)
+    let recovery = shard.last_recovery.as_ref().map(|last| format!("; last recovery: {last}")).unwrap_or_default();
+    format!("{}{lag}{published}{recovery}", shard.state)
 }
 
 #[cfg(test)]

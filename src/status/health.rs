@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::failover::{PhantomStatus, RecoveryStatus};
 use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
 use crate::units::Lsn;
@@ -29,7 +30,8 @@ label_enum! {
         /// The relay is streaming, but is more than 10 seconds behind.
         CatchingUp = "catching_up",
         Streaming = "streaming",
-        /// The oldest row has waited 10 seconds for Kafka, or Postgres has unexpectedly stopped sending.
+        /// The oldest row has waited 10 seconds for Kafka, Postgres has unexpectedly stopped sending, or a committed
+        /// transaction is not yet visible.
         Stalled = "stalled",
         /// A topic does not exist, or rejects records because of an ACL or a policy.
         WaitingForTopic = "waiting_for_topic",
@@ -43,7 +45,7 @@ label_enum! {
         Gap = "gap",
         /// The publication has changed since the slot was last read.
         PublicationChanged = "publication_changed",
-        /// A recovery is running, and the relay waits for it to finish.
+        /// This relay, another one or a command is running a recovery.
         Recovering = "recovering",
         /// No relay responds. Only `walpost status` reports this state.
         NotRunning = "not_running",
@@ -75,7 +77,7 @@ impl State {
             State::Lost => "the replication slot is lost",
             State::Gap => "the replication slot was advanced or recreated, so rows may be missing",
             State::PublicationChanged => "the publication was changed, so rows may be missing",
-            State::Recovering => "a recovery is running, and the relay is waiting for it to finish",
+            State::Recovering => "a recovery is running, and streaming resumes when it has finished",
             State::NotRunning => "no relay responds",
         }
     }
@@ -110,6 +112,10 @@ pub struct Status {
     /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
+    /// The last automatic recovery that this process has completed.
+    pub last_recovery: Option<RecoveryStatus>,
+    /// The records whose transactions were lost in the last failover.
+    pub phantoms: Option<PhantomStatus>,
     /// The relay that holds the slot. It is null unless this relay is a standby and the slot's reader is walpost.
     pub leader: Option<LeaderStatus>,
     /// The database, as `host:port/name`.
@@ -192,23 +198,23 @@ pub struct ShardStatus {
     #[serde(default)]
     pub parked: ParkedStatus,
     pub published: Option<u64>,
+    pub last_recovery: Option<RecoveryStatus>,
 }
 
 impl ShardStatus {
     pub fn of(status: Status) -> ShardStatus {
-        let Status {
-            state,
-            reason,
-            remedy,
-            slot,
-            lag_bytes,
-            oldest_unconfirmed_seconds,
-            in_flight,
-            parked,
-            published,
-            ..
-        } = status;
-        ShardStatus { state, reason, remedy, slot, lag_bytes, oldest_unconfirmed_seconds, in_flight, parked, published }
+        ShardStatus {
+            state: status.state,
+            reason: status.reason,
+            remedy: status.remedy,
+            slot: status.slot,
+            lag_bytes: status.lag_bytes,
+            oldest_unconfirmed_seconds: status.oldest_unconfirmed_seconds,
+            in_flight: status.in_flight,
+            parked: status.parked,
+            published: status.published,
+            last_recovery: status.last_recovery,
+        }
     }
 }
 
@@ -346,7 +352,7 @@ mod tests {
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
             "producers": { "count": null, "throttled": null },
-            "cleanup_error": null,
+            "cleanup_error": null, "last_recovery": null, "phantoms": null,
             "leader": null, "database": null, "table": null,
             "version": null,
             "recent": null,

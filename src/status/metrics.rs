@@ -15,6 +15,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry,
 };
 
+use super::failover::FailoverMetrics;
 use super::health::{State, Status, WalStatus};
 use super::latency_histogram::LatencyHistogram;
 use crate::message::outbox::PoisonReason;
@@ -90,6 +91,7 @@ pub struct Metrics {
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
     pub kafka_records_lost: IntCounter,
+    pub(super) failover: FailoverMetrics,
     changes_ignored: IntCounterVec,
     streamed_transactions: IntCounterVec,
     retries: IntCounterVec,
@@ -228,6 +230,7 @@ impl Metrics {
                 "walpost_kafka_records_lost_total",
                 "Records that Kafka has lost after acknowledging them. The log names their rows.",
             ),
+            failover: FailoverMetrics::new(&registry),
             changes_ignored: counters(
                 "walpost_changes_ignored_total",
                 "Changes in the WAL that were skipped because they are not inserted rows, by kind.",

@@ -81,6 +81,13 @@ fn state(page: &mut String, status: &Status) {
     if let Some(section) = status.runbook_section() {
         *page += &format!("<p>See <a href=\"runbook#{section}\">the runbook</a>.</p>\n");
     }
+    if let Some(recovery) = &status.last_recovery {
+        *page += &format!("<p><b>Last recovery:</b> {}</p>\n", escaped(&recovery.to_string()));
+    }
+    if let Some(phantoms) = status.phantoms.as_ref().filter(|found| found.records > 0 || found.error.is_some()) {
+        let text = with_code(&escaped(&phantoms.to_string()));
+        *page += &format!("<p><b><a href=\"runbook#walpostphantoms\">Phantoms</a>:</b> {text}</p>\n");
+    }
     *page += "</section>\n";
 }
 

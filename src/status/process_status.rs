@@ -208,6 +208,8 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     let slots = || shards.iter().map(|status| &status.slot);
     Status {
         cleanup_error: None,
+        last_recovery: shards.iter().filter_map(|s| s.last_recovery.as_ref()).max_by_key(|last| &last.at).cloned(),
+        phantoms: shards.iter().filter_map(|s| s.phantoms.as_ref()).max_by_key(|last| &last.at).cloned(),
         leader: worst.leader.clone(),
         database: None,
         table: worst.table.clone(),

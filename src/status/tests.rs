@@ -171,6 +171,8 @@ fn every_documented_metric_exists_from_the_start() {
         ("walpost_in_flight_bytes", "gauge"),
         ("walpost_kafka_producers", "gauge"),
         ("walpost_kafka_records_lost_total", "counter"),
+        ("walpost_auto_recoveries_total", "counter"),
+        ("walpost_phantom_records_total", "counter"),
         ("walpost_kafka_throttled_seconds_total", "counter"),
         ("walpost_slot_lag_bytes", "gauge"),
         ("walpost_slot_retained_wal_bytes", "gauge"),

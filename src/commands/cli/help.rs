@@ -9,7 +9,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Setting up", &["setup", "doctor", "config", "teardown"]),
     ("Running the relay", &["run"]),
-    ("Inspecting", &["status", "top", "tail", "bench"]),
+    ("Inspecting", &["status", "top", "tail", "phantoms", "bench"]),
     ("Repairing and cleaning up", &["recover", "parked", "replay", "prune"]),
     ("Migrating", &["take-over", "backfill", "hand-back"]),
     ("Other commands", &["demo", "completions", "man", "version"]),

@@ -16,8 +16,18 @@ use crate::kafka::reader::Consumer;
 
 /// A record or an error that a consumer has received.
 pub enum ConsumerEvent<'e> {
-    Record { topic: &'e [u8], partition: i32, offset: i64, bytes: usize, row: Option<FoundRecord> },
-    Error { code: Code, partition: Option<(String, i32)> },
+    Record {
+        topic: &'e [u8],
+        partition: i32,
+        offset: i64,
+        bytes: usize,
+        row: Option<FoundRecord>,
+        message: &'e native::rd_kafka_message_t,
+    },
+    Error {
+        code: Code,
+        partition: Option<(String, i32)>,
+    },
 }
 
 /// The queue through which a consumer receives its records and errors.
@@ -55,7 +65,7 @@ impl<'c> EventQueue<'c> {
                     let identity = names.identify(ffi::bytes(key, key_len), ffi::bytes(payload, len), headers);
                     let timestamp_ms = native::rd_kafka_message_timestamp(pointer, ptr::null_mut());
                     let row = identity.map(|identity| FoundRecord::new(identity, timestamp_ms));
-                    Some(ConsumerEvent::Record { topic, partition, offset, bytes, row })
+                    Some(ConsumerEvent::Record { topic, partition, offset, bytes, row, message: pointer.as_ref()? })
                 }
                 native::RD_KAFKA_EVENT_ERROR => {
                     let code = native::rd_kafka_event_error(event).into();

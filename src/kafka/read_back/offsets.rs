@@ -50,7 +50,7 @@ pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> 
 }
 
 /// Returns an entry for each of the partitions.
-fn fetch<'a>(
+pub(super) fn fetch<'a>(
     consumer: &Consumer,
     partitions: &[(&'a str, i32)],
     which: Offset,

@@ -177,7 +177,7 @@ impl TailScan<'_> {
 
     fn handle(&mut self, event: ConsumerEvent<'_>) -> Result<(), TopicProblem> {
         match event {
-            ConsumerEvent::Record { topic, partition, offset, bytes, row } => {
+            ConsumerEvent::Record { topic, partition, offset, bytes, row, .. } => {
                 self.note_progress();
                 self.bytes = self.bytes.saturating_add((bytes as u64).max(RECORD_BYTES));
                 if let Some(key) = self.indexes.get(topic).map(|index| (*index, partition))

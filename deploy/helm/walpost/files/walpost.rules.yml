@@ -21,6 +21,7 @@ groups:
           description: >-
             Events that were committed since the loss are in the outbox table but not in Kafka. Do not delete rows from
             the table. Run `walpost recover --dry-run` to see what is missing, and then `walpost recover` to publish it.
+            The relay's /readyz says why it does not recover by itself.
           runbook: docs/alerts.md#walpostslotlost
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslotlost'
 
@@ -89,12 +90,17 @@ groups:
       # --- No events are published.
 
       # The rule is evaluated for each outbox, across its replicas. The excluded states have their own alerts.
+      # While one replica recovers the slot, the others may be standbys.
       - alert: WalpostNoLeader
         expr: >-
           max by (cluster, namespace, job, database, slot, shard) (
             (walpost_leader unless ignoring (state) walpost_state{state=~"lost|gap|publication_changed|recovering|stalled"} == 1)
             * ignoring (shard, database, slot) group_left (database, slot) walpost_relay_info
           ) == 0
+          unless max by (cluster, namespace, job, database, slot, shard) (
+            walpost_state{state="recovering"}
+            * ignoring (state, shard, database, slot) group_left (database, slot) walpost_relay_info
+          ) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -157,10 +163,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has been waiting an hour for a recovery to finish"
           description: >-
-            `walpost recover` or `walpost backfill` is still running or was interrupted. No relay streams until the
-            command has finished. If it is no longer running, run it again.
+            An automatic recovery, `walpost recover` or `walpost backfill` is still running or was interrupted. No relay
+            streams until it has finished. If a command is no longer running, run it again.
           runbook: docs/alerts.md#walpostrecovering
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostrecovering'
+
+      # An automatic recovery has no operator who watches it.
+      - alert: WalpostRecoveryStuck
+        expr: walpost_state{state="recovering"} == 1
+        for: 2h
+        labels: {severity: critical}
+        annotations:
+          summary: "A recovery has kept {{ $labels.instance }} from streaming for two hours"
+          description: >-
+            No new events are published until the recovery has finished. Check /readyz and the log of each replica.
+          runbook: docs/alerts.md#walpostrecoverystuck
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostrecoverystuck'
 
       # WalpostDecisionNeeded covers the state `stopped`.
       - alert: WalpostStalled
@@ -183,8 +201,8 @@ groups:
         annotations:
           summary: "Postgres has stopped sending changes to {{ $labels.instance }}"
           description: >-
-            No events arrive because the walsender hangs, waits for a standby, or repeatedly fails at the same position.
-            The relay's /readyz gives the cause and the remedy.
+            No events arrive because the walsender hangs, waits for a standby, or repeatedly fails at the same position,
+            or because a committed transaction is not yet visible. The relay's /readyz gives the cause and the remedy.
           runbook: docs/alerts.md#walpostpostgressilent
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpostgressilent'
 
@@ -251,6 +269,34 @@ groups:
             can cause duplicates. The causes are in the relay's log and in the label `reason` of walpost_retries_total.
           runbook: docs/alerts.md#walpostunsteady
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostunsteady'
+
+      # --- Failovers. A new process can count before its first scrape, which `increase` does not see.
+
+      - alert: WalpostPhantoms
+        expr: >-
+          increase(walpost_phantom_records_total[1h]) > 0
+          or (walpost_phantom_records_total > 0 and ignoring (shard) time() - process_start_time_seconds < 3600)
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found events in Kafka that Postgres lost in a failover"
+          description: >-
+            Consumers have received events whose transactions never reached the new primary. Publishing continues. Run
+            `walpost phantoms` to list the events, and then repeat their transactions or undo their effects.
+          runbook: docs/alerts.md#walpostphantoms
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostphantoms'
+
+      - alert: WalpostAutoRecovered
+        expr: >-
+          increase(walpost_auto_recoveries_total[1h]) > 0
+          or (walpost_auto_recoveries_total > 0 and ignoring (shard, cause) time() - process_start_time_seconds < 3600)
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} has recovered its slot automatically (cause: {{ $labels.cause }})"
+          description: >-
+            The relay has published the missing rows from the table, and has created a new slot. Consumers may have
+            received duplicates. Unless the cause is a failover, find out why the slot was lost.
+          runbook: docs/alerts.md#walpostautorecovered
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostautorecovered'
 
       # --- Checkpoint, cleanup, certificates and clocks.
 

@@ -1,0 +1,200 @@
+//! `walpost phantoms` lists the records in Kafka whose transactions Postgres lost in a failover. It changes nothing,
+//! and needs no running relay.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{CommandError, CommandResult, Console, connect, exit};
+use crate::config::Config;
+use crate::kafka::read_back::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
+use crate::kafka::reader::ConsumedRecord;
+use crate::message::outbox::EscapedText;
+use crate::relay::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, time_text};
+use crate::status::json_text;
+use crate::store::definition;
+use crate::store::failovers::{self, PhantomCount};
+use crate::units::{Lsn, counted, human_bytes};
+
+/// The memory for the records of one failover, and the overhead of each.
+const LIST_BYTES_MAX: usize = 256 << 20;
+const RECORD_BYTES: usize = 512;
+
+/// The arguments of `walpost phantoms`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct PhantomsArgs {
+    /// Print the result as JSON, with the value of each record
+    #[arg(long)]
+    pub json: bool,
+    /// Search the topics again for the last failover, to find phantoms that arrived after the relay had counted them
+    #[arg(long)]
+    pub search: bool,
+    /// Also search for this epoch, which a relay began on the old primary shortly before the last failover
+    #[arg(long, value_name = "EPOCH")]
+    pub epoch: Vec<u64>,
+}
+
+#[derive(Default, Serialize)]
+struct FailoverReport {
+    at: String,
+    old_timeline: u32,
+    new_timeline: u32,
+    fork_lsn: Option<Lsn>,
+    /// This exceeds the length of `records` if Kafka has deleted phantoms since they were counted.
+    count: u64,
+    /// Why there may be more phantoms.
+    error: Option<String>,
+    records: Vec<Phantom>,
+    #[serde(skip)]
+    exit_code: Option<u8>,
+}
+
+#[derive(Serialize)]
+struct Phantom {
+    token: String,
+    topic: String,
+    partition: i32,
+    offset: i64,
+    message_id: Option<String>,
+    event_type: Option<String>,
+    key: Value,
+    value: Value,
+}
+
+impl PhantomsArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let (connector, client) = connect::postgres(config, APPLICATION_NAME).await?;
+        let config = Arc::new(definition::apply(&client, config).await?);
+        let history = failovers::read(&client, config.postgres.outbox()).await?;
+        let Some(failovers) = &history.failovers else {
+            let reason = format!("the failovers of slot {} are unknown: {NO_NOTES}", history.counting_slot);
+            return Err(CommandError::new(exit::CONFIGURATION, reason, ""));
+        };
+        let mut reports = Vec::new();
+        for failover in failovers.iter().rev() {
+            let mut report = FailoverReport {
+                at: time_text(failover.new.began_ms),
+                old_timeline: failover.old.timeline,
+                new_timeline: failover.new.timeline,
+                count: failover.count.as_ref().map_or(0, |count| count.records),
+                ..FailoverReport::default()
+            };
+            match phantoms::query(&client, &connector, &config, &history, failover).await {
+                Ok(mut query) => {
+                    let is_last = reports.is_empty();
+                    query.old_epochs.extend(self.epoch.iter().filter(|_| is_last));
+                    let searches = is_last && (self.search || !self.epoch.is_empty());
+                    report.read(&query, failover.count.clone().filter(|_| !searches), self.json);
+                }
+                Err(FailoverError::Connect(error)) => return Err(error.into()),
+                Err(FailoverError::Query(error)) => return Err(error.into()),
+                Err(error @ FailoverError::NoFork(_)) => report.fail(exit::CHECK_FAILED, error.to_string()),
+            }
+            reports.push(report);
+        }
+        if self.json { print_json(&reports, console) } else { print_text(&reports, console) }?;
+        let failure = reports.into_iter().find_map(|report| report.exit_code.zip(report.error));
+        failure.map_or(Ok(()), |(code, why)| {
+            Err(CommandError::new(code, format!("the list may be incomplete: {why}"), ""))
+        })
+    }
+}
+
+impl FailoverReport {
+    /// Reads the phantoms from Kafka. This blocks.
+    fn read(&mut self, query: &PhantomQuery, stored: Option<PhantomCount>, with_values: bool) {
+        self.fork_lsn = Some(query.fork);
+        let mut search = PhantomSearch::default();
+        let alive = Arc::new(());
+        let mut result = Ok(());
+        match stored.filter(|count| count.is_final && count.error.is_none()).and_then(|count| count.ranges) {
+            Some(ranges) => search.ranges.extend(ranges.into_iter().map(|(topic, n, from, to)| ((topic, n), from..to))),
+            None => result = search.run(query, &Arc::downgrade(&alive)),
+        }
+        self.count = self.count.max(search.records);
+        let mut bytes = 0;
+        if !search.ranges.is_empty() {
+            result = result.and(query.list(&search.ranges, |mut record| {
+                record.value.take_if(|_| !with_values);
+                bytes += RECORD_BYTES + [&record.key, &record.value].into_iter().flatten().map(Vec::len).sum::<usize>();
+                self.records.extend((bytes <= LIST_BYTES_MAX).then(|| Phantom::of(record, &query.config)));
+            }));
+        }
+        self.records.sort_by(|a, b| a.token.cmp(&b.token));
+        if let Err(problem) = result {
+            let code = match problem {
+                SearchProblem::NoToken | SearchProblem::OtherCluster(..) => exit::CONFIGURATION,
+                SearchProblem::Denied(_) => exit::NOT_PERMITTED,
+                SearchProblem::Failed(_) => exit::UNREACHABLE,
+                SearchProblem::Limit | SearchProblem::UnknownEpoch { .. } => exit::CHECK_FAILED,
+            };
+            self.fail(code, problem.to_string());
+        } else if bytes > LIST_BYTES_MAX {
+            let limit = human_bytes(LIST_BYTES_MAX as u64);
+            self.fail(
+                exit::CHECK_FAILED,
+                format!("only {limit} of records are listed; find the others by their tokens"),
+            );
+        }
+    }
+
+    fn fail(&mut self, exit_code: u8, error: String) {
+        (self.exit_code, self.error) = (Some(exit_code), Some(error));
+    }
+}
+
+impl Phantom {
+    fn of(record: ConsumedRecord, config: &Config) -> Phantom {
+        let header = |name| record.header(name).map(str::to_owned);
+        let text_or_hex = |bytes: Option<Vec<u8>>| match bytes.map(String::from_utf8).transpose() {
+            Ok(text) => Value::from(text),
+            Err(error) => json!({ "hex": hex::encode(error.as_bytes()) }),
+        };
+        Phantom {
+            token: header(&config.headers.token).unwrap_or_default(),
+            message_id: header(&config.headers.id),
+            event_type: header(&config.headers.event_type),
+            topic: record.topic,
+            partition: record.partition,
+            offset: record.offset,
+            key: text_or_hex(record.key),
+            value: text_or_hex(record.value),
+        }
+    }
+}
+
+fn print_json(reports: &[FailoverReport], out: &mut dyn Write) -> io::Result<()> {
+    let text = json_text(&std::collections::BTreeMap::from([("failovers", reports)]))?;
+    // JSON allows these control characters in strings, but a terminal may act on them.
+    let is_unescaped = |character: char| ('\u{7f}'..='\u{9f}').contains(&character);
+    let mut controls = text.chars().filter(|character| is_unescaped(*character));
+    for part in text.split(is_unescaped) {
+        let escape = controls.next().map(|control| format!("\\u{:04x}", u32::from(control)));
+        write!(out, "{part}{}", escape.as_deref().unwrap_or("\n"))?;
+    }
+    Ok(())
+}
+
+fn print_text(reports: &[FailoverReport], out: &mut dyn Write) -> io::Result<()> {
+    if reports.is_empty() {
+        writeln!(out, "No failover is known, so there are no phantoms.")?;
+    }
+    for FailoverReport { at, old_timeline, new_timeline, fork_lsn, count, error, records, .. } in reports {
+        let fork = fork_lsn.map(|lsn| format!(" at {lsn}")).unwrap_or_default();
+        let found = counted(*count, "phantom");
+        let found = match error {
+            Some(error) => format!("{found} found, but {error}"),
+            None if *count > records.len() as u64 => format!("{found}, of which Kafka still has {}", records.len()),
+            None => found,
+        };
+        writeln!(out, "Failover of {at}, from timeline {old_timeline} to {new_timeline}{fork}: {found}")?;
+        for Phantom { token, topic, partition, offset, message_id, event_type, key, .. } in records {
+            let [id, kind] = [message_id, event_type].map(|text| text.as_deref().unwrap_or("-"));
+            let line = format!("{token}  {topic}[{partition}]@{offset}  id {id}  type {kind}  key {key}");
+            writeln!(out, "  {}", EscapedText(&line))?;
+        }
+    }
+    Ok(())
+}
