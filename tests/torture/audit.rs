@@ -1,7 +1,7 @@
 //! Compares the committed rows with the records in Kafka, without using walpost's code. If they differ, the history of
 //! the affected keys is written to a file for diagnosis.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
@@ -21,19 +21,34 @@ pub struct DeliveryAuditReport {
     /// The bursts of duplicates in chronological order, each with its start in Unix milliseconds and its number of
     /// rows.
     pub bursts: Vec<(i64, usize)>,
+    /// The records of rows that a promotion has undone.
+    pub phantoms: usize,
 }
 
-pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> DeliveryAuditReport {
-    let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic));
+/// `undone` has the ids of the committed rows that the database has not kept.
+pub fn audit(
+    kafka: &Kafka,
+    topics: &[&str],
+    expected: &[ExpectedRecord],
+    undone: &HashSet<String>,
+) -> DeliveryAuditReport {
+    let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic)).ordered_recoveries();
+    let mut phantoms = 0;
     let mut duplicates = Vec::new();
     kafka.scan(topics, |seen| {
-        if verifier.see(&seen) == RecordClassification::Repeated {
+        if seen.header("id").is_some_and(|id| undone.contains(&id)) {
+            phantoms += 1;
+        } else if verifier.see(&seen) == RecordClassification::Repeated {
             duplicates.push(seen.timestamp);
         }
     });
     duplicates.sort_unstable();
     let bursts = duplicates.chunk_by(|before, after| after - before <= BURST_MILLIS);
-    DeliveryAuditReport { report: verifier.finish(), bursts: bursts.map(|burst| (burst[0], burst.len())).collect() }
+    DeliveryAuditReport {
+        report: verifier.finish(),
+        bursts: bursts.map(|burst| (burst[0], burst.len())).collect(),
+        phantoms,
+    }
 }
 
 impl DeliveryAuditReport {

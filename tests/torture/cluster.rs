@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use crate::event_log::EventLog;
 use crate::kit::*;
 use crate::plan::BROKERS;
+use crate::promotion::{NOWHERE, Promotions};
 
 /// The broker settings. Records get their arrival time as a timestamp, for the evidence file, and leadership soon
 /// returns to the preferred replicas.
@@ -29,6 +30,9 @@ const SETTINGS: [(&str, &str); 3] = [("50000", "1"), ("300", "20"), ("3000", "50
 
 /// The states that require an operator. No fault of this test may lead to one of them.
 const OPERATOR_STATES: [&str; 4] = ["gap", "lost", "publication_changed", "stopped"];
+
+/// After a promotion, a relay may wait in these states until it can recover by itself. [`STALL_MAX`] limits that wait.
+const RECOVERABLE_STATES: [&str; 2] = ["gap", "lost"];
 
 /// The longest permitted time without a delivery. Overlapping faults can block the relays for part of it.
 const STALL_MAX: Duration = seconds(120);
@@ -54,7 +58,8 @@ pub struct SupervisedRelay {
     name: char,
     /// The latest process, which may have exited. This is `None` before the first start and until a restart.
     process: Option<Walpost>,
-    /// The proxy between this relay and Postgres.
+    /// The proxy between this relay and Postgres. With promotions, each line leads to one server and both relays use
+    /// both lines, because automatic recovery requires all relays to have the same hosts.
     pub line: Proxy,
     starts: usize,
     pub frozen: bool,
@@ -62,6 +67,7 @@ pub struct SupervisedRelay {
     published: u64,
     streamed: [u64; 3],
     producers: u64,
+    recoveries: u64,
     state: String,
 }
 
@@ -70,6 +76,7 @@ pub struct TortureCluster {
     pub event_log: EventLog,
     pub kafka: Kafka,
     pub postgres: Postgres,
+    pub promotions: Option<Promotions>,
     pub fixture: OutboxFixture,
     pub relays: [SupervisedRelay; 2],
     pub topics: Vec<String>,
@@ -78,7 +85,7 @@ pub struct TortureCluster {
     /// The process ID of the walsender that is currently frozen.
     frozen_walsender: Option<i32>,
     altering: Option<JoinHandle<()>>,
-    logs: PathBuf,
+    pub logs: PathBuf,
     pub read_back: bool,
     looked_at: Instant,
     pub progress: RelayObservations,
@@ -96,6 +103,8 @@ pub struct RelayObservations {
     pub streamed: [u64; 3],
     /// How often a relay's pool of producers was seen to grow, and to shrink.
     pub pool_changes: (u64, u64),
+    /// The automatic recoveries. A relay that is killed may have counted more.
+    pub recoveries: u64,
     /// The longest fast shutdown of Postgres.
     pub shutdown_longest: Duration,
     /// The longest time from SIGTERM to the exit of a relay.
@@ -123,6 +132,7 @@ impl TortureCluster {
             published: 0,
             streamed: [0; 3],
             producers: 1,
+            recoveries: 0,
             state: String::new(),
         };
         let now = Instant::now();
@@ -131,6 +141,7 @@ impl TortureCluster {
             relays: [relay('a'), relay('b')],
             kafka,
             postgres,
+            promotions: None,
             fixture,
             topics: Vec::new(),
             new_topics: Vec::new(),
@@ -147,10 +158,27 @@ impl TortureCluster {
                 starts: 0,
                 streamed: [0; 3],
                 pool_changes: (0, 0),
+                recoveries: 0,
                 shutdown_longest: Duration::ZERO,
                 stop_longest: Duration::ZERO,
             },
         }
+    }
+
+    /// Prepares the connections for promotions. This must precede the start of the relays and of the load.
+    pub fn allow_promotions(&mut self) {
+        let promotions = self.promotions.insert(Promotions::new(&self.postgres));
+        self.fixture.url = self.postgres.url_by(&promotions.application, &self.fixture.name);
+        self.relays[1].line.lead_to(NOWHERE);
+    }
+
+    fn relay_url(&self, index: usize) -> String {
+        let database = &self.fixture.name;
+        if self.promotions.is_none() {
+            return self.postgres.url_by(&self.relays[index].line, database);
+        }
+        let hosts = self.relays.each_ref().map(|relay| format!("127.0.0.1:{}", relay.line.port)).join(",");
+        format!("postgres://postgres@{hosts}/{database}?target_session_attrs=read-write")
     }
 
     pub fn create_topics(&mut self, workload: &WorkloadSettings, partitions: i32) {
@@ -179,9 +207,10 @@ impl TortureCluster {
     }
 
     pub fn start_relay(&mut self, index: usize) {
+        let url = self.relay_url(index);
         let relay = &mut self.relays[index];
         let command = self.fixture.walpost("run").env("WALPOST_BROKERS", self.kafka.proxied_bootstrap());
-        let command = command.env("WALPOST_DATABASE_URL", self.postgres.url_by(&relay.line, &self.fixture.name));
+        let command = command.env("WALPOST_DATABASE_URL", url);
         let (window, linger) = SETTINGS[relay.starts % SETTINGS.len()];
         let command = command.env("WALPOST_WINDOW_MESSAGES", window).env("WALPOST_KAFKA_LINGER_MS", linger);
         let command = command.env("WALPOST_READ_BACK", self.read_back.to_string());
@@ -191,6 +220,7 @@ impl TortureCluster {
         relay.published = 0;
         relay.streamed = [0; 3];
         relay.producers = 1;
+        relay.recoveries = 0;
         relay.frozen = false;
         relay.state.clear();
     }
@@ -229,6 +259,10 @@ impl TortureCluster {
             let relay = &self.relays[index];
             !relay.frozen && relay.process.as_ref().is_some_and(Walpost::is_leader)
         })
+    }
+
+    pub fn is_streaming(&self) -> bool {
+        self.relays.iter().flat_map(|relay| &relay.process).any(|process| process.state() == "streaming")
     }
 
     pub fn is_standby(&self, index: usize) -> bool {
@@ -330,12 +364,17 @@ impl TortureCluster {
                     self.progress.streamed[index] += count - std::mem::replace(&mut relay.streamed[index], count);
                 }
             }
+            let series = metrics.lines().filter(|line| line.starts_with("walpost_auto_recoveries_total"));
+            let recoveries: u64 = series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok()).sum();
+            self.progress.recoveries += recoveries.saturating_sub(relay.recoveries);
+            relay.recoveries = recoveries.max(relay.recoveries);
             let state = status["state"].as_str().unwrap_or_default();
             if state != relay.state {
                 relay.state = state.to_owned();
                 let reason = status["reason"].as_str().unwrap_or_default();
                 self.event_log.note(&format!("relay {} is {state}: {reason}", relay.name));
-                if OPERATOR_STATES.contains(&state) {
+                let is_recoverable = self.promotions.is_some() && RECOVERABLE_STATES.contains(&state);
+                if OPERATOR_STATES.contains(&state) && !is_recoverable {
                     self.event_log.finding(format!("relay {} is {state}: {reason}", relay.name));
                 }
             }
@@ -398,7 +437,7 @@ impl Drop for TortureCluster {
     }
 }
 
-fn kill(pid: i32, signal: i32) {
+pub fn kill(pid: i32, signal: i32) {
     // SAFETY: kill(2) accesses no memory. The process ID has just been read from the test's own server.
     unsafe { libc::kill(pid, signal) };
 }

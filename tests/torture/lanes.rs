@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use crate::cluster::TortureCluster;
 use crate::kit::{Proxy, ShutdownMode, seconds};
 use crate::plan::{BrokerFault, Fault, NetworkFault, NetworkLink, PostgresFault, RelayFault};
+use crate::promotion;
 
 /// One step in injecting a fault and recovering from it: an action, a fixed delay, or a wait for a condition.
-enum FaultStep {
+pub enum FaultStep {
     Do(Box<dyn FnOnce(&mut TortureCluster)>),
     For(Duration),
     /// Waits for a condition. The fields are its description, the timeout and the predicate.
@@ -21,11 +22,11 @@ const WAITING_MAX: usize = 3;
 /// The interval between two checks of a condition. Some checks query a server.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-fn act(action: impl FnOnce(&mut TortureCluster) + 'static) -> FaultStep {
+pub fn act(action: impl FnOnce(&mut TortureCluster) + 'static) -> FaultStep {
     FaultStep::Do(Box::new(action))
 }
 
-fn until(what: &'static str, bound: Duration, look: impl Fn(&mut TortureCluster) -> bool + 'static) -> FaultStep {
+pub fn until(what: &'static str, bound: Duration, look: impl Fn(&mut TortureCluster) -> bool + 'static) -> FaultStep {
     FaultStep::Until(what, bound, Box::new(look))
 }
 
@@ -119,6 +120,15 @@ impl FaultPlanExecutor {
         self.waiting.push_back(fault);
     }
 
+    /// Queues a fault ahead of all others, unless one of its kind is still queued. Returns whether it was queued.
+    pub fn choose_first(&mut self, fault: Fault) -> bool {
+        let is_first = !self.waiting.iter().any(|queued| same_kind(queued, &fault));
+        if is_first {
+            self.waiting.push_front(fault);
+        }
+        is_first
+    }
+
     /// Returns whether no fault is queued and every component is restored.
     pub fn is_quiet(&self) -> bool {
         self.waiting.is_empty() && self.lanes.iter().all(|lane| lane.steps.is_empty())
@@ -187,12 +197,13 @@ impl FaultPlanExecutor {
             }
             Fault::NetworkLink(NetworkLink::Postgres, _) => {
                 let free = |index: &usize| self.is_free(Component::PostgresLink(*index));
-                let chosen = cluster.leader().filter(free).or_else(|| (0..2).find(free));
+                let primary_line = cluster.promotions.as_ref().map(|promotions| promotions.primary_line);
+                let chosen = primary_line.or_else(|| cluster.leader()).filter(free).or_else(|| (0..2).find(free));
                 chosen.map(Component::PostgresLink)
             }
             Fault::NetworkLink(NetworkLink::Kafka | NetworkLink::Broker(_), _) => free(Component::KafkaLinks),
             Fault::Broker(..) => free(Component::Brokers),
-            Fault::Postgres(_) => free(Component::Postgres),
+            Fault::Postgres(_) | Fault::Promotion(_) => free(Component::Postgres),
             Fault::LowerLimit { .. } => free(Component::Limits),
             Fault::NewTopics => free(Component::NewTopics),
         }
@@ -215,6 +226,7 @@ fn fault_steps(fault: Fault, component: Component) -> Vec<FaultStep> {
         Fault::Relay(fault) => of_relay(fault, index),
         Fault::Broker(broker, fault) => of_broker(fault, broker),
         Fault::Postgres(fault) => of_postgres(fault),
+        Fault::Promotion(promotion) => promotion::steps(promotion),
         Fault::NetworkLink(line, fault) => of_line(fault, line, index),
         Fault::LowerLimit { bytes, lasting } => {
             let altered = || until("the topics' settings", seconds(100), TortureCluster::topics_are_altered);

@@ -3,12 +3,13 @@
 //! committed row is compared with every record that arrived.
 //!
 //! `make torture SEED=7 MINUTES=30` runs it, and `make test` runs two minutes of it with a fixed seed. `FAULTS=kills`
-//! only kills processes, `FAULTS=limits` repeatedly lowers the topics' size limit, and `READ_BACK=false` keeps the
-//! relays from reading the topics back. The folder `torture` in the target directory has `report.md`, `events.log`, the
-//! logs of all processes and, if a row is wrong, `evidence.txt`.
+//! only kills processes, `FAULTS=limits` repeatedly lowers the topics' size limit, `FAULTS=promotions` adds failovers
+//! of Postgres, and `READ_BACK=false` keeps the relays from reading the topics back. The folder `torture` in the target
+//! directory, or the one that `OUTPUT` names, has `report.md`, `events.log`, the logs of all processes and, if a row is
+//! wrong, `evidence.txt`.
 //!
-//! `plan` chooses the faults, `lanes` injects them, `cluster` has the servers and relays, `audit` compares, and
-//! `report` writes the result.
+//! `plan` chooses the faults, `lanes` and `promotion` inject them, `cluster` has the servers and relays, `audit`
+//! compares, and `report` writes the result.
 
 mod cluster;
 mod audit;
@@ -17,6 +18,7 @@ mod event_log;
 mod kit;
 mod lanes;
 mod plan;
+mod promotion;
 mod report;
 
 use std::fs;
@@ -27,7 +29,7 @@ use cluster::{STREAM_OUTCOMES, TortureCluster};
 use event_log::EventLog;
 use kit::{IdleOnlyStopwatch, RunningWorkload, WorkloadSettings, pace, seconds};
 use lanes::FaultPlanExecutor;
-use plan::{FaultMode, FaultPlan};
+use plan::{Fault, FaultMode, FaultPlan, Promotion, SlotCopy};
 
 /// The seed and the duration that `make test` uses.
 const SEED: u64 = 20_260_729;
@@ -41,6 +43,10 @@ const AT_ONCE: Duration = Duration::from_millis(500);
 
 /// The longest wait for deliveries to resume after a kill. The next kill is then injected regardless.
 const FLOWS_WITHIN: Duration = seconds(45);
+
+/// Promotions follow the clock instead of the plan, so that a slow machine does not reduce their number.
+const FIRST_PROMOTION: Duration = seconds(10);
+const PROMOTION_EVERY: Duration = seconds(60);
 
 /// The time limit for restoring all components after the last fault. Like the next limit, it counts only idle time.
 const RESTORE_WITHIN: Duration = seconds(300);
@@ -62,6 +68,7 @@ fn no_row_is_lost_reordered_or_invented_under_random_faults() {
         "all" => FaultMode::All,
         "kills" => FaultMode::Kills,
         "limits" => FaultMode::Limits,
+        "promotions" => FaultMode::Promotions,
         other => panic!("FAULTS={other} is not a valid value"),
     };
     let read_back = setting("READ_BACK", true);
@@ -71,27 +78,28 @@ fn no_row_is_lost_reordered_or_invented_under_random_faults() {
 }
 
 fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCluster, report: &Path) {
-    // The load has many small transactions and a few large ones. At about 500 rows per second, the rows of a 30-minute
-    // run fit in memory.
-    let small = cluster.fixture.workload().transactions_per_second(30).filler_bytes(120);
-    let large = cluster.fixture.workload().writers(1).largest_transaction(1_500).transactions_per_second(1);
-    cluster.create_topics(&small, 6);
-    cluster.create_topics(&large, 2);
-    let bulk = cluster.fixture.workload().writers(2).bulk_rows(10_000).transactions_per_second(1);
-    cluster.create_topics(&bulk, 2);
-    let workloads = [small, large, bulk];
+    let workloads = if mix == FaultMode::Promotions {
+        cluster.allow_promotions();
+        light_load(&mut cluster)
+    } else {
+        full_load(&mut cluster)
+    };
     (0..2).for_each(|index| cluster.start_relay(index));
     kit::wait_for(seconds(60), "a relay that streams", || cluster.leader().is_some());
-    let loads = workloads.each_ref().map(WorkloadSettings::start);
+    let loads: Vec<_> = workloads.iter().map(WorkloadSettings::start).collect();
     cluster.begin_measuring();
 
     let mut lanes = FaultPlanExecutor::new();
     let began = Instant::now();
     let mut next_at = began;
     let mut plan = FaultPlan::new(seed, mix).peekable();
+    let mut promotions = 0;
     while began.elapsed() < duration {
         assert!(loads.iter().all(RunningWorkload::is_running), "a writer has failed; see its error above");
         run_iteration(&mut cluster, &mut lanes);
+        if mix == FaultMode::Promotions && began.elapsed() >= FIRST_PROMOTION + PROMOTION_EVERY * promotions {
+            promotions += u32::from(lanes.choose_first(Fault::Promotion(Promotion::nth(seed, promotions.into()))));
+        }
         let gap = plan.peek().map_or(ITERATION_EVERY, |planned| planned.gap);
         // Killing a relay before it has delivered a row would test nothing.
         let flows = mix != FaultMode::Kills || gap < AT_ONCE || cluster.progress.moved_at > next_at;
@@ -112,17 +120,20 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
     let restored_in = restoring.elapsed();
     let mut expected: Vec<_> = loads.into_iter().flat_map(RunningWorkload::stop).collect();
     expected.extend(cluster.all_new());
+    let undone = cluster.promotions.as_ref().map(|it| it.undone_ids(&cluster.fixture.sql())).unwrap_or_default();
+    expected.retain(|row| !undone.contains(&row.id));
     cluster.event_log.note(&format!("{} rows were committed; the relays catch up", expected.len()));
     let caught_up_in = catch_up(&mut cluster, &mut lanes);
     end_relays(&mut cluster, caught_up_in.is_some());
 
     let topics = cluster.topic_names();
-    let audit = audit::audit(&cluster.kafka, &topics, &expected);
+    let audit = audit::audit(&cluster.kafka, &topics, &expected, &undone);
     if !audit.is_good() {
         audit::write_evidence(&folder().join("evidence.txt"), &audit, &cluster.kafka, &topics, &expected);
     }
     let progress = &cluster.progress;
     let findings = &cluster.event_log.findings;
+    let promoted = cluster.promotions.as_ref().map(|it| it.counts.clone()).unwrap_or_default();
     let run = report::RunSummary {
         seed,
         mix,
@@ -138,6 +149,9 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
         starts: progress.starts,
         streamed: progress.streamed,
         pool_changes: progress.pool_changes,
+        promotions: &promoted,
+        recoveries: progress.recoveries,
+        undone: undone.len(),
         shutdown_longest: progress.shutdown_longest,
         stop_longest: progress.stop_longest,
         counted: &counted(),
@@ -147,10 +161,37 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
     println!("{}\n{}", report.display(), fs::read_to_string(report).unwrap_or_default());
     assert!(findings.is_empty(), "violations during the run: {findings:#?}\n{}", audit.report);
     audit.report.assert_at_least_once();
+    if mix == FaultMode::Promotions {
+        let planned = (duration.as_secs() / PROMOTION_EVERY.as_secs()) as usize;
+        assert!(promoted.values().sum::<usize>() >= planned * 2 / 3, "too few promotions: {promoted:?}");
+        assert!(planned < 10 || promoted.len() == 3, "each kind of slot must occur: {promoted:?}");
+        assert!(progress.recoveries > 0 || !promoted.contains_key(&SlotCopy::None), "no recovery was counted");
+        // The light load has no streamed transactions, and needs only one producer.
+        return;
+    }
     assert!(!progress.streamed.contains(&0), "each of {STREAM_OUTCOMES:?} must occur: {:?}", progress.streamed);
     // The pool grows only after some seconds without a failure, which a short run may not have.
     let (grew, shrank) = progress.pool_changes;
     assert!(fault_duration < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
+}
+
+fn full_load(cluster: &mut TortureCluster) -> Vec<WorkloadSettings> {
+    // The load has many small transactions and a few large ones. At about 500 rows per second, the rows of a 30-minute
+    // run fit in memory.
+    let small = cluster.fixture.workload().transactions_per_second(30).filler_bytes(120);
+    let large = cluster.fixture.workload().writers(1).largest_transaction(1_500).transactions_per_second(1);
+    cluster.create_topics(&small, 6);
+    cluster.create_topics(&large, 2);
+    let bulk = cluster.fixture.workload().writers(2).bulk_rows(10_000).transactions_per_second(1);
+    cluster.create_topics(&bulk, 2);
+    vec![small, large, bulk]
+}
+
+/// Each promotion copies the database, so this load keeps it small, with about 60 rows per second.
+fn light_load(cluster: &mut TortureCluster) -> Vec<WorkloadSettings> {
+    let workload = cluster.fixture.workload().transactions_per_second(12).largest_transaction(30);
+    cluster.create_topics(&workload, 4);
+    vec![workload]
 }
 
 fn run_iteration(cluster: &mut TortureCluster, lanes: &mut FaultPlanExecutor) {
@@ -175,7 +216,8 @@ fn catch_up(cluster: &mut TortureCluster, lanes: &mut FaultPlanExecutor) -> Opti
         format!("select confirmed_flush_lsn > '{written}' from pg_replication_slots where slot_name = '{slot}'");
     let idle = IdleOnlyStopwatch::start();
     while idle.elapsed() < CATCH_UP_WITHIN {
-        if sql.is_true(&confirmed) {
+        // A recovery creates its slot before it has published the earlier rows.
+        if sql.is_true(&confirmed) && (cluster.promotions.is_none() || cluster.is_streaming()) {
             return Some(began.elapsed());
         }
         run_iteration(cluster, lanes);
@@ -193,6 +235,9 @@ fn end_relays(cluster: &mut TortureCluster, good: bool) {
     (0..2).for_each(|index| cluster.collect_relay(index, good));
     if !good {
         cluster.event_log.finding(format!("the relays did not catch up within {CATCH_UP_WITHIN:?} of the last fault"));
+        if cluster.promotions.is_some() {
+            cluster.fixture.walpost("recover --yes").output(seconds(180));
+        }
         cluster.fixture.catch_up(seconds(180));
     }
 }
@@ -202,6 +247,7 @@ fn counted() -> Vec<(&'static str, usize)> {
     let texts = [
         "streaming resumes after",
         "a new epoch begins",
+        "walpost has replaced slot",
         "walpost reconnects with streaming",
         "walpost restarts the Kafka producer",
         "it has had no answer for",
@@ -227,7 +273,7 @@ fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
     }
 }
 
-/// Returns the output directory, which is `torture` in the target directory.
+/// Returns the output directory, which by default is `torture` in the target directory.
 fn folder() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("the target directory").join("torture")
+    setting("OUTPUT", Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("torture"))
 }

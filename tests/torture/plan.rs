@@ -17,6 +17,7 @@ pub enum Fault {
     /// A fault of the broker with this zero-based index.
     Broker(usize, BrokerFault),
     Postgres(PostgresFault),
+    Promotion(Promotion),
     NetworkLink(NetworkLink, NetworkFault),
     /// Lowers the topics' `max.message.bytes` to a value between the size of a row and the size of a batch.
     LowerLimit {
@@ -77,6 +78,44 @@ pub enum PostgresFault {
     },
 }
 
+/// The replacement of the primary with a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Promotion {
+    pub slot: SlotCopy,
+    /// How long the standby receives no WAL before the primary is killed, or `None` for a clean switchover.
+    pub lag: Option<Duration>,
+}
+
+impl Promotion {
+    /// Returns the promotion with this number. Any six consecutive ones cover all combinations.
+    pub fn nth(seed: u64, number: u64) -> Promotion {
+        let turn = seed % 6 + number;
+        let lag = Duration::from_millis(200 + Random::new(seed ^ number).below(5_000));
+        let slot = [SlotCopy::None, SlotCopy::Synchronized, SlotCopy::Stale][turn as usize % 3];
+        Promotion { slot, lag: turn.is_multiple_of(2).then_some(lag) }
+    }
+}
+
+/// A standby's copy of the relay's slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SlotCopy {
+    None,
+    /// Postgres keeps the copy up to date.
+    Synchronized,
+    /// The copy came with the backup, and has not advanced since.
+    Stale,
+}
+
+impl SlotCopy {
+    pub fn name(self) -> &'static str {
+        match self {
+            SlotCopy::None => "no slot",
+            SlotCopy::Synchronized => "a synchronized slot",
+            SlotCopy::Stale => "a stale slot",
+        }
+    }
+}
+
 /// The proxied connections that a [`NetworkFault`] affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkLink {
@@ -115,6 +154,8 @@ impl Fault {
             Fault::Postgres(PostgresFault::Restart { .. }) => "restart of Postgres, fast",
             Fault::Postgres(PostgresFault::TerminateWalsender) => "pg_terminate_backend of the walsender",
             Fault::Postgres(PostgresFault::FreezeWalsender { .. }) => "SIGSTOP of the walsender",
+            Fault::Promotion(Promotion { lag: None, .. }) => "promotion after a clean shutdown",
+            Fault::Promotion(_) => "promotion of a lagging standby after kill -9",
             Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Cut) => "connections to Postgres cut",
             Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Freeze { .. }) => "connections to Postgres frozen",
             Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Slow { .. }) => {
@@ -134,6 +175,7 @@ impl Fault {
             Fault::Relay(fault) => matches!(fault, RelayFault::Kill { .. } | RelayFault::KillStandby { .. }),
             Fault::Broker(_, fault) => matches!(fault, BrokerFault::Kill { .. }),
             Fault::Postgres(fault) => matches!(fault, PostgresFault::Crash | PostgresFault::Kill { .. }),
+            Fault::Promotion(promotion) => promotion.lag.is_some(),
             Fault::NetworkLink(..) | Fault::LowerLimit { .. } | Fault::NewTopics => false,
         }
     }
@@ -159,6 +201,8 @@ pub enum FaultMode {
     /// The topics' size limit drops below the size of the in-flight batches, and then the other relay takes over. The
     /// takeover is needed because a relay keeps its batches small after a rejection.
     Limits,
+    /// The faults of `All` under a lighter load. In addition to this plan, a standby is promoted every minute.
+    Promotions,
 }
 
 /// An infinite sequence of random faults that is determined by a seed.

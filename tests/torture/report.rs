@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::audit::DeliveryAuditReport;
 use crate::cluster::STREAM_OUTCOMES;
 use crate::kit::{MAJOR, repository};
-use crate::plan::{Fault, FaultMode};
+use crate::plan::{Fault, FaultMode, SlotCopy};
 
 /// The parameters, injected faults and measurements of one torture run, from which `report.md` is written.
 pub struct RunSummary<'a> {
@@ -33,6 +33,11 @@ pub struct RunSummary<'a> {
     pub streamed: [u64; 3],
     /// How often a pool of producers grew, and how often it shrank.
     pub pool_changes: (u64, u64),
+    /// The promotions, by the kind of slot that the standby had.
+    pub promotions: &'a BTreeMap<SlotCopy, usize>,
+    pub recoveries: u64,
+    /// The committed rows that the promoted standbys had not received.
+    pub undone: usize,
     pub shutdown_longest: Duration,
     pub stop_longest: Duration,
     /// Selected messages, each with its number of occurrences in the relays' logs.
@@ -65,6 +70,7 @@ impl RunSummary<'_> {
             FaultMode::All => "all faults",
             FaultMode::Kills => "only kills",
             FaultMode::Limits => "only lowered size limits",
+            FaultMode::Promotions => "all faults, and promotions",
         };
         line("kinds of fault", mix.to_owned());
         line("faults injected for", format!("{:.0} s", self.fault_duration.as_secs_f64()));
@@ -77,6 +83,16 @@ impl RunSummary<'_> {
             line(&format!("streamed transactions: {outcome}"), count.to_string());
         }
         line("pool of producers", format!("grew {} times, shrank {} times", self.pool_changes.0, self.pool_changes.1));
+        if self.mix == FaultMode::Promotions {
+            line("promotions", self.promotions.values().sum::<usize>().to_string());
+            for (slot, count) in self.promotions {
+                line(&format!("promotions with {}", slot.name()), count.to_string());
+            }
+            line("automatic recoveries", self.recoveries.to_string());
+            line("records from recoveries", report.from_table.to_string());
+            line("additional rows that promotions undid", self.undone.to_string());
+            line("phantoms (records of those rows)", self.audit.phantoms.to_string());
+        }
         line("faults", self.injected.len().to_string());
         line(
             "kills (SIGKILL of relays, brokers, Postgres)",

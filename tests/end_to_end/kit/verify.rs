@@ -83,6 +83,7 @@ pub struct Verifier<'a, P> {
     partly: HashSet<u64>,
     /// The number of shards. Each shard numbers its rows of a transaction from 0.
     shards: usize,
+    ordered_recoveries: bool,
     report: VerificationReport,
 }
 
@@ -100,6 +101,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
             positions: HashMap::new(),
             partly: HashSet::new(),
             shards: 1,
+            ordered_recoveries: false,
             report: VerificationReport { expected: expected.len(), ..VerificationReport::default() },
         }
     }
@@ -107,6 +109,11 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
     /// Sets the number of shards among which the rows were divided.
     pub fn shards(self, shards: usize) -> Self {
         Verifier { shards, ..self }
+    }
+
+    /// Requires recovered rows to arrive in order too, as they must if no relay has streamed past them.
+    pub fn ordered_recoveries(self) -> Self {
+        Verifier { ordered_recoveries: true, ..self }
     }
 
     pub fn see(&mut self, record: &ConsumedRecord) -> RecordClassification {
@@ -132,7 +139,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
             self.partly.insert(row.transaction);
         }
         // Recovered rows may follow newer rows of their key. No other record may arrive late.
-        if origin.as_deref() == Some("recover") {
+        if origin.as_deref() == Some("recover") && !self.ordered_recoveries {
             return RecordClassification::First;
         }
         let latest = self.latest.entry((&row.topic, &row.key)).or_default();

@@ -33,13 +33,18 @@ pub struct WalpostCommand {
     stderr: Option<PathBuf>,
 }
 
+/// The binary under test, which `WALPOST_TEST_BINARY` can replace.
+fn binary() -> PathBuf {
+    std::env::var_os("WALPOST_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into()).into()
+}
+
 /// Builds the command `walpost ARGUMENTS` from space-separated arguments.
 pub fn walpost(arguments: &str) -> WalpostCommand {
     // No test may reach the instance metadata service of the machine that it runs on.
     let environment =
         [("WALPOST_LOG_FORMAT", "json"), ("WALPOST_LOG_LEVEL", "info"), ("AWS_EC2_METADATA_DISABLED", "true")];
     WalpostCommand {
-        program: env!("CARGO_BIN_EXE_walpost").into(),
+        program: binary(),
         arguments: arguments.split_whitespace().map(str::to_owned).collect(),
         environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec(),
         stderr: None,
@@ -142,7 +147,7 @@ impl WalpostCommand {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).env_clear();
-        if self.program != Path::new(env!("CARGO_BIN_EXE_walpost")) {
+        if self.program != binary() {
             command.current_dir(self.program.parent().expect("a folder"));
         }
         for name in ["PATH", "HOME", "TMPDIR", "LD_LIBRARY_PATH", "RUST_BACKTRACE"] {
