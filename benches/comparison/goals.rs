@@ -63,7 +63,7 @@ impl Goals {
 /// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
 pub fn table(results: &Results) -> String {
     let mut goals = Goals::default();
-    for add in [latency, backlog, transaction, link, baseline, memory] {
+    for add in [latency, backlog, transaction, link, visibility, baseline, memory] {
         add(results, &mut goals);
     }
     if goals.0.is_empty() {
@@ -128,6 +128,17 @@ fn link(results: &Results, goals: &mut Goals) {
         let load = format!("Backlog across the link, {} per commit", integer(per_commit));
         goals.add(&load, "rate / `pg_recvlogical`", of(Peer::Walpost), of(Peer::PgRecvlogical), Bound::AtLeast(1.0));
     }
+}
+
+fn visibility(results: &Results, goals: &mut Goals) {
+    let [with, without] = plan::visibility_backlog().map(|spec| results.latest(&spec, "rate"));
+    goals.add("Backlog with `wait_until_visible`", "rate / rate without", with, without, Bound::AtLeast(0.9));
+    let specs = plan::visibility_rate(0);
+    let [with, without] = specs.each_ref().map(|spec| results.latest(spec, "p50_ms"));
+    let added = with.zip(without).map(|(with, without)| with - without);
+    let load = format!("{} commits/s with `wait_until_visible`", integer(specs[0].rate));
+    let round_trip = results.latest(&specs[0], "round_trip_ms");
+    goals.add(&load, "added p50 / round trip", added, round_trip, Bound::AtMost(2.0));
 }
 
 fn baseline(results: &Results, goals: &mut Goals) {

@@ -127,8 +127,8 @@ fn forward(mut device: File, closed: &AtomicBool) {
     }
 }
 
-/// Returns the shortest of several TCP handshakes across the link.
-fn round_trip() -> Duration {
+/// Returns the median of several TCP handshakes across the link.
+pub fn round_trip() -> Duration {
     let listener = TcpListener::bind((LOCAL, 0)).expect("a port on the link");
     let port = listener.local_addr().expect("the address of a listener").port();
     let address = format!("{REMOTE}:{port}").parse().expect("a socket address");
@@ -137,5 +137,7 @@ fn round_trip() -> Duration {
         TcpStream::connect_timeout(&address, Duration::from_secs(10)).expect("a connection across the link");
         began.elapsed()
     };
-    (0..10).map(handshake).min().expect("ten handshakes")
+    let mut times: [Duration; 21] = std::array::from_fn(handshake);
+    times.sort();
+    times[times.len() / 2]
 }

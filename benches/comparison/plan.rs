@@ -15,6 +15,8 @@ pub const POOLS: [u64; 4] = [1, 4, 8, 16];
 /// The rows per commit of the backlogs across the link.
 pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
+const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Form {
     /// The short form with tiny loads and cold servers, which only checks that the harness works
@@ -35,6 +37,8 @@ pub enum Group {
     Backlog,
     /// Backlogs with Postgres across the delayed link
     Link,
+    /// A backlog and a steady rate across the delayed link, with and without the wait until rows are visible
+    Visibility,
     /// Events beside a large unrelated transaction
     Transaction,
     /// All other loads, with one broker on loopback
@@ -46,6 +50,7 @@ impl Group {
         match spec.workload {
             Workload::Drain if spec.replicated => Group::Backlog,
             _ if spec.replicated => Group::Latency,
+            _ if spec.link && spec.variables.iter().any(|(name, _)| name == WAIT_UNTIL_VISIBLE) => Group::Visibility,
             _ if spec.link => Group::Link,
             Workload::Transaction => Group::Transaction,
             _ => Group::SingleBroker,
@@ -59,7 +64,8 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         Form::Smoke | Form::Short => against_baseline(),
         Form::Usual | Form::Long => [backlogs(form), other_loads(form)].concat(),
     };
-    let comparisons = [replicated(form), across_link(form), vec![beside_transaction(form)], single_broker].concat();
+    let comparisons =
+        [replicated(form), across_link(form), visibility(form), vec![beside_transaction(form)], single_broker].concat();
     let job = |spec: Spec| if form == Form::Smoke { (shrink(spec), 1) } else { (spec.clone(), runs(form, &spec)) };
     comparisons.into_iter().map(|specs| specs.into_iter().map(job).collect()).collect()
 }
@@ -78,7 +84,7 @@ fn runs(form: Form, spec: &Spec) -> usize {
     let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
     match (form, Group::of(spec)) {
         (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 2,
-        (Form::Short, Group::Link | Group::SingleBroker) => 2,
+        (Form::Short, Group::Link | Group::Visibility | Group::SingleBroker) => 2,
         (Form::Smoke | Form::Short, _) => 1,
         // These take two seconds, and differ less from each other than from run to run.
         _ if is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD => 11,
@@ -142,6 +148,23 @@ fn across_link(form: Form) -> Vec<Vec<Spec>> {
 
 pub fn link_backlog(per_commit: u64) -> Spec {
     Spec { link: true, ..Spec::drain(Peer::Walpost, if per_commit == 1 { 150_000 } else { 300_000 }, per_commit) }
+}
+
+fn visibility(form: Form) -> Vec<Vec<Spec>> {
+    vec![visibility_backlog().into(), visibility_rate(if form <= Form::Short { 10 } else { 30 }).into()]
+}
+
+/// The wait applies to each transaction, so it costs most if each has one row.
+pub fn visibility_backlog() -> [Spec; 2] {
+    with_and_without_wait(&link_backlog(1))
+}
+
+pub fn visibility_rate(seconds: u64) -> [Spec; 2] {
+    with_and_without_wait(&Spec { link: true, ..Spec::steady(Peer::Walpost, 1000, seconds, 3) })
+}
+
+fn with_and_without_wait(spec: &Spec) -> [Spec; 2] {
+    ["true", "false"].map(|value| Spec { variables: vec![(WAIT_UNTIL_VISIBLE.into(), value.into())], ..spec.clone() })
 }
 
 fn beside_transaction(form: Form) -> Vec<Spec> {

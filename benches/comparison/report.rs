@@ -10,6 +10,7 @@ use std::process::Command;
 
 use super::kit::{MAJOR, postgres_bindir, repository};
 use super::meter::processor;
+use super::plan::Group;
 use super::results::{Results, Spread};
 use super::{goals, markdown, plot, tables};
 
@@ -50,7 +51,7 @@ fn update_block(page: &str, name: &str, content: &str) -> Result<(), Box<dyn Err
 fn update_csv(results: &Results, path: &Path) -> Result<(), Box<dyn Error>> {
     let mut text = "measurement,peer,figure,runs,median,lowest,highest,commit\n".to_owned();
     let mut measured = HashSet::new();
-    for spec in results.specs().filter(|spec| spec.variables.is_empty()) {
+    for spec in results.specs().filter(|spec| spec.variables.is_empty() || Group::of(spec) == Group::Visibility) {
         let key = format!("{},{},", spec.title(), spec.peer.name());
         let last = results.all.iter().rfind(|outcome| outcome.spec == *spec).expect("a run of the measurement");
         for figure in last.figures.keys() {

@@ -5,6 +5,7 @@ use std::time::Instant;
 use super::drain::{Figures, wait_delivered};
 use super::kit::{Sql, pace, seconds, wait_for};
 use super::latency::{self, Arrival};
+use super::link;
 use super::load;
 use super::meter::{Reading, compiler_cpu_s, cpu_s, peak_rss_mb};
 use super::relay::Relay;
@@ -64,6 +65,9 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
     }
     if spec.peer != Peer::None {
         figures.extend(latency::figures(trial.arrivals(rows), start.time_s));
+    }
+    if spec.link {
+        figures.insert("round_trip_ms".to_owned(), link::round_trip().as_secs_f64() * 1000.0);
     }
     trial.finish(servers);
     figures
