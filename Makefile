@@ -1,6 +1,6 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit test test-programs postgres on-servers end-to-end long packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit test test-programs postgres on-servers end-to-end long patroni packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18 19
 
@@ -65,7 +65,7 @@ test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
-postgres on-servers end-to-end long combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
+postgres on-servers end-to-end long patroni combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
 test end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
@@ -95,6 +95,10 @@ long: programs ## the end-to-end tests that `make test` omits because of their d
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	$(nextest) --profile long --run-ignored only --test end_to_end $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)
+
+patroni: jobs = $(shell nproc)
+patroni: programs ## switchovers and failovers of a real Patroni cluster; needs micromamba (only=TEXT)
+	$(nextest) --profile patroni --run-ignored only --test end_to_end $(only)
 
 packaging: programs ## test the packages, image, chart, macOS and arm64; needs root and micromamba; slow at first
 	@scripts/deps packaging

@@ -11,9 +11,15 @@ pub fn get(port: u16, path: &str) -> io::Result<(u16, String)> {
 
 /// Sends a request without a body to a loopback port, and returns the status code and the body of the response.
 pub fn request(port: u16, method: &str, path: &str) -> io::Result<(u16, String)> {
+    send(port, method, path, "")
+}
+
+/// Like [`request`], with a body.
+pub fn send(port: u16, method: &str, path: &str, body: &str) -> io::Result<(u16, String)> {
+    let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+    write!(stream, "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{length}\r\n{body}")?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
     let answer = String::from_utf8_lossy(&answer).into_owned();
