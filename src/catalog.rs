@@ -88,12 +88,12 @@ pub(crate) async fn has_leader_status(client: &Client) -> Result<bool, QueryErro
     has_own_column(client, "checkpoint", "leader_status").await
 }
 
-/// Returns whether the schema has the columns of `sql/013_identities.sql`, of which this one is added last.
+/// Returns whether the schema has the columns of `sql/013_added_columns.sql`, of which this one is added last.
 pub(crate) async fn has_identity_columns(client: &Client) -> Result<bool, QueryError> {
     has_own_column(client, "first_rows", "id_column").await
 }
 
-async fn has_own_column(client: &Client, table: &str, column: &str) -> Result<bool, QueryError> {
+pub(crate) async fn has_own_column(client: &Client, table: &str, column: &str) -> Result<bool, QueryError> {
     let columns = query::read(client, "the columns in schema walpost");
     columns.one(statement!(catalog, schema_column), &[&table, &column]).await
 }

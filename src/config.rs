@@ -86,6 +86,7 @@ pub struct Config {
     pub preset: Option<Preset>,
     /// Whether a new session skips the records that a topic already contains.
     pub read_back: bool,
+    pub auto_recover: AutoRecover,
     pub on_poison: OnPoison,
     pub on_route_error: OnRouteError,
     pub parked: ParkedLimits,
@@ -134,6 +135,7 @@ pub struct Postgres {
     pub publication: String,
     /// Whether the server sends large transactions before they commit.
     pub streaming: bool,
+    pub wait_until_visible: WaitUntilVisible,
     /// If `slot` belongs to a shard, this is the configured slot name.
     pub sharded_slot: Option<String>,
     /// The former OID of an additional table that has been dropped. The WAL may still contain its rows.
@@ -404,6 +406,26 @@ pub enum AfterPublish {
     /// The row's published mark is set.
     Mark,
     Delete,
+}
+
+/// The losses of the slot from which the relay recovers without an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoRecover {
+    Never,
+    /// A failover, and a slot that Postgres has invalidated.
+    Safe,
+    /// Also a slot that was dropped or advanced.
+    Always,
+}
+
+/// Whether the rows of a transaction are published only after other sessions can see them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WaitUntilVisible {
+    /// The relay waits while the server has synchronous standbys.
+    #[default]
+    Auto,
+    Always,
+    Never,
 }
 
 /// The section `[messages]`, which enables events without a table.

@@ -106,6 +106,26 @@ bugs! {
     ReadsWithoutBound,
     /// The state is not asked what the rows do.
     NeverSaysStalled,
+    /// On a promoted server, the relay starts at the slot although the checkpoint is ahead of it.
+    ResumesAtAStaleSlot,
+    /// A transaction is published although a snapshot shows that it is still in progress.
+    PublishesInvisibleRows,
+    /// The relay does not recover by itself after a failover.
+    WaitsAfterAFailover,
+    /// With `auto_recover = "safe"`, the relay replaces a slot that somebody has dropped.
+    RecoversADroppedSlot,
+    /// The relay recovers although the publication has changed.
+    RecoversAnotherOutbox,
+    /// The relay recovers on a restored copy of the database.
+    RecoversACopy,
+    /// The relay recovers although rows may have been deleted from the table.
+    RecoversWithoutTheRows,
+    /// The relay creates a slot while Kafka is unreachable.
+    RecoversWithoutKafka,
+    /// The relay never stops repeating a recovery that fails.
+    RecoversForever,
+    /// The relay does not continue an automatic recovery that was interrupted.
+    AbandonsItsRecovery,
 }
 
 thread_local! {

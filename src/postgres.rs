@@ -23,6 +23,7 @@ mod dsn;
 pub mod error;
 mod keys;
 mod passfile;
+mod primary;
 pub mod query;
 mod remedy;
 pub mod replication;
@@ -37,7 +38,7 @@ pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamEr
 pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
-use address::{ChannelBinding, ConnectionConfig, PasswordSource};
+use address::{ChannelBinding, ConnectionConfig, PasswordSource, Server, SessionAttrs};
 use dial::{LoginParameters, SessionHandshake};
 use socket::Socket;
 
@@ -94,13 +95,18 @@ pub struct Connector {
     postgres: Arc<config::Postgres>,
     description: String,
     place: String,
+    /// The one host to connect to, whether it is a primary or a standby.
+    only: Option<Server>,
 }
 
 impl Connector {
     /// Creates a connector, and validates the connection string before anything starts.
     pub fn new(postgres: &config::Postgres) -> Result<Connector, ConnectionStringError> {
-        let mut connector =
-            Connector { postgres: Arc::new(postgres.clone()), description: String::new(), place: String::new() };
+        Connector::to(Arc::new(postgres.clone()), None)
+    }
+
+    fn to(postgres: Arc<config::Postgres>, only: Option<Server>) -> Result<Connector, ConnectionStringError> {
+        let mut connector = Connector { postgres, description: String::new(), place: String::new(), only };
         let address = connector.address()?;
         (connector.description, connector.place) = (address.describe(), address.place());
         Ok(connector)
@@ -116,6 +122,20 @@ impl Connector {
         &self.place
     }
 
+    /// Returns a connector for each host of the connection string, which also accepts a standby.
+    pub fn each_host(&self) -> Vec<Connector> {
+        let servers = self.address().map(|address| address.servers).unwrap_or_default();
+        servers.into_iter().filter_map(|server| Connector::to(self.postgres.clone(), Some(server)).ok()).collect()
+    }
+
+    /// Returns a digest of the current hosts, ports and database. The order of the hosts does not affect it.
+    pub fn address_digest(&self) -> Result<String, ConnectError> {
+        let mut address = self.address()?;
+        address.servers.sort_by_key(Server::to_string);
+        let pinned: String = address.servers.iter().filter_map(|it| Some(format!(" {}", it.hostaddr?))).collect();
+        Ok(hex::encode(&openssl::sha::sha256((address.place() + &pinned).as_bytes())[..16]))
+    }
+
     /// Returns the path of the client certificate. The file need not exist.
     pub fn client_certificate(&self) -> Option<std::path::PathBuf> {
         let address = self.address().ok()?;
@@ -127,6 +147,9 @@ impl Connector {
         let url = read(self.postgres.url.as_ref(), "the Postgres connection string")?;
         let mut address =
             ConnectionConfig::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
+        if let Some(server) = &self.only {
+            (address.servers, address.session_attrs) = (vec![server.clone()], SessionAttrs::Any);
+        }
         if let Some(method) = self.postgres.token.method() {
             token::require_tls(&mut address)?;
             (address.password, address.password_from) = (None, PasswordSource::Token(method));
@@ -142,7 +165,19 @@ impl Connector {
     /// Opens an SQL session.
     pub async fn sql(&self, application_name: &str) -> Result<SqlSession, ConnectError> {
         let address = self.address()?;
-        dial::connect(&address, &SqlSessionHandshake { application_name }).await
+        let follows_primary = primary::is_sought(&address);
+        self.connect(&address, &SqlSessionHandshake { application_name, follows_primary }).await
+    }
+
+    async fn connect<L: SessionHandshake>(
+        &self,
+        address: &ConnectionConfig,
+        login: &L,
+    ) -> Result<L::Session, ConnectError> {
+        match primary::is_sought(address) {
+            true => Box::pin(primary::connect(self, address, login)).await,
+            false => dial::connect(address, login).await,
+        }
     }
 }
 
@@ -201,6 +236,8 @@ impl std::fmt::Debug for SqlSession {
 /// The login of an SQL session, which `tokio_postgres` performs.
 struct SqlSessionHandshake<'a> {
     application_name: &'a str,
+    /// Whether the session is closed when another host becomes the primary.
+    follows_primary: bool,
 }
 
 impl SessionHandshake for SqlSessionHandshake<'_> {
@@ -233,17 +270,31 @@ impl SessionHandshake for SqlSessionHandshake<'_> {
         entry.check_attrs(|name| connection.parameter(name).map(str::to_owned))?;
         let server_version = connection.parameter("server_version").map_or(0, version_number);
         let (report, ending) = oneshot::channel();
+        let (server, follows_primary) = (entry.server.clone(), self.follows_primary);
         tokio::spawn(async move {
-            let closed = loop {
-                match poll_fn(|cx| connection.poll_message(cx)).await {
-                    Some(Ok(AsyncMessage::Notice(notice))) => {
-                        tracing::debug!(sqlstate = notice.code().code(), "notice from Postgres: {}", notice.message());
+            let serving = async {
+                loop {
+                    match poll_fn(|cx| connection.poll_message(cx)).await {
+                        Some(Ok(AsyncMessage::Notice(notice))) => {
+                            tracing::debug!(
+                                sqlstate = notice.code().code(),
+                                "notice from Postgres: {}",
+                                notice.message()
+                            );
+                        }
+                        Some(Ok(_)) => {}
+                        Some(Err(error)) => break ended(&error),
+                        None => {
+                            break CloseReason { server: None, reason: "the session was closed by walpost".to_owned() };
+                        }
                     }
-                    Some(Ok(_)) => {}
-                    Some(Err(error)) => break ended(&error),
-                    None => {
-                        break CloseReason { server: None, reason: "the session was closed by walpost".to_owned() };
-                    }
+                }
+            };
+            let closed = tokio::select! {
+                closed = serving => closed,
+                () = primary::deposed(&server), if follows_primary => {
+                    let reason = format!("another host has replaced {server} as the primary");
+                    CloseReason { server: None, reason }
                 }
             };
             // The session may already have been dropped.

@@ -21,6 +21,7 @@ use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
 use crate::postgres::error::{ErrorKind, StreamError};
+use crate::relay::recovery::RecoveryHook;
 use crate::relay::repeated_failure::RepeatedFailure;
 use crate::relay::session::{DrainResult, Session, SessionContext, SessionEnd, SessionError};
 use crate::relay::shutdown::Shutdown;
@@ -40,17 +41,20 @@ pub mod ending;
 mod repeated_failure;
 mod checkpoint_tracker;
 mod parking;
+pub mod phantoms;
 pub mod protocol;
 mod publisher;
 pub mod read_coalescer;
 mod read_gate;
 pub mod receipts;
+pub mod recovery;
 mod server_watch;
 mod slot_watch;
 pub mod table_publisher;
 pub mod session;
 pub mod shutdown;
 pub mod start;
+pub mod visibility;
 
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
@@ -58,6 +62,8 @@ const BLOCKED_EVERY: Duration = Duration::from_secs(5);
 /// The delays between attempts to connect to Postgres. The first is short, because the session may only have been cut.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The delay while there is no primary, so that publishing resumes soon after a failover.
+const NO_PRIMARY_EVERY: Duration = Duration::from_secs(1);
 /// The minimum delay before reconnecting after the server has begun to shut down.
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
 /// The delay after the server has repeatedly failed to send the same transaction.
@@ -71,6 +77,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub struct RunOptions {
     /// Creates missing objects in Postgres before the first session.
     pub prepare: Option<Box<dyn SetupHook>>,
+    pub recovery: Option<Box<dyn RecoveryHook>>,
     /// The run ends when everything that was committed before its start is confirmed.
     pub until_caught_up: bool,
     /// The slot in the settings, if the relay reads the slot of one of its shards.
@@ -116,6 +123,7 @@ pub struct Relay {
     sink: KafkaSink,
     router: Router,
     starter: SessionStarter,
+    recovery: Option<Box<dyn RecoveryHook>>,
     topics: Vec<TopicMetrics>,
     shutdown: Shutdown,
     backoff: ExponentialBackoff,
@@ -137,7 +145,7 @@ fn backoff() -> ExponentialBackoff {
 impl Relay {
     pub fn new(
         config: Arc<Config>,
-        options: RunOptions,
+        mut options: RunOptions,
         connector: Connector,
         sink: KafkaSink,
         router: Router,
@@ -145,6 +153,7 @@ impl Relay {
         shutdown: Shutdown,
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
+        let recovery = options.recovery.take();
         let starter = SessionStarter::new(config.clone(), connector, options, telemetry.clone());
         Relay {
             config,
@@ -153,6 +162,7 @@ impl Relay {
             sink,
             router,
             starter,
+            recovery,
             topics: Vec::new(),
             shutdown,
             backoff: backoff(),
@@ -236,11 +246,18 @@ impl Relay {
                     self.report(State::Standby, why);
                     STANDBY_EVERY
                 }
-                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, CatchUpError::Decision)?,
+                Err(StartBlocked::DecisionRequired(state, why)) => self.recover(state, why).await?,
                 Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, CatchUpError::Blocked)?,
                 Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => return Err(gave_up(kind, why)),
                 Err(StartBlocked::Transient(kind, why)) => {
-                    self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why)
+                    let pause = self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why);
+                    if matches!(kind, ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly) {
+                        // The first attempt on the new primary can fail for another reason, such as another relay.
+                        self.backoff = backoff();
+                        NO_PRIMARY_EVERY
+                    } else {
+                        pause
+                    }
                 }
             };
             if !self.pause(pause).await {

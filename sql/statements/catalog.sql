@@ -173,6 +173,11 @@ SELECT (SELECT system_identifier::text FROM pg_control_system()),
        current_database()::text,
        (SELECT oid FROM pg_database WHERE datname = current_database())
 
+-- name: timeline
+-- Returns the system identifier and the timeline of a primary, and no row on a standby.
+SELECT system_identifier::text, ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
+FROM pg_control_system() WHERE NOT pg_is_in_recovery()
+
 -- name: clock
 -- Returns the server's time in milliseconds since 1970.
 SELECT (extract(epoch FROM clock_timestamp()) * 1000)::int8

@@ -18,7 +18,8 @@ WHERE slot_name = $1::text
 -- name: begin
 -- Begins a new epoch at the slot's current position. $1 slot, $2 relay, $3 system identifier, $4 timeline, $5 database
 -- oid, $6 table oid, $7 Kafka cluster id (null: keep the stored one), $8 fingerprint, $9 state, $10 the epoch of the
--- checkpoint that it may replace (null: any, -1: none).
+-- checkpoint that it may replace (null: any, -1: none), $11 a position of that checkpoint, at which the epoch begins
+-- with the stored horizon if the slot is behind it.
 --
 -- The horizon is the slot's catalog_xmin, extended to 64 bits with the server's current id. Every transaction that the
 -- slot can still send has an id at or after it. That also holds for a slot that was created long ago, and after a
@@ -46,8 +47,9 @@ ON CONFLICT (slot_name) DO UPDATE SET
     kafka_cluster_id = coalesce(excluded.kafka_cluster_id, c.kafka_cluster_id),
     fingerprint = excluded.fingerprint,
     epoch = greatest(excluded.epoch, c.epoch + 1),
-    confirmed_lsn = excluded.confirmed_lsn,
-    horizon = coalesce(excluded.horizon, c.horizon),
+    confirmed_lsn = greatest(excluded.confirmed_lsn, $11::text::pg_lsn),
+    horizon = CASE WHEN excluded.confirmed_lsn < $11::text::pg_lsn THEN coalesce(c.horizon, excluded.horizon)
+                   ELSE coalesce(excluded.horizon, c.horizon) END,
     pending_horizon = NULL,
     pending_lsn = NULL,
     state = excluded.state,

@@ -114,3 +114,8 @@ SELECT oid, pg_relation_filenode(oid) FROM family
 -- name: unlock
 -- Releases the lock before the session ends. $1 slot.
 SELECT pg_advisory_unlock(hashtextextended('walpost recover ' || $1::text, 0))
+
+-- name: end_if_blocking
+-- Ends a session if another one is waiting for its lock on a table, and then returns a row. $1 its pid.
+SELECT pg_terminate_backend($1::int4)
+WHERE EXISTS (SELECT FROM pg_locks WHERE NOT granted AND locktype = 'relation' AND $1::int4 = ANY (pg_blocking_pids(pid)))

@@ -13,9 +13,11 @@ SELECT jsonb_build_object(
                  FROM pg_settings
                  WHERE name IN ('wal_level', 'max_replication_slots', 'max_wal_senders', 'wal_sender_timeout',
                                 'max_slot_wal_keep_size', 'idle_replication_slot_timeout', 'synchronous_commit',
-                                'synchronized_standby_slots')),
+                                'synchronized_standby_slots', 'sync_replication_slots', 'hot_standby_feedback',
+                                'primary_slot_name')),
+    'role', current_user,
     'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = current_user),
-    -- The roles, settings and functions that identify a provider.
+    -- The roles, settings, functions and sessions that identify a provider.
     'signs', (SELECT coalesce(jsonb_agg(sign), '[]')
               FROM (SELECT rolname::text FROM pg_roles
                     WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'alloydbsuperuser', 'azure_pg_admin',
@@ -26,6 +28,8 @@ SELECT jsonb_build_object(
                     WHERE current_setting(name, true) <> ''
                     UNION ALL
                     SELECT 'aurora_version' WHERE EXISTS (SELECT FROM pg_proc WHERE proname = 'aurora_version')
+                    UNION ALL
+                    SELECT 'patroni' FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat')
                    ) AS seen (sign)),
     'senders_used', (SELECT count(*) FROM pg_stat_replication),
     'slots', (SELECT coalesce(jsonb_agg(jsonb_build_object(
@@ -34,6 +38,13 @@ SELECT jsonb_build_object(
                                          ELSE pg_wal_lsn_diff(pg_current_wal_lsn(), s.restart_lsn) END)
                   ORDER BY s.slot_name), '[]')
               FROM pg_replication_slots s)
+)::text
+
+-- name: member
+-- Describes this server as a member of its cluster. Every role can see whether a WAL receiver exists.
+SELECT jsonb_build_object(
+    'instance', concat_ws(' ', pg_postmaster_start_time(), current_setting('port')),
+    'receives_wal', EXISTS (SELECT FROM pg_stat_wal_receiver)
 )::text
 
 -- name: pending_setting

@@ -63,6 +63,8 @@ pub enum HoldingCommand {
     /// It becomes the holder once all rows are marked.
     HandBack,
     Replay,
+    /// A relay that recovers by itself.
+    Run,
 }
 
 impl HoldingCommand {
@@ -73,6 +75,7 @@ impl HoldingCommand {
             HoldingCommand::Backfill => "walpost backfill",
             HoldingCommand::HandBack => "walpost hand-back",
             HoldingCommand::Replay => "walpost replay",
+            HoldingCommand::Run => "walpost run",
         }
     }
 
@@ -100,8 +103,8 @@ impl CheckpointHolder {
 
 impl From<String> for CheckpointHolder {
     fn from(name: String) -> CheckpointHolder {
-        use HoldingCommand::{Backfill, HandBack, Recover, Replay};
-        let command = [Recover, Backfill, HandBack, Replay].into_iter().find(|it| name.starts_with(it.as_str()));
+        use HoldingCommand::{Backfill, HandBack, Recover, Replay, Run};
+        let command = [Recover, Backfill, HandBack, Replay, Run].into_iter().find(|it| name.starts_with(it.as_str()));
         CheckpointHolder { name, command }
     }
 }

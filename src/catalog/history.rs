@@ -35,18 +35,20 @@
 //! 2. Integrity. Rows may be missing, and a manual decision is required, if the slot is lost or ahead of the
 //!    checkpoint, a recovery is in progress, the server is a different one, or the publication has changed.
 //! 3. History. If the WAL history is unchanged, the relay requests its own confirmed LSN, because up to PostgreSQL 16 a
-//!    slot can move back in a clean restart. Otherwise, it starts a new epoch at the slot's position. It never starts
-//!    ahead of the confirmed LSN.
+//!    slot can move back in a clean restart. Otherwise, it starts a new epoch: at the checkpoint on a new timeline, and
+//!    else at the slot's position. It never starts ahead of the confirmed LSN.
 
 use super::DatabaseIdentity;
-use super::checkpoint::{Checkpoint, LastHolderState};
+use super::checkpoint::{Checkpoint, HoldingCommand, LastHolderState};
 use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
 
+pub mod auto_recovery;
 mod memory;
 mod stream_check;
+pub mod timelines;
 
 pub use memory::HistoryMemory;
 pub use stream_check::HistoryCheck;
@@ -103,8 +105,8 @@ impl StreamProgress {
 pub enum ResumeVerdict {
     /// The relay streams from this position, in the checkpoint's epoch.
     Resume { start_lsn: Lsn },
-    /// The relay streams from the slot's own position, in a new epoch.
-    NewEpoch { why: String },
+    /// The relay streams in a new epoch, from the slot's own position or from `start_lsn`, whichever is later.
+    NewEpoch { why: String, start_lsn: Lsn },
     /// There is no checkpoint, so the relay adopts the slot at its current position.
     FirstUse { streams_from: Lsn },
     /// There is neither a slot nor a checkpoint.
@@ -138,6 +140,8 @@ const ACCEPT: &str =
 const RECOVERING: &str = "if no `walpost recover`, `walpost backfill` or `walpost hand-back` is running, run the \
                           interrupted command again: a recovery starts over, and duplicates the rows that it has \
                           already published; `walpost setup --accept-gap` abandons the recovery";
+const RECOVERS_ITSELF: &str = "a running relay completes the recovery unless its status says otherwise; `walpost \
+                               recover` also completes it, and `walpost setup --accept-gap` abandons it";
 
 /// Applies the rules in the module's documentation.
 pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
@@ -149,7 +153,8 @@ pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");
-        return ResumeVerdict::Recovering(Diagnosis::new(reason, RECOVERING));
+        let remedy = if checkpoint.is_held_by(HoldingCommand::Run) { RECOVERS_ITSELF } else { RECOVERING };
+        return ResumeVerdict::Recovering(Diagnosis::new(reason, remedy));
     }
     let confirmed = seen.confirmed(seen.memory);
     let lost = |reason: String| ResumeVerdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
@@ -280,6 +285,9 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
         return ResumeVerdict::PublicationChanged(diagnosis);
     }
     let end = now.flush_lsn;
+    // The checkpoint travels in the WAL, so its position is in the history of a promoted server, however old the slot is.
+    let checkpoint = seen.record.map(|record| record.confirmed_lsn).filter(|_| !injected_bug!(ResumesAtAStaleSlot));
+    let start_lsn = checkpoint.filter(|at| switch.is_some() && *at <= end).unwrap_or(Lsn::INVALID);
     let reuses = "and will reuse the same positions for other rows";
     let why = if let Some(switch) = switch {
         format!("{switch}, which indicates a failover or a restore")
@@ -299,7 +307,7 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
     } else {
         return ResumeVerdict::Resume { start_lsn: confirmed };
     };
-    ResumeVerdict::NewEpoch { why }
+    ResumeVerdict::NewEpoch { why, start_lsn }
 }
 
 fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<String> {

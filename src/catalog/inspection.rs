@@ -247,7 +247,8 @@ impl Inspection {
 
 /// Returns whether the schema `walpost` has everything that was added without a change of its version.
 async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
-    Ok(catalog::has_identity_columns(client).await?
+    Ok(catalog::has_own_table(client, "receipts").await?
+        && catalog::has_identity_columns(client).await?
         && catalog::has_own_table(client, "take_overs").await?
         && catalog::has_leader_status(client).await?)
 }

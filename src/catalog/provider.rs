@@ -16,16 +16,18 @@ pub enum Provider {
     Supabase,
     Neon,
     CloudNativePg,
+    Patroni,
 }
 
 impl Provider {
     /// Detects the provider from the `signs` that `statement!(server, server)` looks for. A server on which the role is
-    /// a superuser is considered self-hosted, because a dump can carry over a provider's roles. The exception is
-    /// CloudNativePG, whose operator writes the configuration regardless of the role.
+    /// a superuser is considered self-hosted, because a dump can carry over a provider's roles. The exceptions are
+    /// CloudNativePG and Patroni, which write the configuration regardless of the role.
     pub fn detect(signs: &BTreeSet<String>, superuser: bool) -> Provider {
         let has = |sign: &str| signs.contains(sign);
         match () {
             () if has("cnpg.config_sha256") => Provider::CloudNativePg,
+            () if superuser && has("patroni") => Provider::Patroni,
             () if superuser => Provider::Owner,
             () if has("aurora_version") => Provider::Aurora,
             () if has("rds_superuser") || has("rds.logical_replication") => Provider::Rds,
@@ -34,6 +36,7 @@ impl Provider {
             () if has("azure_pg_admin") => Provider::Azure,
             () if has("neon_superuser") => Provider::Neon,
             () if has("supabase_admin") => Provider::Supabase,
+            () if has("patroni") => Provider::Patroni,
             () => Provider::Owner,
         }
     }
@@ -50,6 +53,7 @@ impl Provider {
             Provider::Supabase => "Supabase",
             Provider::Neon => "Neon",
             Provider::CloudNativePg => "CloudNativePG",
+            Provider::Patroni => "Patroni",
         })
     }
 
@@ -59,6 +63,9 @@ impl Provider {
             Provider::Owner => {
                 let [set, reload] = set_and_reload(name, value);
                 format!("`{set}`, then `{reload}`")
+            }
+            Provider::Patroni => {
+                format!("set {name}: '{value}' under postgresql.parameters with `patronictl edit-config`")
             }
             Provider::Rds => format!("set {name} = {value} in the instance's parameter group"),
             Provider::Aurora => format!("set {name} = {value} in the cluster's parameter group"),
@@ -76,6 +83,7 @@ impl Provider {
     pub fn logical_decoding(self) -> &'static str {
         match self {
             Provider::Owner => "`ALTER SYSTEM SET wal_level = logical`, then restart the server",
+            Provider::Patroni => "`patronictl edit-config --pg wal_level=logical`, then restart every member",
             Provider::Rds => {
                 "set rds.logical_replication = 1 in the instance's parameter group, then reboot the instance"
             }
@@ -96,7 +104,7 @@ impl Provider {
     /// Explains how to grant a role the replication privilege. `role` must already be quoted if necessary.
     pub fn replication_right(self, role: &str) -> String {
         match self {
-            Provider::Owner => format!("`ALTER ROLE {role} REPLICATION`, as a superuser"),
+            Provider::Owner | Provider::Patroni => format!("`ALTER ROLE {role} REPLICATION`, as a superuser"),
             Provider::Rds | Provider::Aurora => format!(
                 "`GRANT rds_replication TO {role}`, as the master user; if the role logs in with IAM, also set \
                  rds.iam_auth_for_replication = 1 in the parameter group"
@@ -122,6 +130,23 @@ impl Provider {
         }
     }
 
+    /// Explains how to make commits wait for a standby, whichever server is the primary.
+    pub fn synchronous_replication(self) -> &'static str {
+        match self {
+            Provider::Owner => {
+                "on every server, list the other servers in synchronous_standby_names, as in 'ANY 1 (db2, db3)'. \
+                 Commits then wait while none of them is connected"
+            }
+            Provider::Patroni => "`patronictl edit-config --set synchronous_mode=true`",
+            _ => "use the provider's synchronous replication for every standby that can be promoted",
+        }
+    }
+
+    /// Returns whether a failover promotes a standby, as opposed to moving the disk with all its slots.
+    pub fn promotes_standbys(self) -> bool {
+        self.standby_settings("").is_some()
+    }
+
     /// Returns the settings that a standby server needs to synchronize failover slots. Returns `None` if the provider
     /// manages the standbys, or if they take over the primary's disk with all its slots.
     pub fn standby_settings(self, physical_slot: &str) -> Option<String> {
@@ -132,6 +157,9 @@ impl Provider {
                  sync_replication_slots = on\nhot_standby_feedback = on\nprimary_slot_name = {slot}\nprimary_conninfo \
                  = '... dbname=postgres'  # the current value, with a dbname added"
             )),
+            Provider::Patroni => {
+                Some("patronictl edit-config --pg sync_replication_slots=on --pg hot_standby_feedback=on".to_owned())
+            }
             Provider::Rds => Some(
                 "in the replica's parameter group: rds.logical_replication = 1 (needs a reboot), \
                  sync_replication_slots = 1, hot_standby_feedback = 1, and rds.logical_slot_sync_dbname = an existing \
@@ -170,8 +198,9 @@ mod tests {
     /// The signs are taken from each provider's manual.
     #[test]
     fn each_provider_is_detected() {
-        let cases: [(&[&str], Provider); 9] = [
+        let cases: [(&[&str], Provider); 10] = [
             (&[], Owner),
+            (&["patroni"], Patroni),
             (&["rds_superuser", "rds_replication", "rds.logical_replication"], Rds),
             (&["rds_superuser", "rds_replication", "rds.logical_replication", "aurora_version"], Aurora),
             (&["cloudsqlsuperuser", "cloudsql.logical_decoding"], CloudSql),

@@ -28,9 +28,11 @@ pub struct ServerFacts {
     pub clock: f64,
     /// The settings that are relevant to walpost and exist in this version.
     pub settings: BTreeMap<String, ServerSetting>,
+    /// The name of the connected role.
+    pub role: String,
     /// Whether the connected role is a superuser.
     pub superuser: bool,
-    /// Roles, settings and functions that identify a provider.
+    /// Roles, settings, functions and sessions that identify a provider.
     pub signs: BTreeSet<String>,
     /// The number of WAL senders in use.
     pub senders_used: u32,
@@ -81,6 +83,18 @@ impl ServerFacts {
         self.setting(name)?.parse().ok()
     }
 
+    /// Returns the slot through which this standby replicates.
+    pub fn physical_slot(&self) -> Option<&str> {
+        self.setting("primary_slot_name").filter(|slot| !slot.is_empty())
+    }
+
+    /// Returns the slots in `synchronized_standby_slots` that no standby is reading.
+    pub fn unread_standby_slots(&self) -> Vec<&str> {
+        let listed = self.setting("synchronized_standby_slots").unwrap_or_default().split(',');
+        let is_read = |name: &str| self.slots.iter().any(|slot| slot.name == name && slot.active);
+        listed.map(|name| name.trim().trim_matches('"')).filter(|name| !name.is_empty() && !is_read(name)).collect()
+    }
+
     /// Returns how many bytes of WAL a slot may retain, or `None` if there is no limit.
     pub fn slot_wal_limit_bytes(&self) -> Option<u64> {
         self.number("max_slot_wal_keep_size").and_then(|megabytes| u64::try_from(megabytes).ok()).map(|mb| mb << 20)
@@ -106,6 +120,20 @@ impl ServerFacts {
 pub async fn server(client: &Client) -> Result<ServerFacts, QueryError> {
     let server = query::read(client, "the server's settings").json(statement!(server, server), &[]).await?;
     Ok(ServerFacts { synchronous: synchronous::standbys(client).await?, ..server })
+}
+
+/// A server as a member of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct MemberFacts {
+    /// Identifies the running server, which several host names can lead to.
+    pub instance: String,
+    /// Whether it is streaming WAL from another server.
+    pub receives_wal: bool,
+}
+
+/// Reads the server's place in its cluster.
+pub async fn member(client: &Client) -> Result<MemberFacts, QueryError> {
+    query::read(client, "the WAL receiver").json(statement!(server, member), &[]).await
 }
 
 /// Returns the value that a setting will have after a restart. Returns `None` if the role may not read the
@@ -159,6 +187,21 @@ impl PhysicalReplica {
     /// Returns whether this is a connected standby server. If its state is hidden, its slot's feedback decides.
     pub fn is_standby(&self) -> bool {
         self.attached && (self.replays || self.feedback)
+    }
+
+    /// Returns whether this is a connected standby, or a client that this role cannot tell from one.
+    pub fn may_be_standby(&self) -> bool {
+        self.is_standby() || self.hidden
+    }
+
+    /// Returns a name by which an operator can recognize it.
+    pub fn label(&self) -> String {
+        let application = self.application.as_deref().filter(|name| !name.is_empty());
+        let name = self.slot.as_deref().or(application).unwrap_or("(unnamed)");
+        match &self.address {
+            Some(address) => format!("{name} at {address}"),
+            None => name.to_owned(),
+        }
     }
 }
 
@@ -215,6 +258,7 @@ mod tests {
             encoding: "UTF8".into(),
             clock: 0.0,
             settings,
+            role: "relay".into(),
             superuser: false,
             signs: Default::default(),
             senders_used: 0,

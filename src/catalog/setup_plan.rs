@@ -313,7 +313,7 @@ fn added_tables() -> String {
         include_str!("../../sql/005_first_rows.sql"),
         include_str!("../../sql/007_backlogs.sql"),
         include_str!("../../sql/009_receipts.sql"),
-        include_str!("../../sql/013_identities.sql"),
+        include_str!("../../sql/013_added_columns.sql"),
         include_str!("../../sql/014_take_overs.sql"),
     ];
     files.map(without_comments).join("\n")

@@ -29,6 +29,11 @@ pub async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError
 }
 
 impl SynchronousStandbys {
+    /// Returns whether a commit can have to wait for a standby.
+    pub fn are_configured(&self) -> bool {
+        !self.names.is_empty()
+    }
+
     /// Returns whether `synchronous_standby_names` matches this application name, by the rules of Postgres.
     pub fn count(&self, application: &str) -> bool {
         let mut rest = self.names.as_str();

@@ -28,7 +28,7 @@ pub struct PhantomsArgs {
     /// Print the result as JSON, with the value of each record
     #[arg(long)]
     pub json: bool,
-    /// Search the topics again for the last failover, to find phantoms that arrived after the relay had counted them
+    /// Search again for the last failover, including late records and topics that the outbox had not used before
     #[arg(long)]
     pub search: bool,
     /// Also search for this epoch, which a relay began on the old primary shortly before the last failover
@@ -86,6 +86,7 @@ impl PhantomsArgs {
                     let is_last = reports.is_empty();
                     query.old_epochs.extend(self.epoch.iter().filter(|_| is_last));
                     let searches = is_last && (self.search || !self.epoch.is_empty());
+                    query.counts_any_topic |= searches;
                     report.read(&query, failover.count.clone().filter(|_| !searches), self.json);
                 }
                 Err(FailoverError::Connect(error)) => return Err(error.into()),
@@ -128,7 +129,9 @@ impl FailoverReport {
                 SearchProblem::NoToken | SearchProblem::OtherCluster(..) => exit::CONFIGURATION,
                 SearchProblem::Denied(_) => exit::NOT_PERMITTED,
                 SearchProblem::Failed(_) => exit::UNREACHABLE,
-                SearchProblem::Limit | SearchProblem::UnknownEpoch { .. } => exit::CHECK_FAILED,
+                SearchProblem::Limit | SearchProblem::UnknownEpoch { .. } | SearchProblem::UnknownTopic(_) => {
+                    exit::CHECK_FAILED
+                }
             };
             self.fail(code, problem.to_string());
         } else if bytes > LIST_BYTES_MAX {

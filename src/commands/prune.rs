@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
+use crate::table::last_row::LastRowWatch;
 use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
@@ -80,6 +81,13 @@ impl PruneArgs {
     ) -> CommandResult {
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
         let outbox = &cleaner.outbox;
+        for publication in outbox.publications.iter().filter(|_| !self.dry_run) {
+            let mut last_row = LastRowWatch::new(config, &outbox.table);
+            (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));
+            if let Err(error) = last_row.expect_cleanup(session).await {
+                tracing::debug!("a relay may take this command for another program that deletes rows: {error}");
+            }
+        }
         if days::is_by_day(session, &outbox.table).await? {
             return self.prune_days(session, cleaner, older_than, console).await;
         }

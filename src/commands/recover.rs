@@ -17,10 +17,12 @@ use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
+use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
+pub mod automatic;
 mod execute;
 mod plan;
 mod report;
@@ -118,7 +120,9 @@ impl RecoverArgs {
                 }
                 id => Some(id?).filter(|id| !id.is_empty()),
             };
-            Recovery { config, args: self, connector, control, cluster_id }.run(&mut sink, console).await?;
+            Recovery { config, args: self, connector, control, cluster_id, relay: None }
+                .run(&mut sink, console)
+                .await?;
         }
         Ok(())
     }
@@ -132,6 +136,8 @@ struct Recovery<'a> {
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: SqlSession,
     cluster_id: Option<String>,
+    /// The status of the relay, if it is recovering by itself.
+    relay: Option<&'a Telemetry>,
 }
 
 impl Recovery<'_> {
@@ -154,7 +160,7 @@ impl Recovery<'_> {
         let result = tokio::select! {
             biased;
             () = shutdown.asked() => Err(CommandError::new(exit::TEMPORARY, "interrupted", "")),
-            result = self.execute(sink, &mut is_recovering, console) => result,
+            result = self.execute(sink, &mut is_recovering, console) => result.map(drop),
         };
         if is_recovering {
             let slot = &self.config.postgres.slot;
@@ -232,7 +238,11 @@ impl Recovery<'_> {
     }
 
     fn command(&self) -> HoldingCommand {
-        if self.args.backfill { HoldingCommand::Backfill } else { HoldingCommand::Recover }
+        match self.relay {
+            Some(_) => HoldingCommand::Run,
+            None if self.args.backfill => HoldingCommand::Backfill,
+            None => HoldingCommand::Recover,
+        }
     }
 }
 

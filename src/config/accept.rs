@@ -88,7 +88,12 @@ impl Setting {
                 Value::String(amounts::duration_text(duration))
             }
             Kind::Choice(choices) => {
-                let text = normalize::clean(text(raw, "a string")?);
+                // If `true` and `false` are among the choices, they can be written like the value of a switch.
+                let switch = raw.joined().and_then(|text| values::switch(normalize::clean(&text)));
+                let text = match switch.ok().filter(|_| choices.iter().any(|(name, _)| *name == "true")) {
+                    Some(on) => &on.to_string(),
+                    None => normalize::clean(text(raw, "a string")?),
+                };
                 let wanted = values::choice(text, choices.iter().map(|(name, _)| *name))?;
                 if let Some((_, set)) = choices.iter().find(|(name, _)| *name == wanted) {
                     set(config);

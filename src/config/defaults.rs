@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
 use super::{
-    AfterPublish, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages,
-    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres, Prune,
-    RecordSettingsState, Route, Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
+    AfterPublish, AutoRecover, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log,
+    Messages, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres,
+    Prune, RecordSettingsState, Route, Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
 };
 
 /// Applies a `headers.profile`.
@@ -65,6 +65,7 @@ fn blank() -> Config {
         connect: ConnectFormat::default(),
         preset: None,
         read_back: true,
+        auto_recover: AutoRecover::Never,
         on_poison: OnPoison::Stop,
         on_route_error: OnRouteError::Wait,
         parked: ParkedLimits { max_rows: 0, max_bytes: 0 },

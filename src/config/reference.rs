@@ -62,7 +62,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Debezium's formats", &["connect."]),
     ("Unsendable messages", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
     ("Row retention", &["after_publish", "prune."]),
-    ("The relay", &["name", "shard", "read_back", "window.", "feedback.", "shutdown."]),
+    ("The relay", &["name", "shard", "read_back", "auto_recover", "window.", "feedback.", "shutdown."]),
     ("Monitoring", &["http.", "traces.", "log."]),
 ];
 

@@ -71,7 +71,10 @@ fn property(setting: &Setting) -> Value {
             "pattern": r"^\s*[0-9]+\s*(([kKmMgG][iI]?)?[bB])?\s*$",
         }),
         Kind::Duration { .. } => json!({ "type": "string", "pattern": r"^\s*[0-9]+\s*(ms|s|m|min|h|d)\s*$" }),
-        Kind::Choice(choices) => json!({ "enum": choices.iter().map(|(name, _)| *name).collect::<Vec<_>>() }),
+        Kind::Choice(choices) => {
+            let booleans = choices.iter().filter_map(|(name, _)| Some(json!(name.parse::<bool>().ok()?)));
+            json!({ "enum": choices.iter().map(|(name, _)| json!(name)).chain(booleans).collect::<Vec<_>>() })
+        }
         Kind::Switch(_) => json!({ "enum": [true, false, "true", "false"] }),
         Kind::List(_) => json!({ "type": ["array", "string"], "items": scalar() }),
         Kind::Map(_) => json!({ "type": ["object", "string"], "additionalProperties": scalar() }),

@@ -56,6 +56,7 @@ macro_rules! header {
 // These modules use the macros above, so they must be declared after them.
 mod columns;
 mod connect;
+mod failover;
 mod monitoring;
 
 /// Converts a size. Within the limits of the settings, the result never saturates on a platform that librdkafka
@@ -96,10 +97,10 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Switch(|c, on| c.read_back = on),
         "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. Before the \
          relay first sends to a topic, it reads the topic's newest records to find out which rows are already there. \
-         It repeats the check after it reconnects to Postgres. The relay recognizes a row by two headers, so \
-         headers.id and headers.token must both name a header",
+         It repeats the check after it reconnects to Postgres. Read-back requires that headers.token names a header",
     )
     .default("true"),
+    failover::AUTO_RECOVER,
     Setting::new(
         "on_poison",
         choice!(c => c.on_poison, OnPoison {
@@ -221,6 +222,7 @@ pub static SETTINGS: &[Setting] = &[
          of this setting, rows are published only after their transaction has committed",
     )
     .default("true"),
+    failover::WAIT_UNTIL_VISIBLE,
     Setting::new(
         "kafka.brokers",
         Kind::Joined(|c, text| {

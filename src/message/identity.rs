@@ -101,6 +101,15 @@ pub struct RowKey {
 }
 
 impl RowKey {
+    pub fn columns(&self) -> &IdentityColumns {
+        &self.columns
+    }
+
+    /// Returns the texts of the columns, each followed by a zero byte.
+    pub fn values(&self) -> &[u8] {
+        &self.values
+    }
+
     pub fn identity(&self) -> RowIdentity {
         let values = self.values.split(|byte| *byte == 0).take(self.columns.columns.len());
         let key: Witness = digest(values);

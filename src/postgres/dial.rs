@@ -36,6 +36,7 @@ pub(crate) trait SessionHandshake: Sync {
 /// The settings and the password for logging in to one server.
 pub(crate) struct LoginParameters<'a> {
     pub address: &'a ConnectionConfig,
+    pub server: &'a Server,
     pub password: Option<Secret>,
     pub session_attrs: SessionAttrs,
     /// The host, port and IP address, for use in messages.
@@ -125,6 +126,7 @@ async fn search<L: SessionHandshake>(
             for endpoint in shuffled(&endpoints, address.shuffle) {
                 let entry = LoginParameters {
                     address,
+                    server,
                     password: password.clone(),
                     session_attrs: *session_attrs,
                     target: describe(server, endpoint),
@@ -395,7 +397,8 @@ mod tests {
     fn target_session_attrs_go_by_what_the_server_reports() {
         let address = ConnectionConfig::parse("host=h user=u", &|_| None).unwrap();
         let accepts = |session_attrs, standby: &str, read_only: &str| {
-            let entry = LoginParameters { address: &address, password: None, session_attrs, target: String::new() };
+            let (address, server) = (&address, &address.servers[0]);
+            let entry = LoginParameters { address, server, password: None, session_attrs, target: String::new() };
             let parameter = |name: &str| match name {
                 "in_hot_standby" => (!standby.is_empty()).then(|| standby.to_owned()),
                 _ => (!read_only.is_empty()).then(|| read_only.to_owned()),

@@ -16,6 +16,7 @@ use crate::catalog::{DatabaseIdentity, slot};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Connector, SqlSession};
+use crate::relay::visibility::Snapshot;
 use crate::store::checkpoint::CheckpointWriter;
 use crate::store::parked::{ActionableMessage, ParkedSize, ParkedStore, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedMessage};
@@ -23,11 +24,14 @@ use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod connector_watch;
+mod recovery_notes;
+mod snapshots;
 mod status_writer;
 mod table_watch;
 mod worker;
 
 pub use connector_watch::ConnectorWatch;
+pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 use worker::ControlWorker;
@@ -45,6 +49,8 @@ pub enum ControlConnectionRequest {
     Checkpoint(Lsn),
     /// The stream has reached this position, so a server with less WAL must be a different one.
     Received(Lsn),
+    /// Take a snapshot after this pause. This request does not wait for the others.
+    Snapshot(Duration),
     /// Park these messages, in this order.
     Park(Vec<ParkedMessage>),
     /// Check whether the publication still matches the checkpoint.
@@ -101,6 +107,8 @@ pub enum ControlConnectionEvent {
     Rows(Option<f64>),
     /// The answer to [`ControlConnectionRequest::ReserveSlot`].
     SlotReserved,
+    /// The answer to [`ControlConnectionRequest::Snapshot`], or the reason why there is none.
+    Snapshot(Result<Snapshot, String>),
     Connected,
     Disconnected(String),
 }
@@ -128,19 +136,31 @@ pub struct ControlContext {
     pub tables: TableWatch,
     pub connectors: ConnectorWatch,
     pub status: StatusWriter,
+    pub notes: RecoveryNoteWriter,
 }
 
 /// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.
 pub struct ControlConnection {
     requests: mpsc::UnboundedSender<ControlConnectionRequest>,
     events: mpsc::UnboundedReceiver<ControlConnectionEvent>,
+    /// The requests for snapshots, if they have their own connection.
+    snapshots: Option<mpsc::UnboundedSender<Duration>>,
     task: JoinHandle<()>,
 }
 
 impl ControlConnection {
     /// Takes over an open session.
-    pub fn start(connector: Connector, session: SqlSession, duties: ControlContext) -> ControlConnection {
-        ControlConnection::over(|requests, events| ControlWorker::new(connector, duties, requests, events).run(session))
+    pub fn start(connector: Connector, session: SqlSession, context: ControlContext) -> ControlConnection {
+        let (snapshots, pauses) = mpsc::unbounded_channel();
+        let mut connection = ControlConnection::over(|requests, events| async move {
+            let snapshots = snapshots::serve(connector.clone(), context.server.clone(), pauses, events.clone());
+            tokio::select! {
+                never = snapshots => match never {},
+                () = ControlWorker::new(connector, context, requests, events).run(session) => {}
+            }
+        });
+        connection.snapshots = Some(snapshots);
+        connection
     }
 
     /// Starts the task with another worker, which the simulation uses.
@@ -155,13 +175,16 @@ impl ControlConnection {
     {
         let (requests, received) = mpsc::unbounded_channel();
         let (sender, events) = mpsc::unbounded_channel();
-        ControlConnection { requests, events, task: tokio::spawn(worker(received, sender)) }
+        ControlConnection { requests, events, snapshots: None, task: tokio::spawn(worker(received, sender)) }
     }
 
     /// Sends a request, whose result arrives as a [`ControlConnectionEvent`].
     pub fn request(&self, request: ControlConnectionRequest) {
         // A failure can be ignored, because the session ends if the task has ended.
-        let _ = self.requests.send(request);
+        match (request, &self.snapshots) {
+            (ControlConnectionRequest::Snapshot(pause), Some(snapshots)) => _ = snapshots.send(pause),
+            (request, _) => _ = self.requests.send(request),
+        }
     }
 
     /// Returns the next event, or waits forever if the task has ended. This is cancel-safe.

@@ -23,8 +23,10 @@ use crate::store::failovers::{self, Failover, FailoverHistory, PhantomCount, Str
 use crate::units::{counted, utc};
 
 mod query;
+mod topics;
 
 pub use query::{FailoverError, query};
+pub use topics::TopicNoteWriter;
 
 pub const APPLICATION_NAME: &str = "walpost phantoms";
 pub const NO_NOTES: &str = "no relay has noted its timeline in walpost.checkpoint; to prepare for the next failover, \

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
 use crate::relay::ending::{Ending, SessionGoal};
+use crate::relay::visibility::VisibilityWait;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
@@ -26,6 +27,7 @@ pub(super) struct ReadPauseReasons {
     pub(super) quiet_until: Option<Instant>,
     /// The deadline of the publication check, if one is in progress.
     pub(super) checking_until: Option<Instant>,
+    pub(super) visibility: VisibilityWait,
     pub(super) ending: Option<Ending>,
 }
 
@@ -38,7 +40,8 @@ impl ReadPauseReasons {
             Some(_) => true,
         };
         let at_end = self.next_row.is_none() && self.goal.ends_before.is_some_and(|end| self.read_to >= end);
-        !is_done && !at_end && self.quiet_until.is_none() && self.checking_until.is_none()
+        let is_paused = self.quiet_until.is_some() || self.checking_until.is_some() || self.visibility.is_waiting();
+        !is_done && !at_end && !is_paused
     }
 
     pub(super) fn end(&mut self, next: Ending) {

@@ -122,7 +122,7 @@ pub struct ReceiptIssuer {
     has_one_table: bool,
     /// The plans of the relations seen so far. The last entry belongs to the most recent row.
     readers: Vec<RelationReceiptPlan>,
-    /// The rows in flight, ordered by their tickets. A settled row leaves an empty entry until it is the oldest.
+    /// The rows in flight, ordered by their tickets. A settled row stays until it is the oldest.
     in_flight: VecDeque<(Ticket, RowInFlight)>,
 }
 
@@ -132,12 +132,7 @@ struct RowInFlight {
     key: Option<RowKey>,
     /// The receipt, with a flag that says whether it is kept after the row is marked.
     receipt: Option<(Receipt, bool)>,
-}
-
-impl RowInFlight {
-    fn is_empty(&self) -> bool {
-        self.key.is_none() && self.receipt.is_none()
-    }
+    is_settled: bool,
 }
 
 /// Describes how the rows of one relation are identified. Logical messages and unknown tables have no readers.
@@ -175,7 +170,7 @@ impl ReceiptIssuer {
             let is_only_evidence = policy.need_of(id.and_then(|index| column_bytes(row, index)))?;
             Some((reader.read(row)?, is_only_evidence))
         });
-        RowInFlight { key: identity.as_ref().and_then(|identity| identity.read(row)), receipt }
+        RowInFlight { key: identity.as_ref().and_then(|identity| identity.read(row)), receipt, is_settled: false }
     }
 
     fn switch_to(&mut self, relation: &Arc<Relation>) {
@@ -205,27 +200,40 @@ impl ReceiptIssuer {
     pub(super) fn hold(&mut self, ticket: Ticket, row: &Row) {
         debug_assert!(self.in_flight.back().is_none_or(|(last, _)| *last < ticket), "tickets are issued in order");
         let row = self.read(row);
-        if !row.is_empty() {
+        if row.key.is_some() || row.receipt.is_some() {
             self.in_flight.push_back((ticket, row));
         }
     }
 
-    fn take(&mut self, ticket: Ticket) -> RowInFlight {
-        let index = self.in_flight.binary_search_by_key(&ticket, |(own, _)| *own).ok();
-        let row = index.and_then(|index| self.in_flight.get_mut(index)).map(|(_, row)| std::mem::take(row));
-        while self.in_flight.front().is_some_and(|(_, row)| row.is_empty()) {
-            self.in_flight.pop_front();
-        }
-        row.unwrap_or_default()
+    fn unsettled(&mut self, ticket: Ticket) -> Option<&mut RowInFlight> {
+        let index = self.in_flight.binary_search_by_key(&ticket, |(own, _)| *own).ok()?;
+        self.in_flight.get_mut(index).map(|(_, row)| row).filter(|row| !row.is_settled)
     }
 
-    /// Issues the receipt of a ticket, if it has one, and returns the row's key.
-    pub(super) fn issue(&mut self, ticket: Ticket, outcome: impl FnOnce() -> ReceiptOutcome) -> Option<RowKey> {
-        let RowInFlight { key, receipt } = self.take(ticket);
-        if let Some(((receipt, outlives_mark), queue)) = receipt.zip(self.queue.as_ref()) {
+    /// Returns the receipt of a ticket, and passes on the keys of the rows that no unsettled row precedes any more.
+    fn settle(&mut self, ticket: Ticket) -> Option<(Receipt, bool)> {
+        let row = self.unsettled(ticket)?;
+        row.is_settled = true;
+        let receipt = row.receipt.take();
+        while self.in_flight.front().is_some_and(|(_, row)| row.is_settled) {
+            if let Some((key, queue)) = self.in_flight.pop_front().and_then(|(_, row)| row.key).zip(self.queue.as_ref())
+            {
+                queue.set_last_row(key);
+            }
+        }
+        receipt
+    }
+
+    /// Returns the identity of a row in flight.
+    pub(super) fn identity_of(&mut self, ticket: Ticket) -> Option<RowIdentity> {
+        Some(self.unsettled(ticket)?.key.as_ref()?.identity())
+    }
+
+    /// Issues the receipt of a ticket, if it has one.
+    pub(super) fn issue(&mut self, ticket: Ticket, outcome: impl FnOnce() -> ReceiptOutcome) {
+        if let Some(((receipt, outlives_mark), queue)) = self.settle(ticket).zip(self.queue.as_ref()) {
             queue.push(receipt, outcome(), outlives_mark);
         }
-        key
     }
 
     /// Issues a receipt for a row that the settings leave out on purpose.
@@ -237,7 +245,9 @@ impl ReceiptIssuer {
 
     /// Withdraws the receipt of a ticket, and returns the row's identity.
     pub(super) fn withdraw(&mut self, ticket: Ticket) -> Option<RowIdentity> {
-        Some(self.take(ticket).key?.identity())
+        let identity = self.identity_of(ticket);
+        self.settle(ticket);
+        identity
     }
 
     pub(super) fn identity(&mut self, row: &Row) -> Option<RowIdentity> {

@@ -89,6 +89,9 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
+        let mut gate =
+            ReadPauseReasons { read_to: confirmed, remembered, quiet_until, goal, ..ReadPauseReasons::default() };
+        gate.visibility.configure(config.postgres.wait_until_visible, start.has_synchronous_standbys);
         Session {
             telemetry,
             shutdown,
@@ -96,7 +99,7 @@ impl<'a, S: Transport> Session<'a, S> {
             stream: start.stream,
             protocol: start.protocol,
             control: start.control,
-            gate: ReadPauseReasons { read_to: confirmed, remembered, quiet_until, goal, ..ReadPauseReasons::default() },
+            gate,
             history: start.history,
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
@@ -229,6 +232,9 @@ impl<'a, S: Transport> Session<'a, S> {
             self.control.request(request);
         }
         let activity = self.read_frames(now)?;
+        if let Some(pause) = self.gate.visibility.next_request(now) {
+            self.control.request(ControlConnectionRequest::Snapshot(pause));
+        }
         if was_running && self.publisher.stopped().is_some() {
             self.report_state(now);
         }
@@ -318,7 +324,13 @@ impl<'a, S: Transport> Session<'a, S> {
                 }
             }
             ControlConnectionEvent::Closes(at) => self.gate.goal.closes_at = Some(at),
+            ControlConnectionEvent::Snapshot(snapshot) => {
+                self.gate.visibility.on_snapshot(snapshot, now);
+                return Ok(None);
+            }
             ControlConnectionEvent::Synchronous(standbys) => {
+                let setting = publisher.config().postgres.wait_until_visible;
+                self.gate.visibility.configure(setting, standbys.are_configured());
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;
                 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age};
+use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age, synchronous};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::TableName;
@@ -23,9 +23,11 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::{
-    self, ConnectorWatch, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
+    self, ConnectorWatch, ControlConnection, ControlContext, OptionalCheckpointWriter, RecoveryNoteWriter,
+    StatusWriter, TableWatch,
 };
 use crate::relay::ending::SessionGoal;
+use crate::relay::phantoms::{PhantomWatch, TopicNoteWriter};
 use crate::relay::protocol::PgoutputMode;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
@@ -94,6 +96,7 @@ pub struct SessionStarter {
     topic_gate: Option<TopicGate>,
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
+    phantoms: PhantomWatch,
 }
 
 /// A warning that is logged only once per process.
@@ -126,11 +129,12 @@ impl SessionStarter {
         options: RunOptions,
         telemetry: Arc<Telemetry>,
     ) -> SessionStarter {
-        let RunOptions { prepare, until_caught_up, outbox, ends_before } = options;
+        let RunOptions { prepare, until_caught_up, outbox, ends_before, .. } = options;
         let outbox = outbox.unwrap_or_else(|| config.postgres.slot.clone());
         SessionStarter {
             config,
             receipts: ReceiptQueue::default(),
+            phantoms: PhantomWatch::new(connector.clone(), telemetry.clone()),
             connector,
             until_caught_up,
             outbox,
@@ -381,6 +385,8 @@ impl SessionStarter {
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
+            let found = plan.inspection.checkpoint.as_ref();
+            self.phantoms.signed_on(&control, &self.config, &identity, found, epoch).await;
             // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
             checkpoint::make_durable(&control).await?;
             if !recorder.sign_on(&control, Some(&fingerprint)).await? {
@@ -404,7 +410,8 @@ impl SessionStarter {
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
         let config = self.config.clone();
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
-        let duties = ControlContext {
+        let topics = TopicNoteWriter::new(&config, self.telemetry.clone());
+        let context = ControlContext {
             config,
             server: identity,
             table_oid: oid,
@@ -414,7 +421,10 @@ impl SessionStarter {
             tables: watch,
             connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
+            notes: RecoveryNoteWriter::new(&self.config, &plan.tables, self.connector.address_digest()?, topics),
         };
+        // These rows may belong to a history that this server does not have.
+        self.receipts.take_last_rows();
         if self.until_caught_up && self.goal.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.goal.until = Some(catalog::identity(&control).await?.flush_lsn);
@@ -423,7 +433,8 @@ impl SessionStarter {
         Ok(SessionStart {
             stream,
             protocol,
-            control: ControlConnection::start(self.connector.clone(), control, duties),
+            has_synchronous_standbys: synchronous::standbys(&control).await?.are_configured(),
+            control: ControlConnection::start(self.connector.clone(), control, context),
             epoch: epoch.unsigned_abs(),
             clock_ahead_ms,
             confirmed,

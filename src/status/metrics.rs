@@ -362,7 +362,7 @@ impl Metrics {
     }
 
     /// Returns the number of published messages for each topic that has any.
-    pub(super) fn published_by_topic(&self) -> Vec<(String, u64)> {
+    pub(crate) fn published_by_topic(&self) -> Vec<(String, u64)> {
         let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.own.get()));
         counts.filter(|(_, published)| *published > 0).collect()

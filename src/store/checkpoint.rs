@@ -59,7 +59,6 @@ impl ReplaceableCheckpoint {
 pub struct NewEpochValues {
     /// The greater of the previous epoch plus one and the server's Unix time in seconds.
     pub epoch: i64,
-    /// The slot's own `confirmed_flush_lsn`.
     pub confirmed_lsn: Lsn,
     pub horizon: Option<u64>,
 }
@@ -68,6 +67,11 @@ pub struct NewEpochValues {
 /// when a slot is first used, when the WAL history has changed, and when the operator has accepted a gap. Fails with
 /// [`QueryError::NoSlot`] if the checkpoint is being recovered.
 pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<NewEpochValues, QueryError> {
+    begin_at(client, new, Lsn::INVALID).await
+}
+
+/// Like [`begin`], but begins at `start`, the checkpoint's own position, if the slot is behind it.
+pub async fn begin_at(client: &Client, new: NewCheckpoint<'_>, start: Lsn) -> Result<NewEpochValues, QueryError> {
     let timeline = i64::from(new.identity.timeline.unwrap_or(0));
     let state = new.state.as_str();
     // -1 matches no epoch.
@@ -78,8 +82,19 @@ pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<NewEpochVa
     };
     let NewCheckpoint { slot, relay, table_oid, kafka_cluster_id: cluster, fingerprint, .. } = new;
     let DatabaseIdentity { system_identifier: system, database_oid, .. } = new.identity;
-    let params: Params<'_> =
-        &[&slot, &relay, system, &timeline, database_oid, &table_oid, &cluster, &fingerprint, &state, &replaces];
+    let params: Params<'_> = &[
+        &slot,
+        &relay,
+        system,
+        &timeline,
+        database_oid,
+        &table_oid,
+        &cluster,
+        &fingerprint,
+        &state,
+        &replaces,
+        &start,
+    ];
     let begun = query::checkpoint(client, "write").first(statement!(checkpoint, begin), params).await?;
     begun.ok_or_else(|| QueryError::NoSlot { slot: slot.to_owned() })
 }

@@ -13,6 +13,7 @@ use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
 const TIMELINES: &str = "timelines";
+pub const TOPICS: &str = "topics";
 const PHANTOMS: &str = "phantoms";
 const FAILOVERS_MAX: usize = 5;
 /// Only the last epochs of a timeline can reach its end.
@@ -94,6 +95,8 @@ pub struct FailoverHistory {
     /// The slot whose leader counts for all shards. They may have equal epochs, so their records cannot be told apart.
     pub counting_slot: String,
     pub is_sharded: bool,
+    /// The topics that only rows have named.
+    pub topics: BTreeSet<String>,
     /// The oldest comes first. `None` if no relay has noted a timeline.
     pub failovers: Option<Vec<Failover>>,
 }
@@ -107,7 +110,9 @@ pub async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, Quer
         slots.push(outbox);
     }
     let mut entries: Vec<StreamedTimeline> = Vec::new();
+    let mut topics = BTreeSet::new();
     for slot in &slots {
+        topics.extend(notes::read::<Vec<String>>(client, slot, TOPICS).await?.unwrap_or_default());
         entries.extend(notes::read::<Vec<StreamedTimeline>>(client, slot, TIMELINES).await?.unwrap_or_default());
     }
     let is_known = !entries.is_empty();
@@ -121,7 +126,7 @@ pub async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, Quer
         Failover { old: pair[0].clone(), new: pair[1].clone(), count }
     };
     let failovers = is_known.then(|| merged(entries).windows(2).map(failover).collect());
-    Ok(FailoverHistory { counting_slot: slots[0].to_owned(), is_sharded: slots.len() > 1, failovers })
+    Ok(FailoverHistory { counting_slot: slots[0].to_owned(), is_sharded: slots.len() > 1, topics, failovers })
 }
 
 /// Stores a count, which never falls, and returns the number of records that no relay had counted before. Returns

@@ -14,7 +14,7 @@ use super::interval;
 use super::parked::RetryBatchResults;
 use crate::catalog::{self, setup_plan};
 use crate::diagnosis::ErrorChainText as _;
-use crate::message::identity::RowIdentity;
+use crate::message::identity::{RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
@@ -124,6 +124,8 @@ struct QueuedReceipts {
     count: usize,
     dropped: u64,
     unsent: Vec<UnsentMessage>,
+    /// For each table, the newest row that is settled together with all earlier rows.
+    last_rows: Vec<RowKey>,
     is_failing: bool,
 }
 
@@ -179,6 +181,17 @@ impl ReceiptQueue {
         if queued.unsent.len().is_multiple_of(BATCH_ROWS) {
             self.0.1.notify_one();
         }
+    }
+
+    pub fn set_last_row(&self, key: RowKey) {
+        let last_rows = &mut self.lock().last_rows;
+        last_rows.retain(|last| last.columns().table_oid != key.columns().table_oid);
+        last_rows.push(key);
+    }
+
+    /// Returns the last rows that were set since the previous call.
+    pub fn take_last_rows(&self) -> Vec<RowKey> {
+        take(&mut self.lock().last_rows)
     }
 
     /// Waits until a full batch is ready to be written. This is cancel safe.

@@ -58,8 +58,14 @@ pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryEr
     if query.one::<bool>(statement!(recovery, lock), &[&slot]).await? {
         return Ok(None);
     }
-    let holder: Option<Json<SlotHolder>> = query.first(statement!(recovery, lock_holder), &[&slot]).await?;
-    Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.0.to_string())))
+    Ok(lock_holder(client, slot).await?.map_or("a session that has just ended".to_owned(), |it| it.to_string()).into())
+}
+
+/// Describes the session that holds the lock, if one does.
+pub async fn lock_holder(client: &Client, slot: &str) -> Result<Option<SlotHolder>, QueryError> {
+    let holder: Option<Json<SlotHolder>> =
+        query::read(client, "pg_locks").first(statement!(recovery, lock_holder), &[&slot]).await?;
+    Ok(holder.map(|holder| holder.0))
 }
 
 /// Releases the lock, for a session that remains open.

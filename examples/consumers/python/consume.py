@@ -19,6 +19,11 @@ def handle(db: psycopg.Connection, record: Message, by_token: bool) -> bool:
     token = headers["token"].decode() if by_token and "token" in headers else None
     account = (record.key() or b"").decode()
     with db.transaction():
+        if message_id.isdigit():  # a failover can give an integer id to a second event, so the content counts too
+            (message_id,) = db.execute(
+                "SELECT md5(ROW(%s::text, %s::text, %s::text, %s::text)::text)::uuid",
+                (message_id, record.topic(), account, record.value().decode()),
+            ).fetchone()
         (first,) = db.execute(
             "SELECT first_time(%s, %s, %s, %s, %s, %s)",
             (CONSUMER, message_id, record.topic(), record.partition(), account, token),

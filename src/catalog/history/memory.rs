@@ -1,6 +1,7 @@
 //! What one process knows about the history of the WAL from its earlier sessions. This module performs no I/O.
 
 use super::{HistoryCheck, ResumeFacts, ResumeVerdict, StreamProgress, judge};
+use crate::units::Lsn;
 
 /// The epoch of the last session, with the progress that was made in it.
 #[derive(Default)]
@@ -36,7 +37,7 @@ impl HistoryMemory {
             }
             _ => return verdict,
         };
-        ResumeVerdict::NewEpoch { why: why.to_owned() }
+        ResumeVerdict::NewEpoch { why: why.to_owned(), start_lsn: Lsn::INVALID }
     }
 
     pub fn epoch(&self) -> Option<i64> {

@@ -35,18 +35,19 @@ const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Recovery<'_> {
     /// Runs the recovery. It keeps `is_recovering` equal to the checkpoint's state, so that the caller knows that state
-    /// after an error or a cancellation.
+    /// after an error or a cancellation. Returns the number of rows, or `None` if there was nothing to do.
     pub(super) async fn execute(
         &self,
         sink: &mut KafkaSink,
         is_recovering: &mut bool,
         console: &mut Console<'_>,
-    ) -> CommandResult {
+    ) -> CommandResult<Option<u64>> {
+        self.wait_for_relay().await;
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
         shards::follow_earlier_slots(&self.control, self.config).await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
-        let Some(plan) = &self.plan(console).await? else { return Ok(()) };
+        let Some(plan) = &self.plan(console).await? else { return Ok(None) };
         definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
@@ -56,17 +57,24 @@ impl Recovery<'_> {
             sources.push((rows, ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?));
             log_lock_wait("the table", rows.open(&mut reader)).await?;
         }
+        let pid = reader.pid();
         let mut consistent_point = None;
         if !plan.keeps_slot {
             reader.end().await.map_err(replication_failed)?;
+            self.begin_attempt(plan).await?;
             self.begin(plan).await?;
             *is_recovering = true;
-            consistent_point = Some(self.recreate_slot(plan, &mut reader).await?);
+            tokio::select! {
+                Err(error) = self.yield_to_migrations(pid) => return Err(error),
+                created = self.recreate_slot(plan, &mut reader) => consistent_point = Some(created?),
+            }
+            self.require_rows().await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn));
         for (rows, source) in &mut sources {
             rows.open(&mut reader).await?;
             tokio::select! {
+                Err(error) = self.yield_to_migrations(pid) => return Err(error),
                 published = publisher.publish(source, &mut reader, sink) => published?,
                 Err(error) = self.watch_slot(consistent_point) => return Err(error),
             }
@@ -79,7 +87,8 @@ impl Recovery<'_> {
         {
             tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
-        self.print_result(plan, &publisher.tally, new_epoch, console)
+        self.print_result(plan, &publisher.tally, new_epoch, console)?;
+        Ok(Some(publisher.tally.rows))
     }
 
     /// Stores a checkpoint for a slot that another tool created and that cannot send every row, because the recovery
@@ -174,6 +183,8 @@ impl Recovery<'_> {
                 return try_again(format!("table {table} was rewritten (by {by}) while the slot was being created"));
             }
         }
+        // The snapshot can show commits that are still waiting for a synchronous standby. This later one waits too.
+        log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
         if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
             tracing::info!(
                 "waiting up to {} s for requests that the previous relay may have left in flight",

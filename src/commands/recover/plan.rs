@@ -137,7 +137,7 @@ impl Recovery<'_> {
                     database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
                 Ok(RepublishDecision::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
             }
-            ResumeVerdict::NewEpoch { why } => Ok(RepublishDecision::Nothing(format!(
+            ResumeVerdict::NewEpoch { why, .. } => Ok(RepublishDecision::Nothing(format!(
                 "slot {slot} is healthy; the next run starts a new epoch, because {why}"
             ))),
             ResumeVerdict::Lost(diagnosis)

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::{new_relay, telemetry_of};
+use crate::commands::recover::automatic;
 use crate::commands::{CommandResult, background};
 use crate::config::Config;
 use crate::relay::shutdown::Shutdown;
@@ -27,7 +28,9 @@ pub(super) async fn run(
     loop {
         status.show(vec![telemetry.clone()]);
         // Only the first relay runs the setup.
-        let options = RunOptions { until_caught_up, prepare: options.prepare.take(), ..RunOptions::default() };
+        let prepare = options.prepare.take();
+        let options =
+            RunOptions { until_caught_up, prepare, recovery: Some(automatic::hook()), ..RunOptions::default() };
         let layout = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             RunOutcome::Stopped => return Ok(false),
             RunOutcome::CaughtUp => return Ok(true),
@@ -69,7 +72,8 @@ async fn shards(
         let telemetry = telemetry_of(&shard, Some(place.index));
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
         let outbox = Some(config.postgres.slot.clone());
-        let options = RunOptions { until_caught_up, outbox, ..RunOptions::default() };
+        let options =
+            RunOptions { until_caught_up, outbox, recovery: Some(automatic::hook()), ..RunOptions::default() };
         let relay = new_relay(shard, options, telemetry.clone(), Shutdown::when(stopped.clone()))?;
         relays.push((telemetry, &place.slot, relay));
     }

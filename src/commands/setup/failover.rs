@@ -22,7 +22,7 @@ impl Setup<'_> {
                 "PostgreSQL {} cannot synchronize logical slots to standbys; this requires version 17 or later",
                 server.version_text
             );
-            return refuse(reason, "after a failover, run `walpost recover` on the new primary");
+            return refuse(reason, "run `walpost doctor` to see what the relay would do after a failover");
         }
         let followers = server::followers(client).await?;
         let mut checks = Vec::new();
@@ -51,6 +51,8 @@ impl Setup<'_> {
                 "failover is managed by {name}; docs/install.md#managed-postgres describes what happens to slots"
             )?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
+                let phantoms = standby::phantoms(&server, config.postgres.wait_until_visible);
+                checks.extend(phantoms.filter(|check| check.outcome != CheckSeverity::Ok));
                 if checks.is_empty() {
                     writeln!(out, "the standbys are configured correctly, as far as the primary can tell")?;
                 }
@@ -61,7 +63,8 @@ impl Setup<'_> {
                  pg_create_physical_replication_slot('standby_1');\n\
                  It also needs these settings:\n  {}\n\
                  Once it is connected, run the following on the primary, so that walpost publishes only rows that the \
-                 standby has received. Rows are then blocked while the standby is down.\n  {};",
+                 standby has received. Rows are then blocked while the standby is down. The setting is specific to \
+                 this primary: reset it when the roles change, and never copy it to the standby.\n  {};",
                 settings.replace('\n', "\n  "),
                 set_and_reload("synchronized_standby_slots", "standby_1").join(";\n  ")
             )?,

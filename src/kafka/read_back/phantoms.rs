@@ -44,9 +44,11 @@ const UNKNOWN_EPOCHS_MAX: usize = 100;
 pub struct PhantomQuery {
     pub config: Arc<Config>,
     pub cluster_id: Option<String>,
-    /// The topics that the settings name.
+    /// The topics that the settings name, or that the outbox is known to use.
     pub topics: Vec<Regex>,
     pub rows_name_topics: bool,
+    /// Whether records in other topics count too. They may be those of another outbox with the same epoch.
+    pub counts_any_topic: bool,
     pub is_sharded: bool,
     pub old_epochs: BTreeSet<u64>,
     pub new_epochs: BTreeSet<u64>,
@@ -71,6 +73,10 @@ pub enum SearchProblem {
          phantoms --epoch {epoch}`", counted(*records, "record")
     )]
     UnknownEpoch { epoch: u64, records: u64 },
+    #[error(
+        "the topic {0:?} has records that look like phantoms; if this outbox uses it, run `walpost phantoms --search`"
+    )]
+    UnknownTopic(String),
     #[error("could not read from Kafka: {0}; run `walpost phantoms` when the brokers are available")]
     Failed(String),
 }
@@ -94,6 +100,7 @@ pub struct PhantomSearch {
     /// The number of records of each epoch that may have begun in the lost WAL. It is `None` for an epoch that has
     /// continued after the failover, which proves that it is another outbox's.
     unknown_epochs: BTreeMap<u64, Option<u64>>,
+    unknown_topic: Option<String>,
     denied: Vec<String>,
 }
 
@@ -156,7 +163,8 @@ impl PhantomSearch {
         let unknown =
             |(&epoch, &records): (_, &Option<u64>)| Some(SearchProblem::UnknownEpoch { epoch, records: records? });
         let denied = self.denied.first().cloned().map(SearchProblem::Denied);
-        denied.or_else(|| self.unknown_epochs.iter().find_map(unknown)).map_or(Ok(()), Err)
+        let topic = self.unknown_topic.clone().map(SearchProblem::UnknownTopic);
+        denied.or(topic).or_else(|| self.unknown_epochs.iter().find_map(unknown)).map_or(Ok(()), Err)
     }
 
     /// Returns the offsets that may hold phantoms, and the reason if some partition is missing from them.
@@ -228,7 +236,9 @@ impl PhantomSearch {
                 // A parked message is retried later, with its original token.
                 let is_in_order = record.header(&query.config.headers.origin).is_none();
                 let (key, offset) = ((record.topic, record.partition), record.offset);
-                if query.is_phantom(token) {
+                if query.is_phantom(token) && !query.counts_any_topic && !query.names(&key.0) {
+                    self.unknown_topic = Some(key.0);
+                } else if query.is_phantom(token) {
                     self.records += 1;
                     let range = self.ranges.entry(key.clone()).or_insert(offset..offset);
                     *range = range.start.min(offset)..range.end.max(offset + 1);

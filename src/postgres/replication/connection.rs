@@ -10,7 +10,7 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::dial::{self, LoginParameters, SessionHandshake};
+use crate::postgres::dial::{LoginParameters, SessionHandshake};
 use crate::postgres::error::{ConnectionFailure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
@@ -61,8 +61,7 @@ struct ConnectionErrorContext {
 impl Connection {
     /// Connects with `replication=database`.
     pub async fn connect(connector: &Connector, application_name: &str) -> Result<Connection, ConnectError> {
-        let address = connector.address()?;
-        dial::connect(&address, &ReplicationLogin { application_name }).await
+        connector.connect(&connector.address()?, &ReplicationLogin { application_name }).await
     }
 
     /// Returns the server's system identifier, timeline and WAL position.

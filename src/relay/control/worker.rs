@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
     APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext,
-    OptionalCheckpointWriter, StatusWriter, TableWatch,
+    OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableWatch,
 };
 use crate::catalog::fingerprint::{StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
@@ -29,7 +29,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// The reconnect delay is reset if a connection has lasted this long.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(500);
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Executes the requests of one session over an SQL connection, which it reopens whenever it is lost.
 pub(super) struct ControlWorker {
@@ -49,6 +49,7 @@ pub(super) struct ControlWorker {
     tables: TableWatch,
     connectors: ConnectorWatch,
     status: StatusWriter,
+    notes: RecoveryNoteWriter,
     requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
     events: mpsc::UnboundedSender<ControlConnectionEvent>,
     /// A checkpoint that was requested but is not committed yet.
@@ -79,12 +80,22 @@ impl From<QueryError> for ConnectionEnd {
 impl ControlWorker {
     pub(super) fn new(
         connector: Connector,
-        duties: ControlContext,
+        context: ControlContext,
         requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
         events: mpsc::UnboundedSender<ControlConnectionEvent>,
     ) -> ControlWorker {
-        let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, connectors, status } =
-            duties;
+        let ControlContext {
+            config,
+            server,
+            table_oid,
+            checkpointing,
+            parked,
+            receipts,
+            tables,
+            connectors,
+            status,
+            notes,
+        } = context;
         ControlWorker {
             connector,
             slot: config.postgres.slot.clone(),
@@ -99,6 +110,7 @@ impl ControlWorker {
             tables,
             connectors,
             status,
+            notes,
             requests,
             events,
             wanted: None,
@@ -166,7 +178,7 @@ impl ControlWorker {
                     self.run_pending(&session).await
                 }
                 _ = watch.tick() => self.poll(&session).await,
-                () = queue.filled() => self.write_receipts(&session).await,
+                () = queue.filled() => self.write_settled(&session).await,
             };
             // A statement may fail because the connection did; then the connection's error says why.
             if matches!(outcome, Err(ConnectionEnd::Lost { kind, .. }) if kind != ErrorKind::ShuttingDown)
@@ -218,7 +230,7 @@ impl ControlWorker {
     async fn run_pending(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.poll_standbys(session).await?;
         if let Some(lsn) = self.wanted {
-            self.write_receipts(session).await?;
+            self.write_settled(session).await?;
             self.write_checkpoint(session, lsn).await?;
         }
         while let Some(request) = self.todo.front() {
@@ -283,6 +295,14 @@ impl ControlWorker {
             self.emit(ControlConnectionEvent::ParkedSize(size));
         }
         Ok(())
+    }
+
+    /// Writes what must be stored about the settled rows before a checkpoint passes them.
+    async fn write_settled(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
+        if let Some(receipts) = &self.receipts {
+            within(self.notes.write(session, &receipts.queue.take_last_rows())).await?;
+        }
+        self.write_receipts(session).await
     }
 
     async fn write_receipts(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
@@ -382,6 +402,7 @@ impl ControlWorker {
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
         self.emit(ControlConnectionEvent::Rows(rows));
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
+            within(self.notes.write(session, &[])).await?;
             within(self.status.poll(session, &self.slot)).await?;
         }
         within(self.connectors.poll(session)).await?;

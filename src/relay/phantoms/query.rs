@@ -11,6 +11,7 @@ use crate::kafka::read_back::phantoms::PhantomQuery;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
 use crate::postgres::{Client, ConnectError, Connector, QueryError};
+use crate::status::metrics::OTHER;
 use crate::store::failovers::{self, Failover, FailoverHistory};
 
 /// Why Postgres could not describe a failover.
@@ -45,21 +46,27 @@ pub async fn query(
     for table in &tables {
         rows_name_topics |= has_topic_column(client, table).await.unwrap_or(true);
     }
-    let dead_letters = (config.on_poison == OnPoison::DeadLetter).then_some(&config.dead_letter.topic);
-    let templates = tables.iter().map(|table| &table.route.topic).chain(dead_letters);
-    let topics = templates.filter_map(|template| pattern(template)).collect();
+    let mut topics = configured_topics(config);
+    topics.extend(history.topics.iter().filter_map(|topic| pattern(topic)));
     let checkpoint = checkpoint::read(client, &history.counting_slot).await?;
     Ok(PhantomQuery {
         config: config.clone(),
         cluster_id: checkpoint.and_then(|checkpoint| checkpoint.kafka_cluster_id),
         topics,
         rows_name_topics,
+        counts_any_topic: history.topics.contains(OTHER),
         is_sharded: history.is_sharded,
         old_epochs: old.epochs.clone(),
         new_epochs: new.epochs.clone(),
         fork,
         period_ms: since_ms..new.began_ms,
     })
+}
+
+/// Returns patterns for the topics that the settings name.
+pub(super) fn configured_topics(config: &Config) -> Vec<Regex> {
+    let dead_letters = (config.on_poison == OnPoison::DeadLetter).then_some(&config.dead_letter.topic);
+    config.tables().iter().map(|table| &table.route.topic).chain(dead_letters).filter_map(|it| pattern(it)).collect()
 }
 
 async fn has_topic_column(client: &Client, config: &Config) -> Option<bool> {

@@ -40,8 +40,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let StreamPosition { commit_lsn, ordinal } = message.position;
         let slot = &self.config.postgres.slot;
         let id = message.message_id.as_deref().unwrap_or_default();
-        let key = self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
-        message.identity = key.map(|key| key.identity());
+        message.identity = self.receipts.identity_of(ticket);
+        self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
         self.retries.on_parked();
         self.parking.add(ticket, message);
     }

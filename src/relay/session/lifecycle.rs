@@ -39,6 +39,7 @@ pub struct SessionStart<S = Socket> {
     pub stream: Stream<S>,
     /// The protocol with which `stream` was started.
     pub protocol: PgoutputMode,
+    pub has_synchronous_standbys: bool,
     pub control: ControlConnection,
     pub epoch: u64,
     /// How far the server's clock is ahead of the local one.

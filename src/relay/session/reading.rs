@@ -39,7 +39,7 @@ impl<S: Transport> Session<'_, S> {
             if !self.may_read() {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
-            if let Some(event) = self.decoder.next_released() {
+            if let Some(event) = self.gate.visibility.release().or_else(|| self.decoder.next_released()) {
                 self.on_event(event, now)?;
                 continue;
             }
@@ -100,7 +100,7 @@ impl<S: Transport> Session<'_, S> {
         }
         let is_committed = self.gate.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));
         self.server.on_data(sent, is_committed, now);
-        if let Some(event) = event {
+        if let Some(event) = event.and_then(|event| self.gate.visibility.admit(event, now)) {
             self.on_event(event, now)?;
         }
         Ok(())

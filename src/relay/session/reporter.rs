@@ -47,6 +47,7 @@ impl StateReporter {
             OldestRecord { record, lasts: now - began, since }
         });
         let (connected, error) = sink.connection();
+        let invisible = gate.visibility.stall(now);
         let (state, Diagnosis { reason, remedy }) = condition::of(&SessionFacts {
             stopped: publisher.stopped(),
             draining: gate.is_draining(),
@@ -61,13 +62,14 @@ impl StateReporter {
             behind: server.commit_time.filter(|_| !tracker.is_idle()).and_then(|at| server.clock.age(at, now)),
             quiet: gate.quiet_until.is_some(),
             server: server.stall(now),
-            unreadable: self.unreadable.as_ref(),
+            unreadable: self.unreadable.as_ref().or(invisible.as_ref()),
         });
         to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(|it| it.reason) });
         if let Some(skew) = server.clock.skew_seconds(now) {
             to.metrics.clock_skew.set(skew);
         }
-        to.oldest_unconfirmed(tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?)));
+        let oldest = tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?));
+        to.oldest_unconfirmed(oldest.or(gate.visibility.waiting_since()));
         to.set_state(state, reason, remedy);
         self.warn_of_retained_wal(state, now);
     }

@@ -37,8 +37,8 @@ pub enum StartBlocked {
 /// Returns the position from which to stream, if the verdict allows streaming.
 pub(super) fn start_position(verdict: &ResumeVerdict) -> Result<Lsn, StartBlocked> {
     let (state, diagnosis) = match verdict.clone() {
-        ResumeVerdict::Resume { start_lsn } => return Ok(start_lsn),
-        ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => return Ok(Lsn::INVALID),
+        ResumeVerdict::Resume { start_lsn } | ResumeVerdict::NewEpoch { start_lsn, .. } => return Ok(start_lsn),
+        ResumeVerdict::FirstUse { .. } => return Ok(Lsn::INVALID),
         ResumeVerdict::NotSetUp(problem) | ResumeVerdict::Refused(problem) => {
             return Err(StartBlocked::Misconfigured(problem));
         }

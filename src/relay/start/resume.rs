@@ -46,14 +46,14 @@ impl SessionStarter {
                 let replaces = ReplaceableCheckpoint::seen(record);
                 let new =
                     NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
-                let begun = checkpoint::begin(control, new).await?;
+                let begun = checkpoint::begin_at(control, new, plan.from).await?;
                 (begun.epoch, begun.confirmed_lsn)
             }
             (_, false) => (unix_seconds().max(self.resume_state.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
         };
         match &plan.verdict {
-            ResumeVerdict::NewEpoch { why } => {
-                tracing::warn!(epoch, from = %slot_at, "a new epoch begins, and some rows may be duplicated: {why}");
+            ResumeVerdict::NewEpoch { why, .. } => {
+                tracing::warn!(epoch, from = %confirmed, "a new epoch begins, and some rows may be duplicated: {why}");
             }
             ResumeVerdict::FirstUse { streams_from } => tracing::info!(
                 epoch,

@@ -1,5 +1,6 @@
 //! An outbox whose table a test defines itself, and whose payloads are short texts that all go to one partition.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use super::kafka::Kafka;
@@ -146,6 +147,17 @@ impl ShortPayloadOutbox {
     pub fn wait_published(&self, expected: &str) {
         let is_decided = |published: &String| published == expected || !expected.starts_with(published);
         assert_eq!(wait_some(seconds(60), expected, || Some(self.published()).filter(is_decided)), expected);
+    }
+
+    /// Like [`Self::wait_published`], but ignores duplicates.
+    #[track_caller]
+    pub fn wait_first_arrivals(&self, expected: &str) {
+        let first_arrivals = || {
+            let (published, mut seen) = (self.published(), HashSet::new());
+            published.split(' ').filter(|word| seen.insert(word.to_string())).collect::<Vec<_>>().join(" ")
+        };
+        let is_decided = |published: &String| published == expected || !expected.starts_with(published);
+        assert_eq!(wait_some(seconds(60), expected, || Some(first_arrivals()).filter(is_decided)), expected);
     }
 
     /// Waits until the checkpoints of a running relay have passed every transaction that has committed so far.

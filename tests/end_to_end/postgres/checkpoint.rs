@@ -105,7 +105,7 @@ fn a_slot_that_outgrew_its_limit_is_lost() {
         sql.value(&format!("select wal_status from pg_replication_slots where slot_name = '{}'", fixture.name))
             == "lost"
     });
-    let relay = fixture.walpost("run").spawn();
+    let relay = fixture.walpost("run").env("WALPOST_AUTO_RECOVER", "never").spawn();
     assert_needs_operator(&fixture, &relay, "lost");
     relay.stop();
     accept_gap_and_continue(&fixture, kafka);

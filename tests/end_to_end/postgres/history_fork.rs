@@ -207,10 +207,9 @@ fn a_promoted_standby_without_the_slot_is_recovered() {
     for &(major, how) in forms(&[(14, RelayDuringFork::Watching), (16, RelayDuringFork::Restarted)]) {
         let (mut fork, new) = failover(major, how, false);
         let last = fork.outgrow(&new, 21);
-        fork.relay().wait_state("lost", seconds(60));
-        assert_eq!(fork.outbox.arrived(), Vec::from_iter(1..=20));
-        let last = fork.recover(last);
-        fork.assert_survived(last);
+        fork.relay().wait_log("has replaced slot", seconds(60));
+        fork.outbox.insert(last + 1..=last + 5);
+        fork.assert_survived(last + 5);
         fork.relay().stop();
     }
 }

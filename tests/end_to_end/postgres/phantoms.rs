@@ -91,18 +91,23 @@ fn phantoms_are_counted_once_although_the_relay_died_with_the_primary() {
     relay.wait_published(20, seconds(60));
     assert_eq!(pair.walpost("phantoms --json").succeeds(seconds(30)).json()["failovers"], serde_json::json!([]));
 
-    pair.cut_off_standby();
     let to_topic = |topic: &str, event_type: &str, rows: u32| {
         format!(
             "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload) \
              select 'a', 'k', '{event_type}', '{topic}', '{{}}' from generate_series(1, {rows})"
         )
     };
+    let sql = pair.fixture.sql();
+    sql.execute(&to_topic(&format!("chosen.{name}"), "Kept", 1));
+    wait_for(seconds(60), "the note of that topic", || sql.is_true("select notes ? 'topics' from walpost.checkpoint"));
+    // This commit flushes the note.
+    sql.value("select pg_logical_emit_message(true, 'tests', '')");
+    pair.cut_off_standby();
     pair.insert("outbox_messages", "Lost", 10);
     pair.insert("second", "Lost", 5);
     // These fill more than one chunk of their partition.
     pair.fixture.sql().execute(&to_topic(&format!("chosen.{name}"), "Lost", 2_100));
-    relay.wait_published(2_135, seconds(60));
+    relay.wait_published(2_136, seconds(60));
     // Another outbox writes to the same topic, with LSNs beyond the fork.
     other.sql().execute("update walpost.checkpoint set epoch = 3999999999");
     other.sql().execute(&to_topic(&format!("{name}.t0"), "Foreign", 50));
@@ -180,4 +185,22 @@ fn a_missing_acl_is_reported_and_a_final_count_is_listed() {
     wait_for(seconds(90), "the final count", || sql.is_true(is_final) && relay.metric(METRIC, "") == Some(1.0));
     pair.assert_listed("phantoms", 1);
     pair.assert_listed("phantoms --search", 1);
+}
+
+#[test]
+fn records_of_another_outbox_with_the_same_epoch_are_not_counted() {
+    let mut pair = LaggingPair::new(Kafka::shared(), "setup", "");
+    pair.walpost("run --until-caught-up").succeeds(seconds(60));
+    pair.cut_off_standby();
+    let other = ShortPayloadOutbox::new(&pair.old, "");
+    other.run("setup");
+    let epoch = pair.fixture.sql().value("select epoch from walpost.checkpoint");
+    other.sql.execute(&format!("update walpost.checkpoint set epoch = {epoch}"));
+    other.add("foreign");
+    other.catch_up();
+    pair.fail_over();
+    let output = pair.walpost("phantoms --json").output(seconds(60));
+    assert!(output.code == 1 && output.stderr.contains(&other.name), "{output:?}");
+    assert_eq!(output.json()["failovers"][0]["count"], 0);
+    assert_eq!(pair.walpost("phantoms --search --json").succeeds(seconds(60)).json()["failovers"][0]["count"], 1);
 }

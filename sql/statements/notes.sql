@@ -1,0 +1,45 @@
+-- name: read
+-- The row is read as JSON because the column may be missing. $1 slot, $2 key.
+SELECT coalesce(to_jsonb(c) -> 'notes' -> $2::text, 'null')::text FROM walpost.checkpoint c WHERE slot_name = $1::text
+
+-- name: write
+-- $1 slot, $2 key, $3 the note.
+UPDATE walpost.checkpoint SET notes = coalesce(notes, '{}') || jsonb_build_object($2::text, $3::text::jsonb)
+WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+
+-- name: write_last_rows
+-- $1 slot, $2 the OIDs of tables, $3 the last row of each. Neither function locks a table.
+UPDATE walpost.checkpoint
+SET notes = coalesce(notes, '{}') || (
+    SELECT jsonb_object_agg('last_row ' || table_oid, last_row::jsonb || jsonb_build_object(
+        'file', pg_relation_filenode(table_oid)::int8, 'stored_by', pg_current_xact_id()::text::numeric))
+    FROM unnest($2::oid[], $3::text[]) given (table_oid, last_row))
+WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+
+-- name: set_due
+-- Stores when cleanup deletes a last row, unless a relay has stored another row. $1 slot, $2 key of the note, $3 the
+-- row's key, $4 the time.
+UPDATE walpost.checkpoint SET notes = jsonb_set(notes, ARRAY[$2::text, 'due_at'], to_jsonb($4::int8))
+WHERE slot_name = $1::text AND notes -> $2::text ->> 'key' = $3::text
+  AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+
+-- name: due_at
+-- Returns the Unix time at which a row reaches the age $1, or NULL if there is no such row.
+SELECT (SELECT floor(extract(epoch FROM row_created_at))::int8 + $1::int8 FROM outbox_messages
+        WHERE is_row AND isfinite(row_created_at) LIMIT 1)
+
+-- name: is_accounted_for
+-- Returns whether a last row still exists, or cleanup was due to delete it. $1 the table's oid, $2 the file that it had,
+-- $3 the row's due time. After TRUNCATE, the table has another file, and a newer row may have the same key.
+SELECT is_same_file AND ($3::int8 <= extract(epoch FROM now())) IS TRUE
+    OR EXISTS (SELECT FROM outbox_messages WHERE is_row AND (storage.is_same_file OR NOT (is_newer)))
+FROM (SELECT pg_relation_filenode($1::oid) IS NOT DISTINCT FROM $2::oid) storage (is_same_file)
+
+-- name: has_deletions
+-- Returns whether rows were ever deleted from a table. A promoted server has no statistics, but an empty table that has
+-- pages once had rows. $1 the table's oid.
+WITH RECURSIVE walpost_tree AS (SELECT $1::oid AS oid
+    UNION SELECT i.inhrelid FROM walpost_tree JOIN pg_inherits i ON i.inhparent = walpost_tree.oid)
+SELECT sum(pg_stat_get_tuples_deleted(oid)) > 0
+    OR sum(pg_relation_size(oid)) > 0 AND NOT EXISTS (SELECT FROM outbox_messages)
+FROM walpost_tree

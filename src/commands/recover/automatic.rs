@@ -1,0 +1,241 @@
+//! Runs a recovery inside a relay. This module collects the facts, and `catalog::history::auto_recovery` decides.
+//!
+//! The lock is taken only after all conditions have held once, so that a waiting relay never obstructs an operator's
+//! command. The conditions are then checked again under the lock.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::{Instant, sleep};
+
+use super::plan::RecoveryPlan;
+use super::{RECOVER, RecoverArgs, Recovery};
+use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
+use crate::catalog::history::{ResumeVerdict, timelines};
+use crate::catalog::{self, Inspection};
+use crate::commands::slot_admin::{inspect, require_primary};
+use crate::commands::{CommandError, CommandResult, Console, connect, exit};
+use crate::config::{AutoRecover, Config};
+use crate::kafka::KafkaSink;
+use crate::names::TableName;
+use crate::postgres::{Client, Connector, query};
+use crate::relay::recovery::{RecoveryHook, RecoveryOutcome};
+use crate::status::{ConnectionStatus, State, Target, Telemetry};
+use crate::store::checkpoint::HoldingCommand;
+use crate::store::{definition, notes};
+use crate::table::last_row::LastRowWatch;
+use crate::table::recovery;
+use crate::units::counted;
+
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+/// The checks may read a whole table, so a refusal stands for twenty times their duration, within these bounds.
+const REFUSAL_LASTS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(3600));
+/// The server releases the lock within half a minute if the relay's machine disappears, and a standby can then continue.
+const KEEPALIVES: &str = "SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3";
+
+/// Returns the hook for one relay.
+pub fn hook() -> Box<dyn RecoveryHook> {
+    Box::new(AutomaticRecovery { refusal: None })
+}
+
+struct AutomaticRecovery {
+    /// The last refusal that was expensive to find, with the checkpoint's epoch and the time at which it expires.
+    refusal: Option<(String, i64, Instant)>,
+}
+
+impl From<RecoveryRefusal> for CommandError {
+    fn from(refusal: RecoveryRefusal) -> CommandError {
+        CommandError::caused_by(exit::DECISION, refusal)
+    }
+}
+
+fn is_temporary(error: &CommandError) -> bool {
+    matches!(error.exit_code(), exit::TEMPORARY | exit::UNREACHABLE)
+}
+
+impl RecoveryHook for AutomaticRecovery {
+    fn recover<'a>(&'a mut self, config: &'a Config, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
+        Box::pin(async move {
+            match self.attempt(config, telemetry).await {
+                Ok(outcome) => outcome,
+                Err(error) if is_temporary(&error) => {
+                    RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
+                }
+                Err(error) => RecoveryOutcome::Refused(error.to_string()),
+            }
+        })
+    }
+}
+
+impl AutomaticRecovery {
+    async fn attempt(&mut self, config: &Config, telemetry: &Telemetry) -> CommandResult<RecoveryOutcome> {
+        if config.auto_recover == AutoRecover::Never {
+            return Ok(RecoveryOutcome::NotApplicable);
+        }
+        let slot = &config.postgres.slot;
+        let (connector, control) = connect::postgres(config, HoldingCommand::Run.as_str()).await?;
+        let database = inspect(&control, config).await?;
+        require_primary(&database)?;
+        let Some(checkpoint) = &database.checkpoint else { return Ok(RecoveryOutcome::NotApplicable) };
+        let is_in_progress = recovery::is_under_way(Some(checkpoint));
+        if is_in_progress && let Ok(Some(holder)) = recovery::lock_holder(&control, slot).await {
+            return Ok(RecoveryOutcome::Pending(format!("slot {slot} is being recovered by {holder}")));
+        }
+        let Some((cause, _)) = find_cause(&control, &connector, config, &database).await? else {
+            // Another process may have repaired the slot since the relay looked at it.
+            let is_repaired =
+                matches!(database.verdict(config, None), ResumeVerdict::Resume { .. }) && !checkpoint.is_unused();
+            let pending = || RecoveryOutcome::Pending(format!("another process has recovered slot {slot}"));
+            return Ok(if is_repaired { pending() } else { RecoveryOutcome::NotApplicable });
+        };
+        if let Some(holder) = database.slot_holder().filter(|_| !is_in_progress) {
+            return Ok(RecoveryOutcome::Pending(format!("slot {slot} needs a recovery, but is held by {holder}")));
+        }
+        self.refusal.take_if(|(_, epoch, until)| *epoch != checkpoint.epoch || *until <= Instant::now());
+        if let Some((because, ..)) = &self.refusal {
+            return Ok(RecoveryOutcome::Refused(because.clone()));
+        }
+
+        let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
+        let cluster_id = connect::kafka_cluster_id(&mut sink, KAFKA_TIMEOUT).await.ok();
+        let has_kafka = cluster_id.is_some();
+        let (args, cluster_id) = (&RecoverArgs::default(), cluster_id.filter(|id| !id.is_empty()));
+        let recovery = Recovery { config, args, connector, control, cluster_id, relay: Some(telemetry) };
+        let began = Instant::now();
+        match recovery.run_for_relay(&database, &mut sink, has_kafka).await {
+            Ok(None) => {}
+            Ok(Some(rows)) => {
+                telemetry.recovered(cause.as_str(), rows);
+                tracing::warn!(
+                    cause = cause.as_str(),
+                    rows,
+                    "walpost has replaced slot {slot}, and has published {} from the table, which may include duplicates",
+                    counted(rows, "row")
+                );
+            }
+            Err(error) if is_temporary(&error) || !has_kafka => return Err(error),
+            Err(error) => {
+                let until = Instant::now() + (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1);
+                self.refusal = Some((error.to_string(), checkpoint.epoch, until));
+                return Err(error);
+            }
+        }
+        Ok(RecoveryOutcome::Recovered)
+    }
+}
+
+async fn find_cause(
+    client: &Client,
+    connector: &Connector,
+    config: &Config,
+    database: &Inspection,
+) -> CommandResult<Option<(RecoveryCause, RecoveryNote)>> {
+    let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
+    let seen = database.slot_history(config, None);
+    Ok(auto_recovery::cause(&seen, config.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
+}
+
+/// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
+async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<String>> {
+    if config.messages.prefix.is_some() {
+        return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
+    }
+    for config in &config.tables() {
+        let name = TableName::parse(&config.postgres.table)?;
+        let watch = LastRowWatch::new(config, catalog::usable(&name, &catalog::table(client, &name).await?)?);
+        if let Some(reason) = watch.missing_rows(client).await? {
+            return Ok(Some(reason));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
+pub async fn obstacle(client: &Client, connector: &Connector, config: &Config) -> CommandResult<Option<String>> {
+    if config.auto_recover == AutoRecover::Never {
+        return Ok(Some(RecoveryRefusal::Disabled.to_string()));
+    }
+    if !notes::is_available(client).await? {
+        return Ok(Some("the owner of the schema walpost has not run `walpost setup` with this release".to_owned()));
+    }
+    let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
+    match note {
+        Some(note) if note.address != connector.address_digest()? => {
+            Ok(Some(RecoveryRefusal::OtherAddress.to_string()))
+        }
+        None if config.messages.prefix.is_none() => Ok(None),
+        _ => missing_rows(client, config).await,
+    }
+}
+
+impl Recovery<'_> {
+    /// Returns the number of rows, or `None` if another process has already recovered the slot.
+    async fn run_for_relay(
+        &self,
+        database: &Inspection,
+        sink: &mut KafkaSink,
+        has_kafka: bool,
+    ) -> CommandResult<Option<u64>> {
+        let old = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.timeline);
+        let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
+        let is_restored = ends.iter().any(|end| end.is_restore);
+        let missing_rows = if has_kafka { missing_rows(&self.control, self.config).await? } else { None };
+        Surroundings { is_restored, missing_rows, has_kafka }.check()?;
+        if definition::topic_refusal(&self.control, self.config, database.table()).await?.is_some() {
+            return Err(CommandError::new(exit::DECISION, "the check of an existing topic has stopped the relay", ""));
+        }
+        let console = &mut Console { out: &mut io::sink(), answers: None };
+        self.plan(console).await?;
+        // Not every platform of the server supports these settings.
+        let _ = self.control.batch_execute(KEEPALIVES).await;
+        self.execute(sink, &mut false, console).await
+    }
+
+    /// Checks the conditions under the lock, and counts the attempt. This does nothing for an operator's command.
+    pub(super) async fn begin_attempt(&self, plan: &RecoveryPlan) -> CommandResult {
+        let Some(telemetry) = self.relay else { return Ok(()) };
+        let Some((cause, note)) = find_cause(&self.control, &self.connector, self.config, &plan.database).await? else {
+            return Err(CommandError::new(exit::TEMPORARY, format!("`{RECOVER}` has begun a recovery"), ""));
+        };
+        notes::write(&self.control, &self.config.postgres.slot, RecoveryNote::KEY, &note.with_attempt(cause)).await?;
+        telemetry.connected(Target::Postgres, ConnectionStatus::connected());
+        let remedy = "no action is needed, because walpost is publishing those rows from the table";
+        telemetry.set_state(State::Recovering, plan.reason.clone(), remedy);
+        Ok(())
+    }
+
+    /// Fails if rows were deleted while an automatic recovery was waiting for its snapshot.
+    pub(super) async fn require_rows(&self) -> CommandResult {
+        let reason = if self.relay.is_some() { missing_rows(&self.control, self.config).await? } else { None };
+        reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
+    }
+
+    /// Fails an automatic recovery as soon as a migration waits for the session `reader`, because the application's
+    /// writes queue up behind that migration.
+    pub(super) async fn yield_to_migrations(&self, reader: Option<i32>) -> CommandResult<Infallible> {
+        let Some(pid) = self.relay.and(reader) else { return std::future::pending().await };
+        let locks = query::read(&self.control, "pg_locks");
+        while locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await?.is_none() {
+            sleep(Duration::from_secs(1)).await;
+        }
+        Err(CommandError::new(exit::TEMPORARY, "another session needed an exclusive lock on the table", ""))
+    }
+
+    /// Lets an operator's command wait for a relay's recovery, so that a scheduled `walpost recover` does not fail.
+    pub(super) async fn wait_for_relay(&self) {
+        let slot = &self.config.postgres.slot;
+        let mut is_logged = false;
+        while self.relay.is_none()
+            && let Ok(Some(holder)) = recovery::lock_holder(&self.control, slot).await
+            && holder.application.as_deref() == Some(HoldingCommand::Run.as_str())
+        {
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::info!("waiting for the relay that is recovering slot {slot} ({holder})");
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Keeps the checkpoint's notes up to date, so that a relay can later recover by itself and find phantoms.
+
+use crate::catalog::TableFacts;
+use crate::catalog::history::auto_recovery::RecoveryNote;
+use crate::config::Config;
+use crate::message::identity::RowKey;
+use crate::postgres::{Client, QueryError};
+use crate::relay::phantoms::TopicNoteWriter;
+use crate::store::notes;
+use crate::table::last_row::{self, LastRowWatch};
+
+/// Writes the notes of one session.
+pub struct RecoveryNoteWriter {
+    /// The note that is still to be written. It waits if the column is missing, which `walpost setup` may add at any
+    /// time.
+    unwritten: Option<RecoveryNote>,
+    slot: String,
+    tables: Vec<LastRowWatch>,
+    topics: TopicNoteWriter,
+}
+
+impl RecoveryNoteWriter {
+    pub fn new(config: &Config, tables: &[TableFacts], address: String, topics: TopicNoteWriter) -> RecoveryNoteWriter {
+        RecoveryNoteWriter {
+            unwritten: Some(RecoveryNote { address, attempts: None }),
+            topics,
+            slot: config.postgres.slot.clone(),
+            tables: config
+                .tables()
+                .iter()
+                .zip(tables)
+                .map(|(config, table)| LastRowWatch::new(config, table))
+                .collect(),
+        }
+    }
+
+    /// Notes that this relay is streaming, unless that is already done, and stores these last rows.
+    pub(super) async fn write(&mut self, client: &Client, last_rows: &[RowKey]) -> Result<(), QueryError> {
+        if let Some(note) = &self.unwritten {
+            if !notes::write(client, &self.slot, RecoveryNote::KEY, note).await? {
+                return Ok(());
+            }
+            self.unwritten = None;
+            for table in &mut self.tables {
+                table.expect_cleanup(client).await?;
+            }
+        }
+        self.topics.write(client, &self.slot).await?;
+        last_row::store(client, &mut self.tables, last_rows).await
+    }
+}

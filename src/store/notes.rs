@@ -1,0 +1,28 @@
+//! Reads and writes `walpost.checkpoint.notes`, a JSON object with the facts that a relay needs after a failover. They
+//! travel in the WAL like the checkpoint, and outlast its epochs.
+//!
+//! A write waits neither for the disk nor for a standby, and so must not be part of a larger transaction. It becomes
+//! durable with the next checkpoint.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::catalog;
+use crate::postgres::{Client, QueryError, query};
+
+/// Returns whether the column exists. After an upgrade, the owner of the schema must add it.
+pub async fn is_available(client: &Client) -> Result<bool, QueryError> {
+    catalog::has_own_column(client, "checkpoint", "notes").await
+}
+
+/// Returns one note of a slot.
+pub async fn read<T: DeserializeOwned>(client: &Client, slot: &str, key: &str) -> Result<Option<T>, QueryError> {
+    query::checkpoint(client, "read").json(statement!(notes, read), &[&slot, &key]).await
+}
+
+/// Replaces one note of a slot. Returns false if the column or the checkpoint does not exist.
+pub async fn write(client: &Client, slot: &str, key: &str, note: &(impl Serialize + Sync)) -> Result<bool, QueryError> {
+    let note = serde_json::json!(note).to_string();
+    Ok(is_available(client).await?
+        && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &key, &note]).await?)
+}

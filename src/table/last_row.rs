@@ -1,0 +1,160 @@
+//! Tells whether a table can be trusted to have its unpublished rows, which an automatic recovery requires.
+//!
+//! The checkpoint's notes hold the key of the last settled row of each table. An application that deletes each row after
+//! inserting it, a job that deletes old rows, and `TRUNCATE` all remove that row before or with any later one. walpost's
+//! own cleanup removes it too, but never a later one. If cleanup deletes rows, walpost therefore looks the row up while
+//! it should still exist, and stores the time from which its absence is expected.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Client;
+
+use super::cleanup::CleanupMode;
+use super::evidence::created_at;
+use super::recovery::written_since;
+use crate::catalog::{TableFacts, columns};
+use crate::config::Config;
+use crate::message::identity::{IdentityColumns, RowKey};
+use crate::names::quote_ident;
+use crate::postgres::query::{self, Params, QueryError};
+use crate::sql::fill;
+use crate::store::notes;
+
+/// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
+/// would delay the checkpoint, and which may itself be waiting for a recovery.
+const QUICK: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL lock_timeout = '100ms'";
+
+/// The stored last row of a table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct LastRow {
+    /// See [`IdentityColumns::signature`].
+    key_columns: Vec<(i16, u32)>,
+    /// The values of the [`RowKey`], in hexadecimal.
+    key: String,
+    /// The Unix time from which cleanup may have deleted the row.
+    due_at: Option<i64>,
+    /// The table's file node, and the transaction that stored this note. The statement sets both.
+    file: Option<u32>,
+    stored_by: u64,
+}
+
+/// Stores and checks the last row of one table and slot.
+pub struct LastRowWatch {
+    pub slot: String,
+    table: TableFacts,
+    identity: IdentityColumns,
+    created_at: Option<String>,
+    /// The age at which walpost deletes published rows.
+    pub deletes_after: Option<Duration>,
+    /// The due time of the previous row, if the lookup found it.
+    previous_due_at: Option<i64>,
+}
+
+impl LastRowWatch {
+    pub fn new(config: &Config, table: &TableFacts) -> LastRowWatch {
+        let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
+        LastRowWatch {
+            slot: config.postgres.slot.clone(),
+            table: table.clone(),
+            identity: columns::identity(config, table),
+            created_at: columns::mapping(config, table).ok().and_then(|mapping| created_at(table, &mapping)),
+            deletes_after: CleanupMode::asked_for(config).into_iter().find_map(age),
+            previous_due_at: None,
+        }
+    }
+
+    fn note_key(&self) -> String {
+        format!("last_row {}", self.table.oid)
+    }
+
+    async fn stored(&self, client: &Client) -> Result<Option<LastRow>, QueryError> {
+        let row: Option<LastRow> = notes::read(client, &self.slot, &self.note_key()).await?;
+        Ok(row.filter(|row| row.key_columns == self.identity.signature()))
+    }
+
+    fn sql(&self, statement: &str, row: &LastRow) -> String {
+        let key = hex::decode(&row.key).unwrap_or_default();
+        let columns = self.identity.columns.iter().filter_map(|column| self.table.column(&column.name));
+        let terms = columns.zip(key.split(|byte| *byte == 0)).map(|(column, value)| {
+            let text =
+                format!("convert_from(decode('{}', 'hex'), {})", hex::encode(value), statement!(receipts, encoding));
+            format!("{} = {text}::{}", quote_ident(&column.name), column.type_name)
+        });
+        let created_at = self.created_at.as_deref().filter(|_| self.deletes_after != Some(Duration::ZERO));
+        let words = [
+            ("outbox_messages", &*self.table.sql()),
+            ("is_row", &terms.collect::<Vec<_>>().join(" AND ")),
+            ("row_created_at", created_at.unwrap_or("to_timestamp(0)")),
+            ("is_newer", &written_since(row.stored_by)),
+        ];
+        fill(statement, &words)
+    }
+
+    /// Returns when cleanup deletes the row, or `None` if it never does or the row is not in the table.
+    async fn look_up(&self, client: &Client, row: &LastRow) -> Result<Option<i64>, QueryError> {
+        let Some(age) = self.deletes_after.and_then(|age| i64::try_from(age.as_secs()).ok()) else { return Ok(None) };
+        if !self.table.has_primary_key {
+            // The lookup could read the whole table.
+            return Ok(Some(jiff::Timestamp::now().as_second().saturating_add(age)));
+        }
+        let statement = self.sql(statement!(notes, due_at), row);
+        match query::read(client, &self.table.sql()).one_with(QUICK, &statement, &[&age]).await {
+            // A migration may have locked or changed the table.
+            Err(error) if error.sqlstate().is_some() => Ok(self.previous_due_at),
+            due_at => due_at,
+        }
+    }
+
+    /// Stores that cleanup will delete the last row. This must precede a cleanup with new settings.
+    pub async fn expect_cleanup(&mut self, client: &Client) -> Result<(), QueryError> {
+        if self.deletes_after.is_none() {
+            return Ok(());
+        }
+        let Some(row) = self.stored(client).await? else { return Ok(()) };
+        self.previous_due_at = row.due_at;
+        if let Some(due_at) = self.look_up(client, &row).await?.filter(|at| row.due_at.is_none_or(|old| *at < old)) {
+            let params: Params<'_> = &[&self.slot, &self.note_key(), &row.key, &due_at];
+            query::checkpoint(client, "write").execute(statement!(notes, set_due), params).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the reason to doubt that the table has all of its unpublished rows, if there is one.
+    pub async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        let name = self.table.sql();
+        let table = query::read(client, &name);
+        let Some(row) = self.stored(client).await? else {
+            let statement = self.sql(statement!(notes, has_deletions), &LastRow::default());
+            let has_deletions =
+                self.deletes_after.is_none() && table.one_with(QUICK, &statement, &[&self.table.oid]).await?;
+            return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
+        };
+        let statement = self.sql(statement!(notes, is_accounted_for), &row);
+        let is_accounted_for: bool =
+            table.one_with(QUICK, &statement, &[&self.table.oid, &row.file, &row.due_at]).await?;
+        Ok((!is_accounted_for).then(|| {
+            format!("another program has deleted the last published row of {name}, so later rows may be gone too")
+        }))
+    }
+}
+
+/// Stores the last rows of some of a slot's tables. This must precede the receipts of these rows.
+pub async fn store(client: &Client, tables: &mut [LastRowWatch], keys: &[RowKey]) -> Result<(), QueryError> {
+    let (mut oids, mut rows) = (Vec::new(), Vec::new());
+    for key in keys {
+        let Some(watch) = tables.iter_mut().find(|watch| watch.identity == *key.columns()) else { continue };
+        let row =
+            LastRow { key_columns: watch.identity.signature(), key: hex::encode(key.values()), ..LastRow::default() };
+        // A single lookup can miss a row that cleanup has just deleted, or whose commit is not visible yet.
+        let found = watch.look_up(client, &row).await?;
+        let due_at = found.or(std::mem::replace(&mut watch.previous_due_at, found));
+        oids.push(watch.table.oid);
+        rows.push(serde_json::json!(LastRow { due_at, ..row }).to_string());
+    }
+    let Some(LastRowWatch { slot, .. }) = tables.first().filter(|_| !rows.is_empty()) else { return Ok(()) };
+    query::checkpoint(client, "write")
+        .execute(statement!(notes, write_last_rows), &[slot, &oids, &rows])
+        .await
+        .map(drop)
+}
