@@ -20,9 +20,12 @@ use crate::store::{self, backlog, definition, parked};
 mod after_publish;
 mod certificates;
 pub mod connection;
+mod failover;
+mod hosts;
 pub mod kafka;
 mod leader;
 mod placement;
+mod promotion;
 pub mod publication;
 pub mod rights;
 pub mod server;
@@ -210,9 +213,18 @@ async fn inspect(
     // As in `run`, a missing table is a configuration error and not a change of the publication.
     history.fingerprint.take_if(|_| table.is_none() || misnamed.is_some());
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
-    if let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) {
-        let followers = &catalog::server::followers(session).await?;
-        checks.extend(standby::checks(&standby::StandbyInput { server, slot, followers }));
+    let followers = &catalog::server::followers(session).await?;
+    if connector.each_host().len() > 1 || followers.iter().any(catalog::server::PhysicalReplica::may_be_standby) {
+        checks.extend(table.and_then(|table| table::reusable_ids(config, table)));
+    }
+    if config.postgres.first_table.is_none() && !server.in_recovery {
+        let can_stream = checks.iter().all(|check| check.outcome != CheckSeverity::Fail);
+        let inspection = &inspection;
+        let input = failover::FailoverInput { session, connector, config, server, inspection, followers, can_stream };
+        if let Some(check) = checks.iter_mut().find(|check| check.name == "slot.position") {
+            failover::note_recovery(&input, check).await;
+        }
+        checks.extend(failover::checks(&input).await?);
     }
     if inspection.checkpoint_error.is_none() {
         checks.extend(store::leader::read(session, slot).await?.map(|found| leader::check(&found)));

@@ -62,7 +62,7 @@ fn version(server: &ServerFacts) -> CheckResult {
 /// Reports the managed provider, which determines the remedies of the other checks.
 fn provider(server: &ServerFacts) -> Option<CheckResult> {
     let name = server.provider().name()?;
-    Some(CheckResult::ok("server.provider", format!("{name}, detected from its roles and settings")))
+    Some(CheckResult::ok("server.provider", format!("{name}, detected from its roles, settings and sessions")))
 }
 
 fn recovery(server: &ServerFacts) -> CheckResult {
@@ -193,19 +193,21 @@ fn wal_cap(input: &ServerInput<'_>) -> CheckResult {
         Some(limit) => CheckResult::ok(
             name,
             format!(
-                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows must then be \
-                 recovered from the table",
+                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows are then \
+                 recovered from the table (automatically, if slot.recovery passes)",
                 human_bytes(limit)
             ),
         ),
         None => CheckResult::warn(
             name,
             "max_slot_wal_keep_size = -1: no limit",
-            "while Kafka or the relay is down, WAL accumulates until the database's disk is full",
+            "while Kafka or the relay is down, WAL accumulates until the database's disk is full; with a limit, \
+             Postgres gives up the WAL instead, and the relay catches up from the table by itself if slot.recovery \
+             passes",
             format!(
-                "{} (well below the free space), and alert on walpost_slot_safe_wal_bytes. The limit applies to every \
-                 slot on the server, including those of standbys and other programs. A slot that is further behind is \
-                 invalidated at the next checkpoint{lost_now}",
+                "{} (well below the free space, and also for every standby), and keep rows in the table for longer \
+                 than any outage. The limit applies to every slot on the server, including those of standbys and \
+                 other programs. A slot that is further behind is invalidated at the next checkpoint{lost_now}",
                 server.provider().setting("max_slot_wal_keep_size", PROPOSED.0)
             ),
         ),
@@ -249,11 +251,7 @@ fn idle_slot_timeout(server: &ServerFacts) -> Option<CheckResult> {
 fn standby_barrier(server: &ServerFacts) -> Option<CheckResult> {
     let name = "server.synchronized_standby_slots";
     let listed = server.setting("synchronized_standby_slots").filter(|listed| !listed.trim().is_empty())?;
-    let absent: Vec<&str> = listed
-        .split(',')
-        .map(|slot| slot.trim().trim_matches('"'))
-        .filter(|wanted| !server.slots.iter().any(|slot| slot.name == *wanted && slot.active))
-        .collect();
+    let absent = server.unread_standby_slots();
     let saw = format!("synchronized_standby_slots = {listed}");
     Some(if absent.is_empty() {
         CheckResult::ok(name, saw)
@@ -355,6 +353,7 @@ mod tests {
             encoding: "UTF8".into(),
             clock: 0.0,
             settings: settings.into_iter().collect(),
+            role: "relay".into(),
             superuser: false,
             signs: Default::default(),
             senders_used: 0,

@@ -47,11 +47,10 @@ fn history(seen: &ResumeFacts<'_>) -> CheckResult {
         ResumeVerdict::Resume { start_lsn } => {
             CheckResult::ok(name, format!("slot {slot_name} continues from {start_lsn}{record}"))
         }
-        ResumeVerdict::NewEpoch { why } => CheckResult::warn(
+        ResumeVerdict::NewEpoch { why, .. } => CheckResult::warn(
             name,
             format!("slot {slot_name}{record}; {why}"),
-            "the next run starts a new epoch at the slot's position, and may publish the rows after that position \
-             again",
+            "the next run starts a new epoch, and may publish some rows again",
             "no action is needed if the failover or restore was intended",
         ),
         ResumeVerdict::FirstUse { streams_from } => CheckResult::ok(

@@ -1,9 +1,14 @@
-//! Checks that the slot would survive a failover, and that Kafka would then contain no event that the new primary
-//! lacks. The checks run on the primary, which can infer a standby's settings only from its physical slot.
+//! Checks standbys as far as the primary can see them, and words the advice on configuring them. All advice must remain
+//! correct after the servers have changed their roles.
 
 use super::CheckResult;
+use crate::catalog::provider::Provider;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
+use crate::config::WaitUntilVisible;
+use crate::names::quote_ident;
+
+pub(super) const ENABLE_FAILOVER: &str = "stop the relay, run `walpost setup --failover`, and start the relay again";
 
 /// The facts that the standby checks need.
 #[derive(Clone, Copy, Debug)]
@@ -15,54 +20,16 @@ pub struct StandbyInput<'a> {
 }
 
 pub fn checks(seen: &StandbyInput<'_>) -> Vec<CheckResult> {
-    if seen.server.provider().standby_settings("").is_none() {
-        // With this provider, a failover moves the disk with all its slots, and never promotes a replica.
+    if !seen.server.provider().promotes_standbys() {
         return Vec::new();
     }
-    let standbys: Vec<&PhysicalReplica> = seen.followers.iter().filter(|follower| follower.is_standby()).collect();
-    if seen.server.version < FAILOVER_SLOTS {
-        return left_behind(seen.server, &standbys).into_iter().collect();
-    }
-    let mut checks: Vec<CheckResult> = marked(seen).into_iter().collect();
-    checks.extend(standbys.iter().map(|standby| copies(seen, standby)));
-    checks.extend(hidden(seen.followers));
-    checks.extend(barrier(seen.server, &standbys));
-    checks
+    let can_synchronize = seen.server.version >= FAILOVER_SLOTS;
+    let standbys = seen.followers.iter().filter(|follower| can_synchronize && follower.is_standby());
+    standbys.map(|standby| inferred_settings(seen, standby)).chain(hidden(seen)).collect()
 }
 
-fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<CheckResult> {
-    let names = names(standbys)?;
-    Some(CheckResult::warn(
-        "slot.failover",
-        format!("PostgreSQL {} does not synchronize logical slots to its standbys ({names})", server.version_text),
-        "after a failover, the slot does not exist, and the relay stops in the state lost",
-        "after a failover, run `walpost recover` on the new primary; PostgreSQL 17 and later can synchronize the slot",
-    ))
-}
-
-fn marked(seen: &StandbyInput<'_>) -> Option<CheckResult> {
-    let name = "slot.failover";
-    if seen.slot.failover {
-        return Some(CheckResult::ok(
-            name,
-            "failover is enabled, so standbys with sync_replication_slots = on synchronize the slot",
-        ));
-    }
-    (!seen.followers.is_empty()).then(|| {
-        CheckResult::warn(
-            name,
-            "failover is not enabled, so standbys do not synchronize the slot",
-            "after a failover, the slot does not exist, and you must recover the rows at risk from the table (`walpost \
-             recover`)",
-            "stop the relay, run `walpost setup --failover`, and start the relay again",
-        )
-    })
-}
-
-/// Checks that a standby is configured to synchronize slots, as far as the primary can tell.
-fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> CheckResult {
-    let name = "standby.settings";
-    let who = label(standby);
+/// Infers a standby's settings from its physical slot.
+fn inferred_settings(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> CheckResult {
     let mut lacks = Vec::new();
     if standby.slot.is_none() {
         lacks.push("has no physical slot on the primary (primary_slot_name)");
@@ -77,182 +44,162 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> CheckResult {
              and before PostgreSQL 19, wal_level = logical)",
         );
     }
+    settings(seen.server, &standby.label(), standby.slot.as_deref(), &lacks)
+}
+
+/// Reports what a standby lacks to synchronize slots.
+pub(super) fn settings(primary: &ServerFacts, who: &str, physical_slot: Option<&str>, lacks: &[&str]) -> CheckResult {
+    let name = "standby.settings";
     if lacks.is_empty() {
-        let has = if standby.has_logical_slots { ", and has logical slots" } else { "" };
-        return CheckResult::ok(name, format!("standby {who} has a physical slot and sends feedback{has}"));
+        return CheckResult::ok(name, format!("standby {who} has a physical slot and sends feedback"));
     }
-    let (made, slot) = match &standby.slot {
-        Some(slot) => ("", slot.as_str()),
-        None => ("run `SELECT pg_create_physical_replication_slot('standby_1')` on the primary; ", "standby_1"),
+    let provider = primary.provider();
+    let create = match physical_slot {
+        None if provider == Provider::Patroni => "set postgresql.use_slots: true; ",
+        None => "run `SELECT pg_create_physical_replication_slot('standby_1')` on the primary; ",
+        Some(_) => "",
     };
-    let settings = seen.server.provider().standby_settings(slot).unwrap_or_default();
+    let settings = provider.standby_settings(physical_slot.unwrap_or("standby_1"));
+    let also = if provider == Provider::Owner { ", and likewise the primary when it becomes a standby," } else { "" };
     CheckResult::warn(
         name,
         format!("standby {who} {}", lacks.join(" and ")),
-        "this standby does not synchronize the slot, so after its promotion the relay would stop in the state lost",
-        format!("{made}configure the standby with:\n{settings}"),
+        "this standby does not synchronize the slot",
+        match settings {
+            Some(settings) => format!("{create}configure the standby{also} with:\n{settings}"),
+            None => "see docs/install.md#managed-postgres".to_owned(),
+        },
     )
 }
 
-fn hidden(followers: &[PhysicalReplica]) -> Option<CheckResult> {
-    let hidden = followers.iter().any(|follower| follower.hidden && !follower.is_standby());
-    hidden.then(|| {
-        CheckResult::skip(
-            "standby.hidden",
-            "a client replicates from this server, but this role cannot see whether it is a standby; grant it \
-             pg_read_all_stats",
-        )
-    })
+fn hidden(seen: &StandbyInput<'_>) -> Option<CheckResult> {
+    let hidden = seen.followers.iter().any(|follower| follower.hidden && !follower.is_standby());
+    let why = "a client replicates from this server, but without pg_read_all_stats, this role cannot see whether it is \
+               a standby";
+    let remedy = format!(
+        "`GRANT pg_read_all_stats TO {}`, or list the standby in the connection string",
+        quote_ident(&seen.server.role)
+    );
+    hidden.then(|| CheckResult { remedy, ..CheckResult::skip("standby.hidden", why) })
 }
 
-/// Warns if `synchronized_standby_slots` is empty, so that the relay can publish rows that no standby has. The server
-/// checks validate a list that is not empty.
-fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<CheckResult> {
-    let listed = server.setting("synchronized_standby_slots")?;
-    let slots: Vec<&str> = standbys.iter().filter_map(|standby| standby.slot.as_deref()).collect();
-    (listed.trim().is_empty() && !slots.is_empty()).then(|| {
-        CheckResult::warn(
-            "server.synchronized_standby_slots",
-            "empty, although standbys are connected",
-            "walpost can publish rows that a standby has not received, so after a failover, Kafka could contain events \
-             that the database has lost",
-            format!(
-                "{}, listing the standbys that can be promoted. Rows are then blocked while one of them is down",
-                server.provider().setting("synchronized_standby_slots", &slots.join(","))
-            ),
-        )
-    })
-}
-
-fn names(standbys: &[&PhysicalReplica]) -> Option<String> {
-    (!standbys.is_empty()).then(|| standbys.iter().map(|standby| label(standby)).collect::<Vec<_>>().join(", "))
-}
-
-fn label(standby: &PhysicalReplica) -> String {
-    let application = standby.application.as_deref().filter(|name| !name.is_empty());
-    let name = standby.slot.as_deref().or(application).unwrap_or("without a name");
-    match &standby.address {
-        Some(address) => format!("{name} at {address}"),
-        None => name.to_owned(),
+/// Explains how to get a copy of the slot onto the standbys.
+pub(super) fn copy_remedy(primary: &ServerFacts, slot: &SlotFacts) -> String {
+    match primary.version {
+        FAILOVER_SLOTS.. if slot.failover => "turn on slot synchronization (see standby.settings)".to_owned(),
+        FAILOVER_SLOTS.. => ENABLE_FAILOVER.to_owned(),
+        _ if primary.provider() == Provider::Patroni => permanent_slot(primary, &slot.name),
+        _ => "keep published rows in the table, so that a recovery works; PostgreSQL 17 and later can synchronize the \
+              slot"
+            .to_owned(),
     }
+}
+
+/// Explains how to make Patroni keep and copy a slot. Without `ignore_slots`, Patroni replaces a permanent slot that
+/// was invalidated, and the relay cannot tell that from a slot that an operator has recreated.
+pub(super) fn permanent_slot(primary: &ServerFacts, slot: &str) -> String {
+    format!(
+        "add these entries with `patronictl edit-config`, the second one only once the slot exists:\n\
+         ignore_slots: [{{name: {slot}}}]\nslots: {{{slot}: {{type: logical, database: {:?}, plugin: pgoutput}}}}",
+        primary.database
+    )
+}
+
+/// Checks whether the relay can publish rows that no standby has. It does not propose `synchronized_standby_slots`,
+/// because no value of that setting is right both before and after a failover. The server checks validate an existing
+/// list.
+pub fn phantoms(primary: &ServerFacts, wait: WaitUntilVisible) -> Option<CheckResult> {
+    let name = match primary.setting("synchronized_standby_slots").map(str::trim) {
+        Some("") => "server.synchronized_standby_slots",
+        Some(_) => return None,
+        None => "server.synchronous_standby_names",
+    };
+    let provider = primary.provider();
+    let (saw, remedy) = match primary.setting("synchronous_commit") {
+        _ if primary.synchronous.names.trim().is_empty() => {
+            ("replication is asynchronous", provider.synchronous_replication().to_owned())
+        }
+        Some("off" | "local") => ("commits do not wait for a standby", provider.setting("synchronous_commit", "on")),
+        _ if wait == WaitUntilVisible::Never => {
+            ("postgres.wait_until_visible = false", "set postgres.wait_until_visible = \"auto\"".to_owned())
+        }
+        _ => return Some(CheckResult::ok(name, "the relay publishes a row only after a synchronous standby has it")),
+    };
+    Some(CheckResult::warn(
+        name,
+        format!("{saw}, so the relay can publish rows that no standby has received"),
+        "after a failover, Kafka can contain phantoms, which are events that the database has lost",
+        format!("alert on walpost_phantom_records_total, or prevent phantoms: {remedy}"),
+    ))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::CheckSeverity::{self, Ok, Skip, Warn};
-    use super::*;
-    use crate::catalog::server::ServerSetting;
+pub(super) mod tests {
+    use serde_json::json;
 
-    fn standby() -> PhysicalReplica {
+    use super::super::CheckSeverity::{Ok, Skip, Warn};
+    use super::*;
+
+    pub fn standby() -> PhysicalReplica {
         PhysicalReplica {
             slot: Some("standby_1".into()),
-            application: Some("walreceiver".into()),
-            address: Some("10.0.0.2".into()),
             attached: true,
-            hidden: false,
             replays: true,
             feedback: true,
             has_logical_slots: true,
+            ..PhysicalReplica::default()
         }
     }
 
-    fn facts(version: u32, marked: bool, barrier: &str, signs: &[&str]) -> (SlotFacts, ServerFacts) {
-        let setting = ServerSetting { setting: barrier.into(), unit: None, pending_restart: false };
-        let server = ServerFacts {
-            version,
-            version_text: (version / 10_000).to_string(),
-            in_recovery: false,
-            database: "app".into(),
-            database_oid: 5,
-            encoding: "UTF8".into(),
-            clock: 0.0,
-            settings: (version >= FAILOVER_SLOTS)
-                .then(|| ("synchronized_standby_slots".to_owned(), setting))
-                .into_iter()
-                .collect(),
-            superuser: false,
-            signs: signs.iter().map(|sign| (*sign).to_owned()).collect(),
-            senders_used: 0,
-            slots: Vec::new(),
-            synchronous: Default::default(),
-        };
-        let slot = serde_json::json!({
-            "slot_name": "walpost", "plugin": "pgoutput", "database": "app", "active": false, "active_pid": null,
-            "wal_status": "reserved", "safe_wal_size": null, "failover": marked
+    pub fn server(signs: &[&str]) -> ServerFacts {
+        let server = json!({
+            "version": 170_000, "version_text": "17", "in_recovery": false, "database": "app", "database_oid": 5,
+            "encoding": "UTF8", "clock": 0, "settings": {}, "role": "relay", "superuser": false, "signs": signs,
+            "senders_used": 0, "slots": []
         });
-        (serde_json::from_value(slot).unwrap(), server)
+        serde_json::from_value(server).unwrap()
     }
 
-    fn seen(
-        version: u32,
-        marked: bool,
-        barrier: &str,
-        followers: &[PhysicalReplica],
-    ) -> Vec<(&'static str, CheckSeverity, String)> {
-        let (slot, server) = facts(version, marked, barrier, &[]);
-        let checks = checks(&StandbyInput { server: &server, slot: &slot, followers });
-        checks.into_iter().map(|c| (c.name, c.outcome, format!("{} {} {}", c.saw, c.why, c.remedy))).collect()
-    }
-
-    /// Expects exactly one check not to pass.
-    #[track_caller]
-    fn odd(checks: Vec<(&'static str, CheckSeverity, String)>, name: &str, outcome: CheckSeverity, text: &str) {
-        let odd: Vec<_> = checks.into_iter().filter(|check| check.1 != Ok).collect();
-        assert_eq!(odd.len(), 1, "{odd:?}");
-        assert_eq!((odd[0].0, odd[0].1), (name, outcome));
-        assert!(odd[0].2.contains(text), "{}", odd[0].2);
-    }
-
-    #[test]
-    fn a_configured_standby_and_a_server_without_standbys_pass() {
-        assert!(seen(170_000, true, "standby_1", &[standby()]).iter().all(|check| check.1 == Ok));
-        assert!(seen(170_000, true, "", &[]).iter().all(|check| check.1 == Ok));
-        assert_eq!(seen(170_000, false, "", &[]), []);
-        assert_eq!(seen(160_000, false, "", &[]), []);
-    }
-
-    #[test]
-    fn a_slot_without_failover_causes_a_warning_if_standbys_exist() {
-        odd(seen(170_000, false, "standby_1", &[standby()]), "slot.failover", Warn, "walpost setup --failover");
-        // This replica is either a standby that is down or an archiver.
-        let waits = PhysicalReplica { slot: Some("standby_1".into()), ..PhysicalReplica::default() };
-        odd(seen(170_000, false, "", &[waits]), "slot.failover", Warn, "walpost setup --failover");
-        odd(seen(160_000, false, "", &[standby()]), "slot.failover", Warn, "walpost recover");
+    fn seen(signs: &[&str], follower: PhysicalReplica) -> Vec<CheckResult> {
+        let slot = SlotFacts { failover: true, ..SlotFacts::default() };
+        checks(&StandbyInput { server: &server(signs), slot: &slot, followers: &[follower] })
     }
 
     #[test]
     fn missing_standby_settings_are_named() {
-        let lacks = |change: fn(&mut PhysicalReplica), text: &str| {
-            let mut standby = standby();
-            change(&mut standby);
-            odd(seen(170_000, true, "standby_1", &[standby]), "standby.settings", Warn, text);
-        };
-        lacks(|standby| standby.slot = None, "SELECT pg_create_physical_replication_slot");
-        lacks(|standby| standby.feedback = false, "hot_standby_feedback = on");
-        lacks(|standby| standby.has_logical_slots = false, "sync_replication_slots = on");
-        lacks(|standby| standby.has_logical_slots = false, "wal_level = logical  # needs a restart");
+        assert_eq!(seen(&[], standby())[0].outcome, Ok);
+        for (follower, text) in [
+            (PhysicalReplica { slot: None, ..standby() }, "SELECT pg_create_physical_replication_slot"),
+            (PhysicalReplica { feedback: false, ..standby() }, "hot_standby_feedback = on"),
+            (PhysicalReplica { has_logical_slots: false, ..standby() }, "sync_replication_slots = on"),
+        ] {
+            let check = &seen(&[], follower)[0];
+            assert!(check.outcome == Warn && check.remedy.contains(text), "{check:?}");
+        }
     }
 
     #[test]
     fn archivers_and_hidden_replicas_are_not_treated_as_standbys() {
         let archiver = PhysicalReplica { replays: false, feedback: false, has_logical_slots: false, ..standby() };
-        assert!(seen(170_000, true, "", std::slice::from_ref(&archiver)).iter().all(|check| check.1 == Ok));
-        let hidden = PhysicalReplica { hidden: true, ..archiver };
-        odd(seen(170_000, true, "", &[hidden]), "standby.hidden", Skip, "pg_read_all_stats");
+        assert_eq!(seen(&[], archiver.clone()), []);
+        let check = &seen(&[], PhysicalReplica { hidden: true, ..archiver })[0];
+        assert!(check.outcome == Skip && check.remedy.contains("GRANT pg_read_all_stats TO relay"), "{check:?}");
     }
 
     #[test]
     fn publishing_ahead_of_every_standby_is_a_warning() {
-        odd(seen(170_000, true, "", &[standby()]), "server.synchronized_standby_slots", Warn, "'standby_1'");
+        let mut server = server(&["patroni"]);
+        let check = phantoms(&server, WaitUntilVisible::Always).unwrap();
+        assert!(check.outcome == Warn && check.remedy.contains("synchronous_mode"), "{check:?}");
+        server.synchronous.names = "standby_1".into();
+        assert_eq!(phantoms(&server, WaitUntilVisible::Auto).unwrap().outcome, Ok);
+        assert_eq!(phantoms(&server, WaitUntilVisible::Never).unwrap().outcome, Warn);
     }
 
     #[test]
     fn read_replicas_are_ignored_if_the_provider_fails_over_with_the_disk() {
-        let (slot, server) = facts(170_000, false, "", &["cloudsqlsuperuser"]);
-        assert_eq!(checks(&StandbyInput { server: &server, slot: &slot, followers: &[standby()] }), []);
-        let (slot, server) = facts(170_000, true, "", &["rds_superuser"]);
         let replica = PhysicalReplica { feedback: false, ..standby() };
-        let found = checks(&StandbyInput { server: &server, slot: &slot, followers: &[replica] });
-        assert!(found.iter().any(|check| check.remedy.contains("rds.logical_slot_sync_dbname")), "{found:?}");
+        assert_eq!(seen(&["cloudsqlsuperuser"], replica.clone()), []);
+        assert!(seen(&["rds_superuser"], replica)[0].remedy.contains("rds.logical_slot_sync_dbname"));
     }
 }

@@ -6,7 +6,9 @@ use crate::catalog::server::RoleFacts;
 use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::message::outbox::Field;
 use crate::names::{TableName, quote_ident};
+use crate::pgoutput::oid::INTEGERS;
 use crate::units::counted;
 
 pub fn name(setting: &str) -> Result<TableName, CheckResult> {
@@ -77,6 +79,24 @@ pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
             "make the application insert each event in its final form; no action is needed if the updates do not \
              change the event's columns",
+        )
+    })
+}
+
+/// Warns about message ids that a promoted standby can assign again.
+pub fn reusable_ids(config: &Config, table: &TableFacts) -> Option<CheckResult> {
+    let mapping = columns::mapping(config, table).ok()?;
+    let name =
+        mapping.column_name(if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id })?;
+    let column = table.columns.iter().find(|column| *column.name == **name)?;
+    INTEGERS.contains(&column.value_type_oid).then(|| {
+        CheckResult::warn(
+            "table.message_id",
+            format!("the message id is the {} column {name}, and the server has standbys", column.type_name),
+            "if a failover loses published transactions, a sequence assigns their ids again, and consumers that \
+             deduplicate by id then discard new events",
+            "add a uuid column with the default gen_random_uuid() and name it in columns.message_id, or let consumers \
+             deduplicate by id and content (examples/consumers/README.md#integer-ids-and-failovers)",
         )
     })
 }

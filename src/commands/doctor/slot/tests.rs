@@ -59,6 +59,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
         encoding: "UTF8".into(),
         clock: 0.0,
         settings: [("max_slot_wal_keep_size".to_owned(), cap)].into(),
+        role: "relay".into(),
         superuser: false,
         signs: Default::default(),
         senders_used: 0,
