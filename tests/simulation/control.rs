@@ -1,12 +1,13 @@
 //! Simulates the relay's control connection, the SQL session that accompanies the replication stream. It commits
 //! checkpoints with a delay, can be lost before or after a statement, and is the first to learn of a server shutdown.
 
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::history;
 use walpost::catalog::slot::SlotFacts;
+use walpost::config::AutoRecover;
 use walpost::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest};
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryBatchResults;
@@ -17,6 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::visibility;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
 /// These values match those of the real control connection.
@@ -27,7 +29,10 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(500);
 pub fn start(world: &SharedWorld, holder: String, streamed: DatabaseIdentity, epoch: i64) -> ControlConnection {
     let server = world.server.subscribe();
     let world = world.clone();
-    ControlConnection::over(move |requests, events| {
+    ControlConnection::over(move |all_requests, events| async move {
+        let (others, requests) = unbounded_channel();
+        let snapshots = serve_snapshots(world.clone(), streamed.timeline, all_requests, others, events.clone());
+        let owes_note = world.lock().plan.failover.auto_recover != AutoRecover::Never;
         let worker = ControlWorker {
             world,
             holder,
@@ -41,9 +46,35 @@ pub fn start(world: &SharedWorld, holder: String, streamed: DatabaseIdentity, ep
             wanted: None,
             todo: VecDeque::new(),
             uncertain: false,
+            owes_note,
         };
-        worker.run()
+        tokio::select! {
+            biased;
+            () = snapshots => {}
+            () = worker.run() => {}
+        }
     })
+}
+
+/// Answers the requests for snapshots, which have their own connection, and passes the others on.
+async fn serve_snapshots(
+    world: SharedWorld,
+    timeline: Option<u32>,
+    mut requests: UnboundedReceiver<ControlConnectionRequest>,
+    others: UnboundedSender<ControlConnectionRequest>,
+    events: UnboundedSender<ControlConnectionEvent>,
+) {
+    while let Some(request) = requests.recv().await {
+        if let ControlConnectionRequest::Snapshot(pause) = request {
+            let (world, events) = (world.clone(), events.clone());
+            tokio::spawn(async move {
+                let snapshot = visibility::snapshot(&world, timeline, pause).await;
+                let _ = events.send(ControlConnectionEvent::Snapshot(snapshot));
+            });
+        } else {
+            let _ = others.send(request);
+        }
+    }
 }
 
 /// The task behind a simulated control connection. It executes the session's requests, such as writing the checkpoint
@@ -64,6 +95,8 @@ struct ControlWorker {
     todo: VecDeque<PendingControlRequest>,
     /// Whether the response to a change of the parked table may have been lost.
     uncertain: bool,
+    /// Whether the note for automatic recoveries is still to be written.
+    owes_note: bool,
 }
 
 /// A pending request on the control connection. Unlike a `ControlConnectionRequest` it can be cloned, so it can be
@@ -189,17 +222,22 @@ impl ControlWorker {
                 return;
             }
             ControlConnectionRequest::Settle(outcome) => PendingControlRequest::Settle(Arc::new(outcome)),
+            ControlConnectionRequest::Snapshot(_) => unreachable!("snapshots have their own connection"),
             ControlConnectionRequest::SignOff => PendingControlRequest::SignOff,
             ControlConnectionRequest::ReserveSlot => PendingControlRequest::ReserveSlot,
         });
     }
 
     async fn run_pending(&mut self) -> Result<(), ControlConnectionEnd> {
+        let epoch = self.epoch;
+        if self.owes_note {
+            self.commit(move |state| state.write_streaming_note(epoch)).await?;
+            self.owes_note = false;
+        }
         if let Some(lsn) = self.wanted {
             self.record(lsn).await?;
         }
         while let Some(task) = self.todo.front().cloned() {
-            let epoch = self.epoch;
             let event = match task {
                 PendingControlRequest::SignOff => {
                     let holder = self.holder.clone();
@@ -299,9 +337,41 @@ impl ControlWorker {
     }
 }
 
+/// An SQL connection outside a session. It does not survive a restart of the server.
+pub struct SqlConnection {
+    world: SharedWorld,
+    /// The number of the server's restarts so far. A running statement keeps the backend, and thus its lock, alive.
+    backend: Arc<u32>,
+}
+
+impl SqlConnection {
+    pub fn open(world: &SharedWorld) -> SqlConnection {
+        SqlConnection { world: world.clone(), backend: Arc::new(world.lock().postgres.restarts) }
+    }
+
+    pub fn is_open(&self) -> bool {
+        *self.world.server.borrow() == PostgresStatus::Up && self.world.lock().postgres.restarts == *self.backend
+    }
+
+    /// Takes the advisory lock of recoveries, unless another backend has it.
+    pub fn lock_recovery(&self) -> bool {
+        let lock = &mut self.world.lock().postgres.recovery_lock;
+        let is_free = lock.strong_count() == 0;
+        if is_free {
+            *lock = Arc::downgrade(&self.backend);
+        }
+        is_free
+    }
+
+    pub async fn run<T: Send + 'static>(&self, work: impl FnOnce(&mut WorldState) -> T + Send + 'static) -> Option<T> {
+        let backend = self.backend.clone();
+        statement(&self.world, move |state| (state.postgres.restarts == *backend).then(|| work(state))).await?
+    }
+}
+
 /// Runs a statement on the server, which executes it even if the client has stopped waiting. Returns `None` if no
 /// response arrives in time.
-pub async fn statement<T: Send + 'static>(
+async fn statement<T: Send + 'static>(
     world: &SharedWorld,
     work: impl FnOnce(&mut WorldState) -> T + Send + 'static,
 ) -> Option<T> {

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::log::BEGINNING;
 use crate::plan::Fault;
+use crate::postgres::SlotCondition;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
 /// Commits transactions to the outbox and to other tables until fault injection ends.
@@ -77,23 +78,13 @@ pub async fn happen(world: SharedWorld) {
         };
         match fault {
             Fault::RestartPostgres => restart(&world).await,
-            Fault::KillPostgres => kill(&world, WalTailLoss::None).await,
-            Fault::FailOver => kill(&world, WalTailLoss::WithTimeline).await,
-            Fault::LoseWal => kill(&world, WalTailLoss::Silent).await,
+            Fault::KillPostgres | Fault::FailOver | Fault::LoseWal | Fault::RestoreCopy => kill(&world, fault).await,
             Fault::FreezeRelay => freeze(&world).await,
             _ => world.lock().inject_fault(fault),
         }
         world.kafka_work.notify_one();
         world.log_grown.notify_waiters();
     }
-}
-
-/// Whether Postgres loses the end of its WAL in a crash, and whether a new timeline reveals the loss.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WalTailLoss {
-    None,
-    WithTimeline,
-    Silent,
 }
 
 async fn restart(world: &SharedWorld) {
@@ -123,18 +114,24 @@ async fn restart(world: &SharedWorld) {
     come_back(world, pause).await;
 }
 
-async fn kill(world: &SharedWorld, loss: WalTailLoss) {
+async fn kill(world: &SharedWorld, fault: Fault) {
     world.lock().note(|| "Postgres: crashes".to_owned());
     world.server.send_replace(PostgresStatus::Down);
     let pause = {
         let mut state = world.lock();
         state.postgres.holder = None;
+        let slot_at = state.postgres.confirmed;
         state.revert_slot();
-        if loss != WalTailLoss::None {
+        if fault != Fault::KillPostgres {
             let lost = state.rng.within(0..=3_000);
             let end = walpost::units::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
-            state.lose_log(end, loss == WalTailLoss::WithTimeline);
-            if loss == WalTailLoss::Silent {
+            if fault == Fault::FailOver {
+                state.promote(end, slot_at);
+            } else if fault == Fault::RestoreCopy {
+                state.restore(end);
+            } else {
+                state.lose_log(end, false);
+                state.incidents.looks_deliberate = true;
                 let alive = (0..state.relays.len()).filter(|number| state.relays[*number].alive);
                 state.postgres.unaware = alive.map(|number| number as u32).collect();
             }
@@ -148,6 +145,7 @@ async fn kill(world: &SharedWorld, loss: WalTailLoss) {
 async fn come_back(world: &SharedWorld, pause: Duration) {
     world.pass(pause).await;
     world.lock().note(|| "Postgres: is running again".to_owned());
+    world.lock().postgres.end_connections();
     world.server.send_replace(PostgresStatus::Up);
 }
 
@@ -173,7 +171,8 @@ async fn freeze(world: &SharedWorld) {
 
 impl WorldState {
     /// Commits one transaction.
-    fn write(&mut self) {
+    pub fn write(&mut self) {
+        let visible_at = self.visible_at();
         let WorldState { plan, rng, log, .. } = self;
         if rng.percent(30) {
             // Other tables are written too, sometimes enough to make an idle relay advance its checkpoint.
@@ -182,7 +181,7 @@ impl WorldState {
         if plan.old_postgres && rng.percent(30) {
             log.commit_empty();
         }
-        log.commit(plan, rng);
+        log.commit(plan, rng, visible_at);
         if rng.percent(10) {
             // A server checkpoint writes the slot's position to disk.
             self.postgres.on_disk = self.postgres.confirmed;
@@ -229,11 +228,18 @@ impl WorldState {
                 if self.postgres.holder.is_none() && self.postgres.record.is_some() {
                     let to = self.log.end;
                     self.note(|| format!("an operator moves the slot to {to}"));
-                    self.postgres.confirmed = to;
-                    self.postgres.on_disk = to;
+                    self.postgres.place_slot(to);
+                    self.incidents.looks_deliberate = true;
                     self.postgres.moved = true;
                 }
             }
+            Fault::DropSlot => {
+                self.note(|| "an operator drops the slot".to_owned());
+                self.incidents.looks_deliberate = true;
+                self.lose_slot(SlotCondition::Missing);
+            }
+            Fault::InvalidateSlot => self.lose_slot(SlotCondition::Invalidated),
+            Fault::DeleteRows => self.delete_rows(),
             Fault::ChangePublication => {
                 self.note(|| "an operator changes the publication".to_owned());
                 self.postgres.fingerprint += 1;
@@ -280,7 +286,12 @@ impl WorldState {
             Fault::AddPartitions => self.add_partitions(),
             Fault::Unauthorise => self.unauthorise(),
             Fault::LowerLimit => self.lower_limit(),
-            Fault::RestartPostgres | Fault::KillPostgres | Fault::FailOver | Fault::LoseWal | Fault::FreezeRelay => {}
+            Fault::RestartPostgres
+            | Fault::KillPostgres
+            | Fault::FailOver
+            | Fault::LoseWal
+            | Fault::RestoreCopy
+            | Fault::FreezeRelay => {}
         }
     }
 }

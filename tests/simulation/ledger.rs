@@ -15,7 +15,7 @@ pub struct StoredRecordOrigin {
     pub producer: u32,
     /// The epoch in the record's token.
     pub epoch: u64,
-    /// Whether the record was streamed from the WAL rather than read from the parked table.
+    /// Whether the record was streamed from the WAL rather than read from a table.
     pub streamed: bool,
 }
 
@@ -38,8 +38,7 @@ struct RowHistory {
     dead_lettered: bool,
     /// An operator has discarded the row.
     discarded: bool,
-    /// The epoch in which a relay confirmed the row and then shut down gracefully. The row must not be duplicated in
-    /// that epoch.
+    /// The epoch in which the row must not be duplicated. See [`DeliveryLedger::close`].
     closed_in: Option<u64>,
 }
 
@@ -126,7 +125,7 @@ impl DeliveryLedger {
             return Err(format!("row {row} was duplicated after its acknowledgement: first {before:?}, then {by:?}"));
         }
         if history.closed_in == Some(by.epoch) && !excused {
-            return Err(format!("row {row} was duplicated after a graceful shutdown had confirmed it: {by:?}"));
+            return Err(format!("row {row} was duplicated after a graceful stop or a surviving checkpoint: {by:?}"));
         }
         history.stored.push(StoredCopy { by, told: false });
         if !first {
@@ -179,7 +178,8 @@ impl DeliveryLedger {
         }
     }
 
-    /// Records that a relay shut down gracefully after confirming all rows before `confirmed`.
+    /// Forbids duplicates of the rows before `confirmed` in `epoch`. Either a relay confirmed them and shut down
+    /// gracefully, or their checkpoint has survived a failover.
     pub fn close(&mut self, log: &SimulatedWal, confirmed: Lsn, epoch: u64) {
         for (row, history) in self.histories.iter_mut().enumerate() {
             if log.rows[row].exists() && log.rows[row].commit_lsn < confirmed && !history.stored.is_empty() {

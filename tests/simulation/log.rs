@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use tokio::time::Instant;
 use walpost::units::Lsn;
 
 use crate::plan::SeedPlan;
@@ -38,11 +39,17 @@ pub struct OutboxRow {
     pub bytes: usize,
     /// The epoch in which the server lost the row together with the end of its WAL.
     pub lost_in: Option<u64>,
+    /// When other sessions begin to see the row, or `None` if it was lost before that.
+    visible_at: Option<Instant>,
 }
 
 impl OutboxRow {
     pub fn exists(&self) -> bool {
         self.lost_in.is_none()
+    }
+
+    pub fn is_visible(&self) -> bool {
+        self.visible_at.is_some_and(|at| at <= Instant::now())
     }
 }
 
@@ -91,7 +98,8 @@ impl SimulatedWal {
     }
 
     /// Commits a transaction that inserts outbox rows.
-    pub fn commit(&mut self, plan: &SeedPlan, rng: &mut Rng) {
+    pub fn commit(&mut self, plan: &SeedPlan, rng: &mut Rng, visible_at: Instant) {
+        let visible_at = Some(visible_at);
         let count = rng.within(1..=plan.rows_most);
         let first = self.rows.len();
         let commit_lsn = Lsn(self.end.0 + 100 * count);
@@ -110,7 +118,7 @@ impl SimulatedWal {
                 _ => rng.within(1..=150) as usize,
             };
             let row = self.rows.len();
-            self.rows.push(OutboxRow { commit_lsn, ordinal, topic, key, kind, bytes, lost_in: None });
+            self.rows.push(OutboxRow { commit_lsn, ordinal, topic, key, kind, bytes, lost_in: None, visible_at });
             self.lines[topic][key as usize].rows.push(row);
         }
         self.close(commit_lsn, first);
@@ -138,6 +146,7 @@ impl SimulatedWal {
         for transaction in self.transactions.drain(left..) {
             for row in transaction.rows {
                 self.rows[row].lost_in = Some(epoch);
+                self.rows[row].visible_at.take_if(|at| *at > Instant::now());
             }
         }
         let rows = &self.rows;

@@ -10,6 +10,7 @@
 //!  relay      the relay processes                      killable  a process that can die at any await point
 //!  run        one seed from beginning to end           streaming transactions that are sent before they end
 //!  world      the state that all tasks share           window    the in-flight rows of a session
+//!  failover   lost slots, and when to recover them     visibility  commits that wait for a standby
 //! ```
 //!
 //! `WALPOST_SIM_SEED=7` replays one seed and prints each step. `WALPOST_SIM_SEEDS=100000` sets the number of seeds, and
@@ -18,6 +19,7 @@
 
 mod control;
 mod rng;
+mod failover;
 mod faults;
 mod kafka;
 mod ledger;
@@ -29,6 +31,7 @@ mod relay;
 mod run;
 mod parked;
 mod streaming;
+mod visibility;
 mod walsender;
 mod window;
 mod world;
@@ -87,17 +90,23 @@ fn every_seed_keeps_the_guarantees() {
     let count = number("WALPOST_SIM_SEEDS").unwrap_or(SEEDS);
     let began = Instant::now();
     let failures = Mutex::new(Vec::new());
-    let sum = Mutex::new((0, 0, Duration::ZERO));
+    let sum = Mutex::new((0, 0, 0, Duration::ZERO));
     run_all(from, count, None, |seed, outcome| {
         let mut sum = sum.lock().expect("no thread has failed");
-        *sum = (sum.0 + outcome.rows, sum.1 + outcome.duplicates, sum.2 + outcome.virtual_time);
+        *sum = (
+            sum.0 + outcome.rows,
+            sum.1 + outcome.duplicates,
+            sum.2 + outcome.recoveries,
+            sum.3 + outcome.virtual_time,
+        );
         let mut failures = failures.lock().expect("no thread has failed");
         failures.extend(outcome.violation.map(|text| (seed, text)));
         failures.len() < FAILURES_SHOWN
     });
-    let (rows, duplicates, time) = sum.into_inner().expect("no thread has failed");
+    let (rows, duplicates, recoveries, time) = sum.into_inner().expect("no thread has failed");
     println!(
-        "{count} seeds from {from}: {rows} rows, {duplicates} duplicates, {} hours of virtual time in {} s",
+        "{count} seeds from {from}: {rows} rows, {duplicates} duplicates, {recoveries} recoveries, {} hours of \
+         virtual time in {} s",
         time.as_secs() / 3600,
         began.elapsed().as_secs()
     );

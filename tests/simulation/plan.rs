@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use walpost::config::OnPoison;
+use walpost::config::{AutoRecover, OnPoison, WaitUntilVisible};
 
 use crate::rng::Rng;
 
@@ -26,6 +26,14 @@ pub enum Fault {
     LoseWal,
     /// An operator advances the slot while it is inactive.
     MoveSlot,
+    /// An operator ends the walsender and drops the slot.
+    DropSlot,
+    /// The slot exceeds `max_slot_wal_keep_size`.
+    InvalidateSlot,
+    /// A backup takes the place of the server.
+    RestoreCopy,
+    /// A job deletes the oldest rows of the outbox.
+    DeleteRows,
     /// The publication is changed.
     ChangePublication,
     /// All SQL statements are blocked for a while.
@@ -90,6 +98,33 @@ pub struct FaultRates {
     pub start_fails: u32,
 }
 
+/// The slot that a promoted standby has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PromotedSlot {
+    /// An old copy, which is at or behind the checkpoint.
+    Stale,
+    /// A current copy, which can be ahead of the checkpoint.
+    Synchronized,
+    /// A new slot, which was created after the application had begun to write.
+    Recreated,
+    Missing,
+}
+
+/// The standby of a run, and the settings and faults that concern failovers and recoveries.
+#[derive(Clone, Debug)]
+pub struct FailoverPlan {
+    pub auto_recover: AutoRecover,
+    pub wait_until_visible: WaitUntilVisible,
+    /// Whether commits wait for the standby.
+    pub is_synchronous: bool,
+    pub promoted_slot: PromotedSlot,
+    /// Whether every scan of the table fails, even after the other faults have ended.
+    pub is_table_unreadable: bool,
+    /// The probabilities, in thousandths, of a kill at each step of a recovery, and of a failed snapshot.
+    pub recovery_killed: u32,
+    pub snapshot_fails: u32,
+}
+
 /// The workload, the relay settings and the faults of one simulation run, all derived from its seed.
 #[derive(Clone, Debug)]
 pub struct SeedPlan {
@@ -135,6 +170,7 @@ pub struct SeedPlan {
     /// The interval between two faults, in milliseconds.
     pub between_faults: RangeInclusive<u64>,
     pub rates: FaultRates,
+    pub failover: FailoverPlan,
 }
 
 /// Each fault, with the percentage of plans that include it.
@@ -162,8 +198,19 @@ const FAULTS: [(Fault, u32); 21] = [
     (Fault::LowerLimit, 6),
 ];
 
+/// The additional faults of the plans that lose slots.
+const SLOT_FAULTS: [(Fault, u32); 7] = [
+    (Fault::FailOver, 65),
+    (Fault::InvalidateSlot, 45),
+    (Fault::DropSlot, 25),
+    (Fault::RestoreCopy, 8),
+    (Fault::DeleteRows, 12),
+    (Fault::ChangePublication, 4),
+    (Fault::StopBroker, 8),
+];
+
 impl SeedPlan {
-    pub fn of(rng: &mut Rng) -> SeedPlan {
+    pub fn of(rng: &mut Rng, failover: FailoverPlan) -> SeedPlan {
         let small = rng.percent(70);
         let topics = (0..rng.within(1..=3)).map(|_| rng.within(1..=4) as u32).collect();
         let kafka_delay = match rng.below(10) {
@@ -212,11 +259,40 @@ impl SeedPlan {
             faults,
             between_faults,
             rates: FaultRates::of(rng),
+            failover,
         }
+    }
+
+    /// Adds faults that make the slot unusable, and removes the reasons to park, which the modeled scan cannot do.
+    pub fn lose_slots(&mut self, rng: &mut Rng) {
+        use AutoRecover::{Always, Never, Safe};
+        use PromotedSlot::{Missing, Recreated, Stale, Synchronized};
+        self.failover.auto_recover = *rng.pick(&[Safe, Safe, Safe, Safe, Safe, Always, Always, Never]);
+        self.failover.promoted_slot = *rng.pick(&[Missing, Missing, Recreated, Synchronized, Stale]);
+        self.faults.extend(SLOT_FAULTS.iter().filter(|(_, chance)| rng.percent(*chance)).map(|(fault, _)| *fault));
+        // This leaves time for faults during and after a recovery.
+        self.fault_duration *= 2;
+        self.rates.poison = 0;
+        self.parks_routes = false;
     }
 
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.contains(&fault)
+    }
+}
+
+impl FailoverPlan {
+    pub fn of(rng: &mut Rng) -> FailoverPlan {
+        let explicit = *rng.pick(&[WaitUntilVisible::Always, WaitUntilVisible::Never]);
+        FailoverPlan {
+            auto_recover: AutoRecover::Never,
+            wait_until_visible: if rng.percent(10) { explicit } else { WaitUntilVisible::Auto },
+            is_synchronous: rng.percent(20),
+            promoted_slot: if rng.percent(25) { PromotedSlot::Synchronized } else { PromotedSlot::Stale },
+            is_table_unreadable: rng.percent(5),
+            recovery_killed: *rng.pick(&[0, 0, 50, 200]),
+            snapshot_fails: *rng.pick(&[0, 0, 200, 900]),
+        }
     }
 }
 

@@ -2,28 +2,47 @@
 //! and each checkpoint is checked against the guarantees when it arrives.
 
 use std::collections::BTreeSet;
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::catalog::DatabaseIdentity;
-use walpost::catalog::slot::{SlotFacts, WalStatus};
+use walpost::catalog::history::ResumeFacts;
+use walpost::catalog::history::auto_recovery::RecoveryNote;
+use walpost::catalog::slot::{SlotFacts, SlotFlags, WalStatus};
 use walpost::status;
 use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, LastHolderState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
+use crate::kafka::bootstrap::CLUSTER;
 use crate::log::BEGINNING;
+use crate::relay::NAME;
 use crate::world::WorldState;
 
 const SYSTEM: &str = "7300000000000000001";
-pub const SLOT: &str = "walpost";
+const SLOT: &str = "walpost";
 /// If the checkpoint cannot be written for this long, the relay may confirm without it so that WAL is not retained.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
 /// The amount of WAL that one checkpoint commit writes.
 const CHECKPOINT_BYTES: u64 = 200;
 
+/// Whether the slot exists and can be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotCondition {
+    Usable,
+    Invalidated,
+    Missing,
+}
+
 /// The simulated Postgres server, with its replication slot and walpost's checkpoint table.
 pub struct SimulatedPostgres {
     pub timeline: u32,
+    pub restarts: u32,
+    /// The backend that is running a recovery.
+    pub recovery_lock: Weak<u32>,
+    pub slot: SlotCondition,
+    /// Whether the slot was synchronized from an earlier primary.
+    pub is_synced: bool,
     pub confirmed: Lsn,
     /// The value of `confirmed` that survives a crash.
     pub on_disk: Lsn,
@@ -31,8 +50,9 @@ pub struct SimulatedPostgres {
     pub holder: Option<u64>,
     pub connections: u64,
     pub record: Option<Checkpoint>,
-    /// The checkpoint before each change, with the end of the WAL at that time.
-    past: Vec<(Lsn, Option<Checkpoint>)>,
+    pub note: Option<RecoveryNote>,
+    /// The checkpoint and its note before each change, with the end of the WAL at that time.
+    past: Vec<(Lsn, Option<Checkpoint>, Option<RecoveryNote>)>,
     pub fingerprint: u32,
     /// The highest position that was sent to any session.
     pub highest_sent: Lsn,
@@ -47,7 +67,7 @@ pub struct SimulatedPostgres {
     /// The relays that have not inspected the server since it lost WAL. Nothing is written until they have, because
     /// they could not distinguish new WAL from the lost WAL.
     pub unaware: BTreeSet<u32>,
-    /// Whether an operator has advanced the slot.
+    /// Whether another program has advanced or recreated the slot.
     pub moved: bool,
     began: Instant,
 }
@@ -56,11 +76,16 @@ impl SimulatedPostgres {
     pub fn new(now: Instant) -> SimulatedPostgres {
         SimulatedPostgres {
             timeline: 1,
+            restarts: 0,
+            recovery_lock: Weak::new(),
+            slot: SlotCondition::Usable,
+            is_synced: false,
             confirmed: BEGINNING,
             on_disk: BEGINNING,
             holder: None,
             connections: 0,
             record: None,
+            note: None,
             past: Vec::new(),
             fingerprint: 1,
             highest_sent: BEGINNING,
@@ -74,7 +99,7 @@ impl SimulatedPostgres {
         }
     }
 
-    fn fingerprint(&self) -> String {
+    pub fn fingerprint(&self) -> String {
         format!("version {}", self.fingerprint)
     }
 
@@ -87,10 +112,18 @@ impl SimulatedPostgres {
         self.moved || self.unrecorded >= slot_at
     }
 
-    /// Replaces the checkpoint and keeps its previous version.
-    fn write(&mut self, end: Lsn, record: Checkpoint) {
-        let before = self.record.replace(record);
-        self.past.push((end, before));
+    pub fn next_epoch(&self) -> i64 {
+        (1_750_000_000 + self.began.elapsed().as_secs()).max(self.epoch() + 1).cast_signed()
+    }
+
+    pub fn place_slot(&mut self, at: Lsn) {
+        self.confirmed = at;
+        self.on_disk = at;
+    }
+
+    pub fn end_connections(&mut self) {
+        self.restarts += 1;
+        self.recovery_lock = Weak::new();
     }
 }
 
@@ -98,9 +131,28 @@ impl SimulatedPostgres {
 /// checkpoint and the publication's fingerprint.
 pub struct FactsReadAtSessionStart {
     pub identity: DatabaseIdentity,
-    pub slot: SlotFacts,
+    pub slot: Option<SlotFacts>,
     pub record: Option<Checkpoint>,
     pub fingerprint: String,
+}
+
+impl FactsReadAtSessionStart {
+    pub fn is_slot_held(&self) -> bool {
+        self.slot.as_ref().is_some_and(|slot| slot.active)
+    }
+
+    pub fn resume_facts(&self) -> ResumeFacts<'_> {
+        ResumeFacts {
+            relay: NAME,
+            slot_name: SLOT,
+            slot: self.slot.as_ref(),
+            record: self.record.as_ref(),
+            identity: &self.identity,
+            memory: None,
+            fingerprint: Some(&self.fingerprint),
+            kafka_cluster_id: Some(CLUSTER),
+        }
+    }
 }
 
 impl WorldState {
@@ -117,16 +169,21 @@ impl WorldState {
 
     pub fn look(&mut self, number: u32) -> FactsReadAtSessionStart {
         self.postgres.unaware.remove(&number);
+        self.facts()
+    }
+
+    pub fn facts(&self) -> FactsReadAtSessionStart {
         let postgres = &self.postgres;
         FactsReadAtSessionStart {
             identity: self.identity(),
-            slot: self.slot(),
+            slot: (postgres.slot != SlotCondition::Missing).then(|| self.slot()),
             record: postgres.record.clone(),
             fingerprint: postgres.fingerprint(),
         }
     }
 
     pub fn slot(&self) -> SlotFacts {
+        let is_usable = self.postgres.slot == SlotCondition::Usable;
         SlotFacts {
             name: SLOT.to_owned(),
             plugin: Some("pgoutput".to_owned()),
@@ -134,35 +191,34 @@ impl WorldState {
             active: self.postgres.holder.is_some(),
             restart_lsn: Some(self.restart_lsn()),
             confirmed_flush_lsn: Some(self.postgres.confirmed),
-            wal_status: Some(WalStatus::Reserved),
+            wal_status: Some(if is_usable { WalStatus::Reserved } else { WalStatus::Lost }),
+            flags: SlotFlags { synced: self.postgres.is_synced, ..SlotFlags::default() },
             current_lsn: Some(self.log.end),
             ..SlotFacts::default()
         }
     }
 
-    /// Begins a new epoch at the slot's position. Returns `None` if `replaces` does not match the current checkpoint.
-    pub fn begin_epoch(
-        &mut self,
-        relay: &str,
-        cluster: Option<&str>,
-        replaces: ReplaceableCheckpoint,
-    ) -> Option<Checkpoint> {
+    /// Begins a new epoch at the slot's position or at `from`, whichever is later. Returns `None` if the checkpoint
+    /// cannot be replaced.
+    pub fn begin_epoch(&mut self, from: Lsn, replaces: ReplaceableCheckpoint) -> Option<Checkpoint> {
         let before = self.postgres.record.as_ref();
-        if !replaces.allows(before.map(|before| before.epoch)) {
+        if !replaces.allows(before.map(|before| before.epoch))
+            || before.is_some_and(|before| before.state == LastHolderState::Recovering)
+            || self.postgres.slot == SlotCondition::Missing
+        {
             return None;
         }
-        let clock = 1_750_000_000 + self.postgres.began.elapsed().as_secs().cast_signed();
         let record = Checkpoint {
             slot_name: SLOT.to_owned(),
-            relay_name: relay.to_owned(),
+            relay_name: NAME.to_owned(),
             system_identifier: SYSTEM.to_owned(),
             timeline: self.postgres.timeline,
             database_oid: 5,
             table_oid: 16_400,
-            kafka_cluster_id: cluster.map(str::to_owned),
+            kafka_cluster_id: Some(CLUSTER.to_owned()),
             fingerprint: self.postgres.fingerprint().into(),
-            epoch: before.map_or(clock, |before| clock.max(before.epoch + 1)),
-            confirmed_lsn: self.postgres.confirmed,
+            epoch: self.postgres.next_epoch(),
+            confirmed_lsn: self.postgres.confirmed.max(from),
             horizon: None,
             pending: None,
             state: LastHolderState::Streaming,
@@ -170,17 +226,19 @@ impl WorldState {
             was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
         };
+        if let Some(survivor) = before.filter(|before| before.timeline != record.timeline) {
+            self.ledger.close(&self.log, survivor.confirmed_lsn, record.epoch.unsigned_abs());
+        }
         self.note(|| format!("checkpoint: epoch {} begins at {}", record.epoch, record.confirmed_lsn));
-        self.postgres.write(self.log.end, record.clone());
-        self.append_checkpoint_wal();
+        self.write_checkpoint(record.clone());
         Some(record)
     }
 
-    /// Registers a relay as the checkpoint's holder, or removes it.
-    pub fn sign(&mut self, epoch: i64, holder: &str, on: bool) {
-        let Some(record) = self.postgres.record.clone().filter(|record| record.epoch == epoch) else { return };
-        if !on && record.holder != Some(holder.to_owned().into()) {
-            return;
+    /// Registers a relay as the checkpoint's holder, or removes it. Returns `None` if nothing was changed.
+    pub fn sign(&mut self, epoch: i64, holder: &str, on: bool) -> Option<()> {
+        let record = self.postgres.record.clone().filter(|record| record.epoch == epoch)?;
+        if record.state == LastHolderState::Recovering || !on && record.holder != Some(holder.to_owned().into()) {
+            return None;
         }
         self.note(|| format!("checkpoint: {holder} signs {}", if on { "on" } else { "off" }));
         let process = holder.rsplit(' ').next().and_then(|number| number.parse().ok());
@@ -195,15 +253,15 @@ impl WorldState {
             true => (LastHolderState::Streaming, Some(holder.to_owned().into())),
             false => (LastHolderState::SignedOff, None),
         };
-        self.postgres.write(self.log.end, Checkpoint { state, holder, ..record });
-        self.append_checkpoint_wal();
+        self.write_checkpoint(Checkpoint { state, holder, ..record });
+        Some(())
     }
 
     /// Writes a position to the checkpoint, as the real statement does.
     pub fn record(&mut self, lsn: Lsn, epoch: i64) -> CheckpointOutcome {
         let Some(record) = self.postgres.record.clone() else { return CheckpointOutcome::Gone };
         let now = self.postgres.fingerprint();
-        if record.epoch != epoch {
+        if record.epoch != epoch || record.state == LastHolderState::Recovering {
             return CheckpointOutcome::Superseded { epoch: record.epoch, state: record.state.as_str().to_owned() };
         }
         if record.fingerprint != now {
@@ -215,12 +273,21 @@ impl WorldState {
         self.note(|| format!("checkpoint: {lsn}"));
         self.check_confirmed(lsn, "recorded");
         self.postgres.asked_at = None;
-        self.postgres.write(self.log.end, Checkpoint { confirmed_lsn: lsn, ..record });
-        self.append_checkpoint_wal();
+        self.write_checkpoint(Checkpoint { confirmed_lsn: lsn, ..record });
         CheckpointOutcome::Done
     }
 
-    fn append_checkpoint_wal(&mut self) {
+    pub fn write_note(&mut self, note: RecoveryNote) {
+        let Some(record) = self.postgres.record.clone() else { return };
+        self.note(|| format!("checkpoint: {note:?}"));
+        self.write_checkpoint(record);
+        self.postgres.note = Some(note);
+    }
+
+    /// Replaces the checkpoint and keeps its previous version.
+    pub fn write_checkpoint(&mut self, record: Checkpoint) {
+        let postgres = &mut self.postgres;
+        postgres.past.push((self.log.end, postgres.record.replace(record), postgres.note.clone()));
         if !self.is_log_held() {
             self.log.grow(CHECKPOINT_BYTES);
         }
@@ -239,6 +306,7 @@ impl WorldState {
         self.check_confirmed(flush, "confirmed");
         let late = self.postgres.asked_at.is_some_and(|at| at.elapsed() > CHECKPOINT_WITHIN);
         if late {
+            self.incidents.looks_deliberate = true;
             self.postgres.unrecorded = self.postgres.unrecorded.max(flush);
         }
         let recorded = self.postgres.record.as_ref().map_or(Lsn::INVALID, |record| record.confirmed_lsn);
@@ -279,20 +347,24 @@ impl WorldState {
         self.log.lose(end, epoch);
         self.revert_parked_table(end);
         self.ledger.lose();
+        self.incidents.has_accident = true;
+        self.incidents.recoveries_in_a_row = 0;
         let postgres = &mut self.postgres;
         postgres.timeline += u32::from(new_timeline);
         let was_recorded = postgres.record.as_ref().map_or(Lsn::INVALID, |record| record.confirmed_lsn);
         let mut most = postgres.on_disk.min(end);
-        while let Some((_, before)) = postgres.past.pop_if(|(written_at, _)| *written_at >= end) {
+        while let Some((_, before, note)) = postgres.past.pop_if(|(written_at, ..)| *written_at >= end) {
             if let (Some(first), None) = (&postgres.record, &before) {
                 // Nothing was confirmed before the first checkpoint, so the slot is where that began.
                 most = most.min(first.confirmed_lsn);
+                postgres.slot = SlotCondition::Usable;
+                self.incidents.copy = None;
             }
             postgres.record = before;
+            postgres.note = note;
         }
         let recorded = postgres.record.as_ref().map_or(most, |record| record.confirmed_lsn);
-        postgres.confirmed = most.min(recorded);
-        postgres.on_disk = postgres.confirmed;
+        postgres.place_slot(most.min(recorded));
         postgres.highest_sent = postgres.highest_sent.min(end);
         // A surviving relay remembers a checkpoint that the server has lost.
         postgres.unrecorded = postgres.unrecorded.max(was_recorded).min(end);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use walpost::catalog::history::{ResumeFacts, ResumeVerdict};
+use walpost::catalog::history::ResumeVerdict;
 use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
@@ -22,16 +22,18 @@ use walpost::status::{State as RelayState, Telemetry};
 use walpost::store::checkpoint::{LastHolderState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
-use crate::control::{self, statement};
+use crate::control::{self, SqlConnection};
 use crate::kafka::client::SimulatedKafkaClient;
 use crate::killable::KillSwitch;
-use crate::postgres::{FactsReadAtSessionStart, SLOT};
+use crate::postgres::{FactsReadAtSessionStart, SlotCondition};
 use crate::streaming;
 use crate::walsender::{self, WalsenderFaultHandle};
 use crate::window::InFlightRowsSeenByKafka;
 use crate::world::{PostgresStatus, SharedWorld};
 
-const NAME: &str = "orders";
+mod recovery;
+
+pub const NAME: &str = "orders";
 /// These values match those of the real relay.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
@@ -143,6 +145,8 @@ fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Config {
     config.on_poison = on_poison;
     config.on_route_error = if plan.parks_routes { OnRouteError::Park } else { OnRouteError::Wait };
     config.parked.max_rows = plan.parked_most;
+    config.auto_recover = plan.failover.auto_recover;
+    config.postgres.wait_until_visible = plan.failover.wait_until_visible;
     config.read_back = plan.read_back;
     config.on_null_payload = OnNullPayload::Skip;
     config.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
@@ -163,12 +167,13 @@ struct RelayProcess {
     pause: Duration,
 }
 
-/// Why a relay cannot start a session now: another relay holds the slot, an operator must decide, or a transient error
-/// occurred.
+/// Why a relay cannot start a session now.
 enum StartBlocked {
     Standby,
     /// An operator must make a decision.
     DecisionRequired(RelayState),
+    /// The slot needs a recovery. The relay reports this state if it does not recover by itself.
+    UnusableSlot(RelayState),
     Transient,
 }
 
@@ -209,6 +214,11 @@ impl RelayProcess {
                     self.telemetry.set_state(state, "an operator must decide", "decide");
                     BLOCKED_EVERY
                 }
+                Err(StartBlocked::UnusableSlot(state)) => tokio::select! {
+                    biased;
+                    () = shutdown.asked() => return None,
+                    pause = self.recover(state) => pause,
+                },
                 Err(StartBlocked::Transient) => self.next_pause(),
             };
             if !self.rest(pause).await {
@@ -318,15 +328,19 @@ impl RelayProcess {
     /// the server again, and only then changes the checkpoint. The evaluation and the resume state are the real ones.
     async fn start(&mut self) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.maybe_fail()?;
-        let inspection = self.look().await?;
-        let verdict = self.judge(&inspection);
+        let sql = &SqlConnection::open(&self.world);
+        let inspection = self.look(sql).await?;
+        let verdict = self.resume_state.judge(inspection.resume_facts());
         let from = self.accept(&verdict, &inspection)?;
-        if inspection.slot.active {
+        if inspection.is_slot_held() {
             return Err(StartBlocked::Standby);
         }
         let pause = self.world.lock().rng.delay(0..=30);
         self.world.pass(pause).await;
-        if *self.world.server.borrow() != PostgresStatus::Up {
+        // The walsender treats its start as a confirmation, so a slot that has moved is rejected before that.
+        let seen_at = inspection.slot.and_then(|slot| slot.confirmed_flush_lsn);
+        let has_moved = Some(self.world.lock().postgres.confirmed) > seen_at.max(Some(from));
+        if !sql.is_open() || has_moved || self.world.lock().postgres.slot != SlotCondition::Usable {
             return Err(StartBlocked::Transient);
         }
         if self.world.lock().postgres.holder.is_some() {
@@ -334,18 +348,21 @@ impl RelayProcess {
         }
         let protocol = self.resume_state.protocol(&self.config);
         let socket = walsender::start(&self.world, self.number, from, protocol == PgoutputMode::Streaming);
-        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from, protocol)).await.unwrap_or(Err(StartBlocked::Transient))
+        timeout(TAKE_OVER_WITHIN, self.take_over(sql, socket, from, protocol))
+            .await
+            .unwrap_or(Err(StartBlocked::Transient))
     }
 
     async fn take_over(
         &mut self,
+        sql: &SqlConnection,
         socket: DuplexStream,
         from: Lsn,
         protocol: PgoutputMode,
     ) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.maybe_fail()?;
-        let again = self.look().await?;
-        let verdict = self.judge(&again);
+        let again = self.look(sql).await?;
+        let verdict = self.resume_state.judge(again.resume_facts());
         if self.accept(&verdict, &again)? != from {
             return Err(StartBlocked::Transient);
         }
@@ -354,7 +371,7 @@ impl RelayProcess {
             (Some(record), true) => (record.epoch, self.resume_state.confirmed(record.confirmed_lsn)),
             _ => {
                 let replaces = ReplaceableCheckpoint::seen(again.record.as_ref());
-                let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
+                let begun = sql.run(move |state| state.begin_epoch(from, replaces)).await;
                 let begun = begun.flatten().ok_or(StartBlocked::Transient)?;
                 self.maybe_fail()?;
                 (begun.epoch, begun.confirmed_lsn)
@@ -372,11 +389,10 @@ impl RelayProcess {
         }
         self.maybe_fail()?;
         let signing = holder.clone();
-        statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Transient)?;
+        sql.run(move |state| state.sign(epoch, &signing, true)).await.flatten().ok_or(StartBlocked::Transient)?;
         self.maybe_fail()?;
         let config = self.config.clone();
-        let queues =
-            statement(&self.world, move |state| state.parked.queues(&config)).await.ok_or(StartBlocked::Transient)?;
+        let queues = sql.run(move |state| state.parked.queues(&config)).await.ok_or(StartBlocked::Transient)?;
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
@@ -389,8 +405,10 @@ impl RelayProcess {
         state.postgres.awaited_decision = None;
         state.kafka.tails[self.number as usize].begin();
         state.note(|| format!("relay {}: session {session} in epoch {epoch} resumes after {confirmed}", self.number));
+        let has_synchronous_standbys = state.plan.failover.is_synchronous;
         drop(state);
         Ok(SessionStart {
+            has_synchronous_standbys,
             topic_gate: None,
             protocol,
             stream: Stream::new(socket, bytes::BytesMut::new()),
@@ -420,35 +438,27 @@ impl RelayProcess {
         Ok(())
     }
 
-    async fn look(&self) -> Result<FactsReadAtSessionStart, StartBlocked> {
+    async fn look(&self, sql: &SqlConnection) -> Result<FactsReadAtSessionStart, StartBlocked> {
         let number = self.number;
-        statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Transient)
-    }
-
-    fn judge(&mut self, inspection: &FactsReadAtSessionStart) -> ResumeVerdict {
-        self.resume_state.judge(ResumeFacts {
-            relay: NAME,
-            slot_name: SLOT,
-            slot: Some(&inspection.slot),
-            record: inspection.record.as_ref(),
-            identity: &inspection.identity,
-            memory: None,
-            fingerprint: Some(&inspection.fingerprint),
-            kafka_cluster_id: Some("kafka"),
-        })
+        sql.run(move |state| state.look(number)).await.ok_or(StartBlocked::Transient)
     }
 
     fn accept(&self, verdict: &ResumeVerdict, inspection: &FactsReadAtSessionStart) -> Result<Lsn, StartBlocked> {
         let mut state = self.world.lock();
         match verdict {
-            ResumeVerdict::Resume { start_lsn } => Ok(*start_lsn),
-            ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => Ok(Lsn::INVALID),
+            ResumeVerdict::Resume { start_lsn } | ResumeVerdict::NewEpoch { start_lsn, .. } => Ok(*start_lsn),
+            ResumeVerdict::FirstUse { .. } => Ok(Lsn::INVALID),
             ResumeVerdict::Gap { slot_at, .. } => {
                 if !state.postgres.may_be_a_gap(*slot_at) {
                     state.violated(format!("relay {} reports a gap that does not exist: {verdict:?}", self.number));
                 }
-                state.postgres.awaited_decision = Some(RelayState::Gap);
-                Err(StartBlocked::DecisionRequired(RelayState::Gap))
+                Err(StartBlocked::UnusableSlot(RelayState::Gap))
+            }
+            ResumeVerdict::Lost(_) if inspection.slot.as_ref().is_none_or(|slot| slot.lost().is_some()) => {
+                Err(StartBlocked::UnusableSlot(RelayState::Lost))
+            }
+            ResumeVerdict::Recovering(_) if state.incidents.recoveries > 0 => {
+                Err(StartBlocked::UnusableSlot(RelayState::Lost))
             }
             ResumeVerdict::PublicationChanged { .. } => {
                 state.postgres.awaited_decision = Some(RelayState::PublicationChanged);

@@ -17,6 +17,7 @@ use crate::faults;
 use crate::kafka;
 use crate::killable::{KillSwitch, Killable};
 use crate::parked;
+use crate::postgres::SlotCondition;
 use crate::relay;
 use crate::world::{PostgresStatus, SharedWorld, SimulatedEnvironment, TraceMode, WorldState};
 
@@ -36,6 +37,7 @@ pub struct SeedOutcome {
     pub violation: Option<String>,
     pub rows: usize,
     pub duplicates: u64,
+    pub recoveries: u32,
     pub virtual_time: Duration,
     /// This is empty unless the trace mode is [`TraceMode::Keep`].
     pub trace: Vec<String>,
@@ -60,6 +62,7 @@ pub fn run(seed: u64, bug: Option<Bug>, trace: TraceMode) -> SeedOutcome {
             violation: state.violation.take(),
             rows: state.log.rows.len(),
             duplicates: state.ledger.duplicates,
+            recoveries: state.incidents.recoveries,
             virtual_time: began.elapsed(),
             trace: match std::mem::replace(&mut state.trace, TraceMode::Off) {
                 TraceMode::Keep(lines) => lines,
@@ -275,18 +278,16 @@ impl WorldState {
     /// Returns whether every row is delivered and confirmed and a relay reports that, or a relay reports the decision
     /// that it waits for.
     fn has_converged(&mut self) -> bool {
-        if let Some(awaited_decision) = self.postgres.awaited_decision {
-            return self
-                .relays
-                .iter()
-                .filter(|relay| relay.alive)
-                .any(|relay| relay.telemetry.status().state == awaited_decision);
+        if let Some(awaited) = self.postgres.awaited_decision
+            && self.relays.iter().any(|relay| relay.alive && relay.telemetry.status().state == awaited)
+        {
+            return true;
         }
         let stands = self.is_stopped_at_poison();
         let expected = if stands { RelayState::Stopped } else { RelayState::Streaming };
         let Some(relay) = self.relays.iter().find(|relay| relay.alive && relay.streams) else { return false };
         let status = relay.telemetry.status();
-        if status.state != expected {
+        if status.state != expected || self.postgres.slot != SlotCondition::Usable {
             return false;
         }
         if stands {

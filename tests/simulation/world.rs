@@ -8,11 +8,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 use walpost::config::OnPoison;
 
+use crate::failover::Incidents;
 use crate::kafka::SimulatedKafka;
 use crate::ledger::DeliveryLedger;
 use crate::log::SimulatedWal;
 use crate::parked::ParkedTable;
-use crate::plan::SeedPlan;
+use crate::plan::{FailoverPlan, SeedPlan};
 use crate::postgres::SimulatedPostgres;
 use crate::relay::ObservedRelay;
 use crate::rng::Rng;
@@ -57,6 +58,7 @@ pub struct WorldState {
     pub log: SimulatedWal,
     pub ledger: DeliveryLedger,
     pub postgres: SimulatedPostgres,
+    pub incidents: Incidents,
     pub parked: ParkedTable,
     pub kafka: SimulatedKafka,
     pub relays: Vec<ObservedRelay>,
@@ -83,17 +85,25 @@ impl SimulatedEnvironment {
     pub fn new(seed: u64, trace: TraceMode) -> SharedWorld {
         let mut rng = Rng::of(seed);
         let mut topic_rng = Rng::of(!seed);
-        let plan = SeedPlan::of(&mut rng);
+        let mut failover_rng = Rng::of(seed.rotate_left(32) ^ 2);
+        let mut plan = SeedPlan::of(&mut rng, FailoverPlan::of(&mut failover_rng));
+        let streaming = StreamingPlan::of(seed);
+        // The seeds with streaming enable logical messages, which rule out an automatic recovery.
+        let loses_slots = streaming.is_none() && failover_rng.percent(30);
+        if loses_slots {
+            plan.lose_slots(&mut failover_rng);
+        }
         let now = Instant::now();
         let state = WorldState {
             log: SimulatedWal::new(&plan),
             ledger: DeliveryLedger::new(plan.on_poison),
             postgres: SimulatedPostgres::new(now),
+            incidents: Incidents::default(),
             parked: ParkedTable::default(),
             kafka: SimulatedKafka::new(&plan, now),
             relays: Vec::new(),
             // Only parked rows can wait for a corrected configuration.
-            names_topics: plan.on_poison != OnPoison::Park || !topic_rng.percent(15),
+            names_topics: loses_slots || plan.on_poison != OnPoison::Park || !topic_rng.percent(15),
             topic_rng,
             bootstrap_rng: Rng::of(seed.rotate_left(32) ^ 1),
             has_unreliable_bootstrap: seed.is_multiple_of(5),
@@ -101,7 +111,7 @@ impl SimulatedEnvironment {
             violation: None,
             trace,
             backlog: seed.is_multiple_of(2),
-            streaming: StreamingPlan::of(seed),
+            streaming,
             began: now,
             plan,
             rng,

@@ -145,8 +145,9 @@ impl WorldState {
         let partition = request.partition;
         let Some(part) = self.kafka.producers[number].parts.get_mut(&(topic, partition)) else { return };
         if request.first > part.next_ack {
-            // An earlier batch was rejected, so both are sent again with a new epoch.
+            // An earlier batch was rejected, so both are sent again with a new epoch, after the usual backoff.
             part.next_err = next;
+            part.not_before = Some(Instant::now() + RETRY_AFTER);
             self.put_back(number, topic, partition, request.messages, false);
             self.kafka.producers[number].bumping = true;
             return;

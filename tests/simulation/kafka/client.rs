@@ -143,6 +143,7 @@ impl WorldState {
             return Err(Code::UnknownPartition);
         }
         let Some((row, token)) = self.check_record(process, topic, record) else { return Ok(()) };
+        self.check_visible(process, row);
         self.note(|| {
             format!("relay {process}: row {row}, ticket {ticket}, to {topic}-{partition} of producer {number}")
         });
