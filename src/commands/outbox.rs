@@ -4,14 +4,14 @@ use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
 use crate::config::{Config, OnPoison};
 use crate::names::TableName;
-use crate::postgres::SqlSession;
+use crate::postgres::{Client, SqlSession};
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
-pub(super) async fn find_table(session: &SqlSession, config: &Config) -> CommandResult<TableFacts> {
+pub(super) async fn find_table(session: &Client, config: &Config) -> CommandResult<TableFacts> {
     let name = TableName::parse(&config.postgres.table)?;
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }

@@ -12,15 +12,16 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::plan::RecoveryPlan;
+use super::rows::changing_columns;
 use super::{RECOVER, RecoverArgs, Recovery};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
-use crate::catalog::{self, Inspection};
+use crate::catalog::{Inspection, columns};
+use crate::commands::outbox::find_table;
 use crate::commands::slot_admin::{inspect, require_primary};
 use crate::commands::{CommandError, CommandResult, Console, connect, exit};
 use crate::config::{AutoRecover, Config};
 use crate::kafka::KafkaSink;
-use crate::names::TableName;
 use crate::postgres::{Client, Connector, query};
 use crate::relay::recovery::{RecoveryHook, RecoveryOutcome};
 use crate::status::{ConnectionStatus, State, Target, Telemetry};
@@ -144,8 +145,7 @@ async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<
         return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
     }
     for config in &config.tables() {
-        let name = TableName::parse(&config.postgres.table)?;
-        let watch = LastRowWatch::new(config, catalog::usable(&name, &catalog::table(client, &name).await?)?);
+        let watch = LastRowWatch::new(config, &find_table(client, config).await?);
         if let Some(reason) = watch.missing_rows(client).await? {
             return Ok(Some(reason));
         }
@@ -160,6 +160,16 @@ pub async fn obstacle(client: &Client, connector: &Connector, config: &Config) -
     }
     if !notes::is_available(client).await? {
         return Ok(Some("the owner of the schema walpost has not run `walpost setup` with this release".to_owned()));
+    }
+    for config in config.tables().iter().filter(|config| !config.route.row_filter.is_empty()) {
+        let table = &find_table(client, config).await?;
+        let changing = changing_columns(&config.route.row_filter, config, table, &columns::mapping(config, table)?);
+        if let Some(column) = changing.first() {
+            let name = table.sql();
+            return Ok(Some(format!(
+                "rows of {name} that the row filter excludes may have matched it before an UPDATE of {column}"
+            )));
+        }
     }
     let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
     match note {

@@ -143,9 +143,7 @@ impl Recovery<'_> {
             return Ok(filter.map(str::to_owned));
         };
         let table = &outbox.table;
-        let constant = row_moves::used_columns(config, &outbox.mapping);
-        let mut changing = RowFilter::columns_in(&own, table);
-        changing.retain(|column| !constant.contains(column));
+        let changing = changing_columns(&own, config, table, &outbox.mapping);
         if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRowsPolicy::Skip) {
             return Ok(filter.map(str::to_owned));
         }
@@ -175,6 +173,17 @@ impl Recovery<'_> {
             ),
         ))
     }
+}
+
+/// Returns the columns of a row filter that are not part of the event, and may therefore be updated.
+pub(super) fn changing_columns<'a>(
+    filter: &str,
+    config: &Config,
+    table: &'a TableFacts,
+    mapping: &Mapping,
+) -> Vec<&'a str> {
+    let constant = row_moves::used_columns(config, mapping);
+    RowFilter::columns_in(filter, table).into_iter().filter(|column| !constant.contains(column)).collect()
 }
 
 /// Returns the publication, and fails unless it will include the rows that commit after the new slot is created.
