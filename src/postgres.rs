@@ -129,7 +129,7 @@ impl Connector {
     }
 
     /// Returns a digest of the current hosts, ports and database. The order of the hosts does not affect it.
-    pub fn address_digest(&self) -> Result<String, ConnectError> {
+    pub fn address_digest(&self) -> Result<String, ConnectionStringError> {
         let mut address = self.address()?;
         address.servers.sort_by_key(Server::to_string);
         let pinned: String = address.servers.iter().filter_map(|it| Some(format!(" {}", it.hostaddr?))).collect();

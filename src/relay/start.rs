@@ -19,7 +19,7 @@ use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::postgres::{ConnectError, Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::{
@@ -410,6 +410,7 @@ impl SessionStarter {
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
         let config = self.config.clone();
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
+        let address = self.connector.address_digest().map_err(ConnectError::from)?;
         let topics = TopicNoteWriter::new(&config, self.telemetry.clone());
         let context = ControlContext {
             config,
@@ -421,7 +422,7 @@ impl SessionStarter {
             tables: watch,
             connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
-            notes: RecoveryNoteWriter::new(&self.config, &plan.tables, self.connector.address_digest()?, topics),
+            notes: RecoveryNoteWriter::new(&self.config, &plan.tables, address, topics),
         };
         // These rows may belong to a history that this server does not have.
         self.receipts.take_last_rows();
