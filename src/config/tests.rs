@@ -475,7 +475,9 @@ fn show_prints_loadable_toml_with_sources() {
     assert!(shown.lines().any(|line| line.starts_with("slot = \"walpost\"") && line.ends_with("# default")));
     assert!(shown.contains("# preset is not set: walpost detects the layout"));
     let again = from_file(&shown).unwrap_or_else(|errors| panic!("{errors}\n{shown}"));
-    assert_eq!(everything(&again.config), everything(&loaded.config));
+    // The file also spells out the defaults, so it differs in which settings were given.
+    let values = |config: &Config| everything(&Config { record_settings: Default::default(), ..config.clone() });
+    assert_eq!(values(&again.config), values(&loaded.config));
     let json = show::json(&loaded);
     assert_eq!(json["window.bytes"]["value"], "64MB");
     assert_eq!(json["window.messages"], serde_json::json!({ "value": 50000, "source": "default" }));

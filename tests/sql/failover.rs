@@ -15,7 +15,7 @@ async fn setup_enables_failover_on_an_existing_slot_if_the_server_supports_it() 
     if database.version < slot::FAILOVER_SLOTS {
         let refused = database.setup_fails(options).await;
         assert!(refused.exit_code() == 78, "{refused:?}");
-        assert!(refused.to_string().contains("walpost recover"), "{refused}");
+        assert!(refused.to_string().contains("walpost doctor"), "{refused}");
         return database.clean_up().await;
     }
     let connector = Connector::new(&database.settings().postgres).unwrap();

@@ -18,6 +18,8 @@ const SOURCES: &str = "give walpost an IAM role (through a web identity, its con
                        AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 /// It is constant, because MSK refuses a new login on an open connection if the session name has changed.
 const SESSION_NAME: &str = "walpost";
+/// The default for the role of a profile. A trust policy may require this name, so it must not change.
+const PROFILE_SESSION_NAME: &str = "reqsign";
 /// The most profiles that `source_profile` may link. The limit also ends a cycle.
 const DEPTH_MAX: usize = 16;
 
@@ -132,7 +134,7 @@ impl Chain {
         let source = for_signing(source);
         let signer = sts::signer(self.client.context(), &self.region, source.clone());
         let mut provider = AssumeRoleCredentialProvider::new(role.to_owned(), signer)
-            .with_role_session_name(profile.get("role_session_name").unwrap_or(SESSION_NAME).to_owned())
+            .with_role_session_name(profile.get("role_session_name").unwrap_or(PROFILE_SESSION_NAME).to_owned())
             .with_region(self.region.clone())
             .with_regional_sts_endpoint();
         if let Some(id) = profile.get("external_id") {

@@ -32,6 +32,11 @@ fn the_slot_is_never_ahead_of_the_checkpoint() {
 /// remedy, and reads nothing.
 #[track_caller]
 fn assert_needs_operator(fixture: &OutboxFixture, relay: &Walpost, state: &str) {
+    assert_needs_operator_with(&fixture.walpost("run --until-caught-up"), relay, state);
+}
+
+#[track_caller]
+fn assert_needs_operator_with(one_shot: &WalpostCommand, relay: &Walpost, state: &str) {
     relay.wait_state(state, seconds(30));
     let (ready, sentence) = relay.readyz();
     assert!(!ready && sentence.len() > 20, "/readyz says {sentence:?}");
@@ -41,7 +46,7 @@ fn assert_needs_operator(fixture: &OutboxFixture, relay: &Walpost, state: &str) 
     }
     assert!(status["remedy"].as_str().is_some_and(|remedy| remedy.contains("walpost ")), "{status}");
     assert!(relay.is_running(), "it must stay up, or its state cannot be seen");
-    let one_shot = fixture.walpost("run --until-caught-up").output(seconds(60));
+    let one_shot = one_shot.output(seconds(60));
     assert_eq!(one_shot.code, 100, "a person must decide: {}", one_shot.stderr);
 }
 
@@ -105,8 +110,9 @@ fn a_slot_that_outgrew_its_limit_is_lost() {
         sql.value(&format!("select wal_status from pg_replication_slots where slot_name = '{}'", fixture.name))
             == "lost"
     });
-    let relay = fixture.walpost("run").env("WALPOST_AUTO_RECOVER", "never").spawn();
-    assert_needs_operator(&fixture, &relay, "lost");
+    let run = || fixture.walpost("run").env("WALPOST_AUTO_RECOVER", "never");
+    let relay = run().spawn();
+    assert_needs_operator_with(&run().arg("--until-caught-up"), &relay, "lost");
     relay.stop();
     accept_gap_and_continue(&fixture, kafka);
 }

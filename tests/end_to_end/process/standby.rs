@@ -52,7 +52,7 @@ fn a_relay_does_not_act_as_a_synchronous_standby() {
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let mut standby = postgres.copy(true, &["cluster_name = 'second'"]);
     standby.stop(ShutdownMode::Fast, seconds(30));
-    let relay = fixture.walpost("run").spawn();
+    let relay = fixture.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "false").spawn();
     relay.wait_streaming();
     standby.start();
     let sql = fixture.sql();
@@ -71,7 +71,7 @@ fn a_relay_does_not_act_as_a_synchronous_standby() {
     fixture.wait_slot_follows(seconds(20));
     relay.wait_log("synchronous_standby_names = '*'", seconds(10));
 
-    // Without the standby a commit waits, though Kafka has its row.
+    // Without the standby a commit waits, although Kafka has its row. By default, the row would wait too.
     standby.stop(ShutdownMode::Fast, seconds(30));
     let (url, published) = (fixture.url.clone(), relay.published());
     let insert =

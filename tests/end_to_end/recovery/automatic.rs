@@ -188,7 +188,8 @@ fn no_slot_is_created_while_kafka_is_unreachable() {
 #[test]
 fn every_table_is_checked_and_recovered() {
     let postgres = Postgres::start_major(18);
-    let table = |name| format!("create table {name} (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS});");
+    let table =
+        |name| format!("create table {name} (message_id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS});");
     let mut outbox = ShortPayloadOutbox::with(&postgres, &["outbox_messages", "second", "unused"].map(table).concat());
     outbox.configure("auto_recover = \"always\"\n[tables.public.second]\n[tables.public.unused]\n").run("setup");
     outbox.catch_up();

@@ -5,7 +5,7 @@ use super::*;
 /// Positions from the old server do not apply to the new one. The new slot starts after unread rows, although its LSN
 /// is smaller than one that was confirmed on the old server.
 #[test]
-fn a_slot_created_by_hand_after_a_failover_is_a_gap() {
+fn a_slot_created_by_hand_after_a_failover_is_a_gap_that_the_relay_recovers() {
     for &(major, how) in
         forms(&[(16, RelayDuringFork::Late), (17, RelayDuringFork::Watching), (14, RelayDuringFork::Restarted)])
     {
@@ -14,10 +14,10 @@ fn a_slot_created_by_hand_after_a_failover_is_a_gap() {
         sql.execute(&fork.outbox.row("k", 21..=23));
         sql.value(&format!("select pg_create_logical_replication_slot('{}', 'pgoutput')", fork.outbox.fixture.name));
         let last = fork.outgrow(&new, 24);
-        fork.relay().wait_state("gap", seconds(60));
-        assert_eq!(fork.outbox.arrived(), Vec::from_iter(1..=20));
-        let last = fork.recover(last);
-        fork.assert_survived(last);
+        fork.relay().wait_log("it was advanced or recreated", seconds(60));
+        fork.relay().wait_log("has replaced slot", seconds(60));
+        fork.outbox.insert(last + 1..=last + 5);
+        fork.assert_survived(last + 5);
         fork.relay().stop();
     }
 }
@@ -57,7 +57,9 @@ fn a_checkpoint_is_not_written_for_the_stream_of_another_server() {
     let mut old = Postgres::start_major(MAJOR);
     let mut fork = ForkedHistory::new(&old, RelayDuringFork::Watching);
     let new = old.copy(true, &[]);
-    fork.start(&old);
+    fork.reconnect(&old);
+    // A recovery would rightly change the checkpoint.
+    fork.relay = Some(fork.outbox.fixture.walpost("run").env("WALPOST_AUTO_RECOVER", "never").spawn());
     fork.shared();
     let end = fork.outbox.end_of_wal();
     let there = new.sql(&fork.outbox.fixture.name);

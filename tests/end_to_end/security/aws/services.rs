@@ -87,7 +87,7 @@ fn assumed_key(request: &HttpRequest) -> Option<String> {
     let role = parameters.split_once("role%2F")?.1.split('&').next()?;
     let conditions: &[&str] = match role {
         "strict" => &["ExternalId=a%3Ab%2Fc%2Bd", "RoleSessionName=orders", "DurationSeconds=900"],
-        _ => &["RoleSessionName=walpost"],
+        _ => &["RoleSessionName=reqsign"],
     };
     let session = (!["FILE", "PROCESS"].contains(&caller)).then_some(SESSION);
     (signature_of(&canonical, headers.get("x-amz-date")?, "sts")? == field("Signature=")?
