@@ -12,7 +12,10 @@ WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS 
 UPDATE walpost.checkpoint
 SET notes = coalesce(notes, '{}') || (
     SELECT jsonb_object_agg('last_row ' || table_oid, last_row::jsonb || jsonb_build_object(
-        'file', pg_relation_filenode(table_oid)::int8, 'stored_by', pg_current_xact_id()::text::numeric))
+        'file', (WITH RECURSIVE tree AS (SELECT given.table_oid AS oid
+                     UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+                 SELECT max(pg_relation_filenode(oid)::int8) FROM tree),
+        'stored_by', pg_current_xact_id()::text::numeric))
     FROM unnest($2::oid[], $3::text[]) given (table_oid, last_row))
 WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
 
@@ -33,7 +36,9 @@ SELECT (SELECT floor(extract(epoch FROM row_created_at))::int8 + $1::int8 FROM o
 -- $3 the row's due time. After TRUNCATE, the table has another file, and a newer row may have the same key.
 SELECT is_same_file AND ($3::int8 <= extract(epoch FROM now())) IS TRUE
     OR EXISTS (SELECT FROM outbox_messages WHERE is_row AND (storage.is_same_file OR NOT (is_newer)))
-FROM (SELECT pg_relation_filenode($1::oid) IS NOT DISTINCT FROM $2::oid) storage (is_same_file)
+FROM (WITH RECURSIVE tree AS (SELECT $1::oid AS oid
+          UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+      SELECT bool_or(pg_relation_filenode(oid) = $2::oid) IS TRUE FROM tree) storage (is_same_file)
 
 -- name: has_deletions
 -- Returns whether rows were ever deleted from a table. A promoted server has no statistics, but an empty table that has

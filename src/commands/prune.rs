@@ -81,15 +81,8 @@ impl PruneArgs {
     ) -> CommandResult {
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
         let outbox = &cleaner.outbox;
-        for publication in outbox.publications.iter().filter(|_| !self.dry_run) {
-            let mut last_row = LastRowWatch::new(config, &outbox.table);
-            (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));
-            if let Err(error) = last_row.expect_cleanup(session).await {
-                tracing::debug!("a relay may take this command for another program that deletes rows: {error}");
-            }
-        }
         if days::is_by_day(session, &outbox.table).await? {
-            return self.prune_days(session, cleaner, older_than, console).await;
+            return self.prune_days(session, config, cleaner, older_than, console).await;
         }
         let evidence = &outbox.horizon(session, self.include_earlier).await??;
         let table = outbox.table.sql();
@@ -113,6 +106,7 @@ impl PruneArgs {
                 return Ok(writeln!(console, "nothing was deleted")?);
             }
         }
+        expect_deletion(session, config, cleaner, older_than).await;
         let progress = bar("deleted", expected);
         let mut deleted = 0;
         let mut sweep = CleanupScan::after(i64::MIN);
@@ -154,6 +148,7 @@ impl PruneArgs {
     async fn prune_days(
         &self,
         session: &SqlSession,
+        config: &Config,
         cleaner: &Cleaner,
         older_than: Duration,
         console: &mut Console<'_>,
@@ -184,6 +179,7 @@ impl PruneArgs {
             }
         }
         created.extend(days::create_ahead(session, table).await?);
+        expect_deletion(session, config, cleaner, older_than).await;
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;
         // The receipts of the dropped rows are no longer needed.
         let mut receipts = ReceiptScan::default();
@@ -210,4 +206,15 @@ fn list_kept(partitions: &[String], console: &mut Console<'_>) -> CommandResult 
         writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
     }
     Ok(())
+}
+
+/// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.
+async fn expect_deletion(session: &SqlSession, config: &Config, cleaner: &Cleaner, older_than: Duration) {
+    for publication in &cleaner.outbox.publications {
+        let mut last_row = LastRowWatch::new(config, &cleaner.outbox.table);
+        (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));
+        if let Err(error) = last_row.expect_cleanup(session).await {
+            tracing::debug!("a relay may take this command for another program that deletes rows: {error}");
+        }
+    }
 }

@@ -34,7 +34,8 @@ struct LastRow {
     key: String,
     /// The Unix time from which cleanup may have deleted the row.
     due_at: Option<i64>,
-    /// The table's file node, and the transaction that stored this note. The statement sets both.
+    /// The highest file node of the table and its partitions, and the transaction that stored this note. The statement
+    /// sets both.
     file: Option<u32>,
     stored_by: u64,
 }
@@ -91,12 +92,12 @@ impl LastRowWatch {
         fill(statement, &words)
     }
 
-    /// Returns when cleanup deletes the row, or `None` if it never does or the row is not in the table.
+    /// Returns when cleanup deletes the row, or `None` if it never does or the row was not seen in the table.
     async fn look_up(&self, client: &Client, row: &LastRow) -> Result<Option<i64>, QueryError> {
         let Some(age) = self.deletes_after.and_then(|age| i64::try_from(age.as_secs()).ok()) else { return Ok(None) };
         if !self.table.has_primary_key {
             // The lookup could read the whole table.
-            return Ok(Some(jiff::Timestamp::now().as_second().saturating_add(age)));
+            return Ok(None);
         }
         let statement = self.sql(statement!(notes, due_at), row);
         match query::read(client, &self.table.sql()).one_with(QUICK, &statement, &[&age]).await {
@@ -126,15 +127,14 @@ impl LastRowWatch {
         let table = query::read(client, &name);
         let Some(row) = self.stored(client).await? else {
             let statement = self.sql(statement!(notes, has_deletions), &LastRow::default());
-            let has_deletions =
-                self.deletes_after.is_none() && table.one_with(QUICK, &statement, &[&self.table.oid]).await?;
+            let has_deletions: bool = table.one_with(QUICK, &statement, &[&self.table.oid]).await?;
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
         };
         let statement = self.sql(statement!(notes, is_accounted_for), &row);
         let is_accounted_for: bool =
             table.one_with(QUICK, &statement, &[&self.table.oid, &row.file, &row.due_at]).await?;
         Ok((!is_accounted_for).then(|| {
-            format!("another program has deleted the last published row of {name}, so later rows may be gone too")
+            format!("another program may have deleted the last published row of {name}, so later rows may be gone too")
         }))
     }
 }

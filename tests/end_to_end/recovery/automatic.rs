@@ -204,3 +204,59 @@ fn every_table_is_checked_and_recovered() {
     outbox.sql.execute("delete from second where payload = '3'");
     assert_waits(&outbox, "second");
 }
+
+/// Lets a relay read what `before` writes, then loses the slot and runs `after`, which removes an unpublished row.
+fn assert_notices_deletion(table: &str, after_publish: &str, before: &str, after: impl Fn(&ShortPayloadOutbox)) {
+    let postgres = Postgres::start_major(17);
+    let mut outbox =
+        ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({EVENT_COLUMNS}, {table}"));
+    outbox.set("AUTO_RECOVER", "always").set("AFTER_PUBLISH", after_publish).run("setup");
+    outbox.sql.execute(before);
+    outbox.catch_up();
+    outbox.lose_slots();
+    after(&outbox);
+    assert_waits(&outbox, "deleted");
+}
+
+const INSERT: &str = "insert into outbox_messages (payload) values (1)";
+
+fn insert_and_delete(outbox: &ShortPayloadOutbox) {
+    outbox.sql.execute(&format!("{INSERT}; delete from outbox_messages"));
+}
+
+#[test]
+fn a_deletion_is_noticed_after_a_prune_that_deleted_nothing() {
+    assert_notices_deletion("id bigserial primary key)", "keep", INSERT, |outbox| {
+        // Without --yes and a terminal, the command ends before it deletes.
+        outbox.walpost("prune --older-than 1d").output(seconds(60));
+        assert_eq!(outbox.in_table("true"), "1");
+        insert_and_delete(outbox);
+    });
+}
+
+#[test]
+fn a_deletion_is_noticed_before_the_first_streamed_row() {
+    assert_notices_deletion("id bigserial primary key)", "delete", "select", insert_and_delete);
+}
+
+#[test]
+fn a_deletion_is_noticed_without_a_primary_key() {
+    assert_notices_deletion(
+        "id bigserial)",
+        "delete",
+        &format!("{INSERT}; delete from outbox_messages"),
+        insert_and_delete,
+    );
+}
+
+#[test]
+fn a_deletion_is_noticed_if_it_truncates_partitions_but_not_if_it_is_cleanup() {
+    let table = "id bigserial primary key) partition by range (id);
+                 create table first partition of outbox_messages for values from (1) to (100)";
+    assert_notices_deletion(table, "delete", INSERT, |outbox| {
+        assert_eq!(outbox.in_table("true"), "");
+        outbox.catch_up();
+        outbox.lose_slots();
+        outbox.sql.execute(&format!("{INSERT}; truncate outbox_messages restart identity; {INSERT}"));
+    });
+}
