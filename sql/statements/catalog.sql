@@ -1,6 +1,9 @@
 -- name: table
 -- Describes the relation of that name, of any kind. $1 schema (null: use the search path), $2 name.
 --
+-- The statement locks no table, so it neither waits for a migration nor deadlocks with one. pg_partition_tree() would
+-- lock every partition, and so would pg_get_expr() with a table's OID, which only a generated column requires.
+--
 -- moving_columns lists the partition key columns that an UPDATE may change, which would move the row to another
 -- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
 -- are assumed never to change, as are times and range keys that every row has from the start.
@@ -22,17 +25,16 @@ SELECT jsonb_build_object(
         JOIN pg_class ac ON ac.oid = a.relid JOIN pg_namespace an ON an.oid = ac.relnamespace
         WHERE c.relispartition AND a.relid <> c.oid),
     'unlogged_partitions', (
-        SELECT coalesce(jsonb_agg(t.relid::text), '[]')
-        FROM pg_partition_tree(c.oid) t JOIN pg_class pc ON pc.oid = t.relid
-        WHERE c.relkind = 'p' AND t.isleaf AND pc.relpersistence <> 'p'),
+        SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
+        FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
+            AND pc.relkind <> 'p' AND pc.relpersistence <> 'p'),
     'foreign_partitions', (
-        SELECT coalesce(jsonb_agg(t.relid::text), '[]')
-        FROM pg_partition_tree(c.oid) t JOIN pg_class pc ON pc.oid = t.relid
-        WHERE c.relkind = 'p' AND pc.relkind = 'f'),
+        SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
+        FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
+            AND pc.relkind = 'f'),
     'default_partitions', (
         SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
-        FROM pg_partition_tree(c.oid) t JOIN pg_partitioned_table p ON p.partrelid = t.relid
-        WHERE p.partdefid <> 0),
+        FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
     'children', (
         WITH RECURSIVE heirs AS (
             SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
@@ -42,7 +44,7 @@ SELECT jsonb_build_object(
         FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
     'moving_columns', (
         SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
-        FROM (SELECT relid FROM pg_partition_tree(c.oid)
+        FROM (SELECT unnest(tree.oids) AS relid
               UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
         JOIN pg_partitioned_table p ON p.partrelid = part.relid
         JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
@@ -51,9 +53,9 @@ SELECT jsonb_build_object(
         JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
         WHERE p.partstrat <> 'h'
           AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
-                   AND (a.attnotnull OR EXISTS (SELECT FROM pg_attrdef f
-                                                WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum
-                                                  AND pg_get_expr(f.adbin, f.adrelid) NOT LIKE 'NULL::%')))),
+                   AND (a.attnotnull OR pg_get_expr((SELECT f.adbin FROM pg_attrdef f
+                            WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = ''), 0)
+                            NOT LIKE 'NULL::%') IS TRUE)),
     'columns', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
                    'name', a.attname,
@@ -67,9 +69,9 @@ SELECT jsonb_build_object(
                    'type', format_type(a.atttypid, a.atttypmod),
                    'not_null', a.attnotnull,
                    -- For a type with a modifier, such as timestamp(0), Postgres also stores DEFAULT NULL.
-                   'has_default', EXISTS (SELECT FROM pg_attrdef d
-                                          WHERE d.adrelid = c.oid AND d.adnum = a.attnum
-                                            AND pg_get_expr(d.adbin, d.adrelid) NOT LIKE 'NULL::%'),
+                   'has_default', (a.attgenerated <> '' OR pg_get_expr((SELECT d.adbin FROM pg_attrdef d
+                       WHERE d.adrelid = c.oid AND d.adnum = a.attnum AND a.attgenerated = ''), 0)
+                       NOT LIKE 'NULL::%') IS TRUE,
                    'identity', a.attidentity <> '',
                    'generated', a.attgenerated,
                    'key', EXISTS (SELECT FROM pg_index i
@@ -80,6 +82,10 @@ SELECT jsonb_build_object(
 )::text
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
+CROSS JOIN LATERAL (
+    WITH RECURSIVE part AS (
+        SELECT c.oid UNION SELECT i.inhrelid FROM part JOIN pg_inherits i ON i.inhparent = part.oid)
+    SELECT array_agg(part.oid) AS oids FROM part) tree
 WHERE c.relname = $2::text
   AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
   AND CASE WHEN $1::text IS NULL THEN pg_table_is_visible(c.oid) ELSE n.nspname = $1::text END
@@ -116,7 +122,6 @@ WITH RECURSIVE heirs AS (
     -- The table, its partitions, its partitioned ancestors, and the tables that inherit from it.
     SELECT n.nspname, c.relname
     FROM (SELECT $4::oid AS relid
-          UNION SELECT relid FROM pg_partition_tree($4::oid)
           UNION SELECT relid FROM pg_partition_ancestors($4::oid) AS a (relid)
           UNION SELECT inhrelid FROM heirs) relatives
     JOIN pg_class c ON c.oid = relatives.relid JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -185,9 +190,11 @@ SELECT (extract(epoch FROM clock_timestamp()) * 1000)::int8
 -- name: estimated_rows
 -- Returns the planner's estimate of the rows in a table and its partitions, or null if none has been analyzed. $1 the
 -- table's oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid
+    UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
 SELECT sum(c.reltuples) FILTER (WHERE c.reltuples >= 0)::float8
 FROM pg_class c
-WHERE c.relkind = 'r' AND c.oid IN (SELECT $1::oid UNION ALL SELECT relid FROM pg_partition_tree($1::oid))
+WHERE c.relkind = 'r' AND c.oid = ANY (ARRAY(SELECT oid FROM tree)) AND (c.oid = $1::oid OR c.relispartition)
 
 -- name: row_activity
 -- Returns the numbers of inserted and updated rows of a table and its partitions since the statistics were reset. $1

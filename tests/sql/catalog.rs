@@ -246,3 +246,24 @@ async fn an_unprivileged_role_can_read_the_server_settings_and_limits() {
     assert_eq!(server::pending_setting(&database.client, "wal_level").await.as_deref(), Some(configured));
     database.clean_up().await;
 }
+
+/// A relay reads these facts while it holds locks of its own, so a wait for a migration could last forever.
+#[tokio::test]
+async fn a_table_is_described_while_a_migration_holds_its_locks() {
+    let database = TestDatabase::new("locked").await;
+    database
+        .sql(
+            "CREATE TABLE outbox_messages (id serial, at date DEFAULT now(), unset timestamp(0) DEFAULT NULL,
+                 twice int GENERATED ALWAYS AS (id * 2) STORED) PARTITION BY RANGE (at);
+             CREATE TABLE rest PARTITION OF outbox_messages DEFAULT;
+             INSERT INTO outbox_messages DEFAULT VALUES; ANALYZE outbox_messages; SET lock_timeout = '5s'",
+        )
+        .await;
+    let migration = connect(&database.config).await;
+    migration.batch_execute("BEGIN; LOCK TABLE outbox_messages").await.unwrap();
+    let table = database.table().await;
+    assert_eq!(Vec::from_iter(table.columns.iter().map(|column| column.has_default)), [true, true, false, true]);
+    assert_eq!(table.default_partitions, ["rest"]);
+    assert!(table.moving_columns.is_empty());
+    assert_eq!(catalog::estimated_rows(&database.client, table.oid).await.unwrap(), Some(1.0));
+}

@@ -229,7 +229,7 @@ impl Recovery<'_> {
         let Some(pid) = self.relay.and(reader) else { return std::future::pending().await };
         let locks = query::read(&self.control, "pg_locks");
         while locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await?.is_none() {
-            sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_millis(250)).await;
         }
         Err(CommandError::new(exit::TEMPORARY, "another session needed an exclusive lock on the table", ""))
     }
