@@ -43,7 +43,7 @@ pub trait RecordProducer: Send {
         false
     }
 
-    /// Fails all records that are not sent yet.
+    /// Fails all records that are not sent yet. The producer sends nothing afterwards, and has a fatal error.
     fn purge_queue(&self);
 
     /// Fails all remaining records, then reports its generation as dropped.

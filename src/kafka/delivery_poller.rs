@@ -40,6 +40,18 @@ impl<C: ProducerContext + 'static> PolledProducer<C> {
         Ok(PolledProducer { producer, stop_by, thread: Some(thread) })
     }
 
+    /// Stops the producer from sending, and fails its queued records. Requests in flight still get their responses.
+    ///
+    /// After a purge alone, librdkafka would retry a batch that is now in flight, although the earlier batches of its
+    /// partition are gone. Only a fatal error prevents every retry.
+    pub fn halt_and_purge(&self) {
+        let code = native::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR__PURGE_QUEUE;
+        // SAFETY: the client is alive, and it copies the text. An earlier fatal error is kept.
+        unsafe { native::rd_kafka_test_fatal_error(self.producer().client().native_ptr(), code, c"halted".as_ptr()) };
+        // A blocking purge waits for each of librdkafka's threads, and one may be resolving a broker's name.
+        self.producer().purge(PurgeConfig::default().queue().non_blocking());
+    }
+
     pub fn producer(&self) -> &BaseProducer<C> {
         &self.producer
     }
@@ -128,7 +140,7 @@ mod tests {
     fn poller(brokers: &str) -> (PolledProducer<ReportForwardingContext>, Receiver<(usize, bool)>) {
         let (reports, reported) = channel();
         let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", brokers).set("linger.ms", "0");
+        config.set("bootstrap.servers", brokers).set("linger.ms", "0").set("enable.idempotence", "true");
         (
             PolledProducer::start(config.create_with_context(ReportForwardingContext(reports)).unwrap()).unwrap(),
             reported,
@@ -151,6 +163,16 @@ mod tests {
             assert_eq!(reported.recv_timeout(Duration::from_secs(20)), Ok((ticket, true)));
         }
         assert!(begun.elapsed() < 15 * POLL_EVERY, "30 reports took {:?}", begun.elapsed());
+    }
+
+    #[test]
+    fn a_purged_producer_sends_nothing_more() {
+        let broker = MockBroker::unreachable();
+        let (poller, reported) = poller(&broker.brokers());
+        send(&poller, 0);
+        poller.halt_and_purge();
+        assert_eq!(reported.recv_timeout(Duration::from_secs(20)), Ok((0, false)));
+        assert!(poller.producer().send(BaseRecord::<str, str, usize>::with_opaque_to("topic", 1)).is_err());
     }
 
     #[test]

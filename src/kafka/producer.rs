@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::producer::{Producer as _, PurgeConfig};
+use rdkafka::producer::Producer as _;
 
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
@@ -162,8 +162,7 @@ impl RecordProducer for Producer {
     fn purge_queue(&self) {
         let Ok(RunningProducer { poller, .. }) = self.running() else { return };
         poller.producer().context().muted.store(true, Ordering::Relaxed);
-        // A blocking purge waits for each of librdkafka's threads, and one may be resolving a broker's name.
-        poller.producer().purge(PurgeConfig::default().queue().non_blocking());
+        poller.halt_and_purge();
     }
 
     fn close(self: Box<Self>) {

@@ -22,9 +22,6 @@ const REQUESTS_MAX: usize = 5;
 /// The requests in flight on a connection of an additional producer. The limit is lower, because a pool has many
 /// connections and each request in flight holds a copy of its records.
 const ADDITIONAL_REQUESTS_MAX: usize = 3;
-/// The lowest pause before a retry, which is librdkafka's default. After a failure, the sink must purge the batches behind
-/// the failed one before librdkafka sends them again.
-const RETRY_BACKOFF_MIN_MS: u64 = 100;
 
 /// The `message.max.bytes` for Event Hubs, which closes the connection on a larger request without an error code. Such
 /// a record would be retried forever.
@@ -130,11 +127,6 @@ pub(super) fn producer(config: &Config, kind: ProducerFailureMode) -> ClientConf
         defaults.set("metadata.recovery.strategy", "none");
     }
     let mut client = common(config, defaults);
-    for name in ["retry.backoff.ms", "retry.backoff.max.ms"] {
-        if client.get(name).and_then(|ms| ms.trim().parse::<u64>().ok()).is_some_and(|ms| ms < RETRY_BACKOFF_MIN_MS) {
-            client.set(name, RETRY_BACKOFF_MIN_MS.to_string());
-        }
-    }
     client
         // An acknowledgement must mean that all in-sync replicas have stored the record.
         .set("acks", "all")
@@ -234,16 +226,6 @@ mod tests {
         let named = |(name, value): &(&str, &str)| (kafka::canonical(name).unwrap().to_owned(), Secret::new(*value));
         config.kafka.properties = properties.iter().map(named).collect();
         config
-    }
-
-    #[test]
-    fn a_retry_backoff_is_raised_to_the_minimum_but_never_lowered() {
-        let mut config = Config::default();
-        for (name, ms) in [("retry.backoff.ms", "5"), ("retry.backoff.max.ms", "700")] {
-            config.kafka.properties.insert(name.to_owned(), crate::config::Secret::new(ms));
-        }
-        let client = producer(&config, ProducerFailureMode::Gapless { batch_size: BATCH_SIZE, is_additional: false });
-        assert_eq!((client.get("retry.backoff.ms"), client.get("retry.backoff.max.ms")), (Some("100"), Some("700")));
     }
 
     #[test]

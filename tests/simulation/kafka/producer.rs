@@ -423,8 +423,9 @@ impl WorldState {
         }
     }
 
-    /// Returns all unsent records.
+    /// Stops the producer from sending, and returns all unsent records.
     pub fn purge_queue(&mut self, number: usize) {
+        self.kafka.producers[number].dead = true;
         let parts = self.kafka.producers[number].parts.values_mut();
         let messages: Vec<QueuedRecord> = parts.flat_map(|part| part.queue.drain(..)).collect();
         for message in messages {
