@@ -218,6 +218,7 @@ impl Recovery<'_> {
         } else {
             TableReadingCommand::Recover
         });
+        publisher.metrics = self.relay.map(|telemetry| &telemetry.metrics);
         let store = ParkedStore {
             slot: self.config.postgres.slot.clone(),
             system_identifier: plan.database.identity.system_identifier.clone(),

@@ -26,6 +26,7 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
+use crate::status::Metrics;
 use crate::store::checkpoint;
 use crate::store::parked::recognition::{ParkedRows, content_digest};
 use crate::store::parked::{self, ParkedStore};
@@ -80,6 +81,7 @@ pub struct RowCounts {
     pub last_id: Option<String>,
     pub topics: BTreeMap<Arc<str>, u64>,
     delivered: u64,
+    delivered_bytes: u64,
 }
 
 impl RowCounts {
@@ -90,8 +92,9 @@ impl RowCounts {
 }
 
 impl PublishObserver for &mut RowCounts {
-    fn delivered(&mut self, _: DeliveredRecord, _: &KafkaSink) {
+    fn delivered(&mut self, record: DeliveredRecord, _: &KafkaSink) {
         self.delivered += 1;
+        self.delivered_bytes += record.bytes as u64;
     }
 
     fn withdrawn(&mut self, topic: &Arc<str>) {
@@ -166,6 +169,8 @@ pub struct TablePublisher<'a> {
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
     pub topic_gate: Option<TopicGate>,
+    /// The metrics of the relay that is recovering.
+    pub metrics: Option<&'a Metrics>,
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: ParkingBuffer,
@@ -181,6 +186,7 @@ impl<'a> TablePublisher<'a> {
             origin,
             to: None,
             topic_gate: None,
+            metrics: None,
             store: None,
             receipts: None,
             parking: ParkingBuffer::default(),
@@ -300,7 +306,12 @@ impl<'a> TablePublisher<'a> {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = Instant::now();
+            let before = (publisher.observer().delivered, publisher.observer().delivered_bytes);
             publisher.run_iteration(now);
+            if let Some(metrics) = self.metrics {
+                metrics.messages_published.inc_by(publisher.observer().delivered - before.0);
+                metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
+            }
             if let Some(cause) = publisher.stopped() {
                 return Err(PublishError::Stopped(cause.clone()));
             }

@@ -52,6 +52,7 @@ fn an_invalidated_slot_is_replaced_with_the_privileges_of_a_relay_that_deletes_i
     relay.wait_streaming();
     outbox.add("5");
     outbox.wait_published("1 2 3 4 5");
+    relay.wait_published(3, seconds(30));
     let recovery = &relay.status()["last_recovery"];
     assert_eq!((recovery["cause"].as_str(), recovery["rows"].as_u64()), (Some("invalidated"), Some(2)));
     assert_eq!(relay.metric("walpost_auto_recoveries_total", "invalidated"), Some(1.0));
