@@ -184,7 +184,8 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     relay.wait_published(1, seconds(40));
     assert_eq!(kafka.partition_count("reads.made-by-the-broker"), 3);
     relay.stop();
-    check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "warn Create"]);
+    // Doctor follows the last relay, which was told to create its topics.
+    check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "fail Create"]);
 
     // A new relay that may not read an existing topic says so, and publishes.
     for is_written in [false, true] {
