@@ -136,7 +136,8 @@ pub enum Command {
     ///
     /// The command creates the publication and walpost's slot, and waits until the running connector has passed that
     /// point. It then tells you to stop the connector, and copies the connector's position. No event is lost or
-    /// reordered, and the connector's slot is not changed. If the command is interrupted, run it again.
+    /// reordered, and the connector's slot is not changed. If the connector has already stopped or crashed, the command
+    /// publishes the events that are waiting in its slot. If the command is interrupted, run it again.
     TakeOver(take_over::TakeOverArgs),
     /// Publish the rows that a polling relay left unpublished
     ///

@@ -72,7 +72,7 @@ impl TakeOverArgs {
             definition::forget_refused_run(client, config, checkpoint).await?;
         }
 
-        writeln!(out, "Step 1 of 4: creating the publication and the slot. Leave the connector running.")?;
+        writeln!(out, "Step 1 of 4: creating the publication and the slot. If the connector works, leave it running.")?;
         let mut progress = take_over::read(client, own, &database.identity.system_identifier).await?;
         begin(&mut progress, &database, &mut connectors);
         let args =

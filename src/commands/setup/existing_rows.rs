@@ -80,7 +80,10 @@ impl Setup<'_> {
                 format!("warning: {}; {remedy}", backlog::description(table, &mark, rows))
             }
             (Some(rows), None) => {
-                format!("note: rows of {name} that are older than the slot and will not be published: {rows}")
+                format!(
+                    "note: rows of {name} that are older than the slot and will not be published: {rows} (a parked \
+                     message can still be retried)"
+                )
             }
             (None, Some(_)) => format!(
                 "warning: {name} may have unpublished rows that are older than the slot, but they could not be \
