@@ -57,7 +57,8 @@ deny: ## licences and origin of every dependency, by cargo-deny
 # The property tests try the same cases in every run. `make fuzz` tries others.
 unit: export PROPTEST_RNG_SEED ?= 1
 unit: ## unit tests, tests/tidy and the short form of the simulation
-	$(cargo_test) --lib --bins --test tidy --test simulation
+	$(cargo_test) --profile dev --lib
+	$(cargo_test) --bins --test tidy --test simulation
 	$(cargo_test) --doc
 
 test-deps: ## install the additional programs that `make test` needs
@@ -76,7 +77,7 @@ test: test-deps programs ## all tests except the longer forms, on real servers
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
-	$(cargo_test) --tests --no-run
+	$(cargo_test) --bins --test '*' --no-run
 
 postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 19
 	$(cargo_test) --test wire --test sql --no-run
