@@ -142,7 +142,7 @@ torture: programs ## inject random faults for MINUTES (default: 10), chosen by S
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --
 form ?= usual
-baseline ?= $$(scripts/previous-release $(first_release) --release)
+baseline ?= $$(scripts/previous-release $(previous_release) --release)
 bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report

@@ -39,6 +39,8 @@ pub enum Task {
     Plan(PlanArgs),
     /// Start and warm up the replicated cluster, and keep it for invocations with the same --results
     Cluster,
+    /// Count the statements, rows and bytes that each operation reads, at two sizes of the table
+    Costs,
     /// Print each ratio with its goal
     Goals,
     /// Write the results to docs/performance, docs/performance.md and README.md

@@ -10,7 +10,7 @@ use super::load;
 use super::meter::{Reading, cpu_s, now_s, peak_rss_mb};
 use super::relay::Relay;
 use super::servers::Servers;
-use super::spec::{Peer, Spec};
+use super::spec::Spec;
 use super::topics::Topics;
 
 /// The figures that a run measured, by name. Most names end with a unit.
@@ -40,7 +40,7 @@ pub struct Backlog {
 /// Measures one drain. `shared` holds the existing backlog, which is reused if it matches `spec`.
 pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figures {
     let mut end = None;
-    if spec.peer == Peer::Polling {
+    if spec.peer.polls() {
         // The polling relay marks its rows as published, so its backlog is recreated for each run, in a separate table.
         eprintln!("bench:   creating the backlog");
         // A reader that stops at an LSN notices that LSN only at the end of the WAL. The shared backlog is therefore

@@ -63,7 +63,7 @@ impl Goals {
 /// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
 pub fn table(results: &Results) -> String {
     let mut goals = Goals::default();
-    for add in [latency, backlog, transaction, link, visibility, baseline, memory] {
+    for add in [latency, backlog, transaction, link, visibility, application, baseline, memory] {
         add(results, &mut goals);
     }
     if goals.0.is_empty() {
@@ -103,6 +103,10 @@ fn latency(results: &Results, goals: &mut Goals) {
             let postgres = results.latest(&spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]), &figure);
             let limit = best_pool(results, &spec, &figure).zip(postgres).map(|(pool, postgres)| 2.0 * pool + postgres);
             goals.add(&load, &format!("{name} / (2 × best pool + Postgres)"), ours, limit, Bound::AtMost(1.0));
+            if name == "p50" && rate == RATES[0] && BACKLOG_PARTITIONS.contains(&partitions) {
+                let parts = best_pool(results, &spec, &figure).zip(postgres).map(|(pool, postgres)| pool + postgres);
+                goals.add(&load, "p50 / (best pool + Postgres)", ours, parts, Bound::AtMost(1.5));
+            }
         }
     }
 }
@@ -113,6 +117,8 @@ fn backlog(results: &Results, goals: &mut Goals) {
     let (load, ours) = (format!("Backlog, {many} partitions"), rate(Peer::Walpost, many));
     goals.add(&load, &format!("rate / rate with {few}"), ours, rate(Peer::Walpost, few), Bound::AtLeast(0.7));
     goals.add(&load, "rate / Debezium", ours, rate(Peer::DebeziumTuned, many), Bound::AtLeast(3.0));
+    let [adopted, own] = plan::adopted_backlog().map(|spec| results.latest(&spec, "rate"));
+    goals.add("Backlog in an adopted slot", "rate / rate with its own slot", adopted, own, Bound::AtLeast(0.95));
 }
 
 fn transaction(results: &Results, goals: &mut Goals) {
@@ -139,6 +145,19 @@ fn visibility(results: &Results, goals: &mut Goals) {
     let load = format!("{} commits/s with `wait_until_visible`", integer(specs[0].rate));
     let round_trip = results.latest(&specs[0], "round_trip_ms");
     goals.add(&load, "added p50 / round trip", added, round_trip, Bound::AtMost(2.0));
+}
+
+fn application(results: &Results, goals: &mut Goals) {
+    let [steady, highest] = plan::APPLICATION_RATES;
+    let load = format!("{steady} commits/s, one broker");
+    for (load, rate, name, figure, bound) in [
+        (&*load, steady, "p50", "p50_ms", Bound::AtMost(1.0)),
+        (&*load, steady, "p99", "p99_ms", Bound::AtMost(1.0)),
+        ("Unthrottled writers", highest, "commits", "rate_reached", Bound::AtLeast(1.5)),
+    ] {
+        let of = |peer| results.latest(&Spec::steady(peer, rate, 0, 0), figure);
+        goals.add(load, &format!("{name} / poller with `NOTIFY`"), of(Peer::Walpost), of(Peer::PollingNotify), bound);
+    }
 }
 
 fn baseline(results: &Results, goals: &mut Goals) {

@@ -72,7 +72,10 @@ pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let output = fs::File::create(dir.join("output")).expect("a file for pgbench's output");
     let mut command = Command::new("pgbench");
     command.args(["-n", "-M", "prepared", "-j", "1", "-c", &CLIENTS.to_string()]);
-    command.args(["-R", &spec.rate.to_string(), "-T", &duration_s.to_string(), "-f"]).arg(&script).arg(&servers.url);
+    if spec.rate > 0 {
+        command.args(["-R", &spec.rate.to_string()]);
+    }
+    command.args(["-T", &duration_s.to_string(), "-f"]).arg(&script).arg(&servers.url);
     command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
     Process::spawn("pgbench (package postgresql-client-common or postgresql-contrib)", &mut command)
 }

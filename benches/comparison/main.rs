@@ -6,6 +6,7 @@
 
 mod cli;
 mod cluster;
+mod costs;
 mod drain;
 mod events;
 mod goals;
@@ -71,6 +72,10 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Some(Task::Walsender { slot, end }) => return limits::read(&slot, end),
         Some(Task::Producer { spec }) => return limits::produce(&serde_json::from_str(&spec)?),
         Some(Task::Report) => return report::write(&Results::open(&path)),
+        Some(Task::Costs) => {
+            print!("{}", costs::table(&runner.binaries));
+            return Ok(());
+        }
         Some(Task::Goals) => {
             print!("{}", goals::table(&Results::open(&path)));
             return Ok(());

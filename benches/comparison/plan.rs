@@ -15,6 +15,10 @@ pub const POOLS: [u64; 4] = [1, 4, 8, 16];
 /// The rows per commit of the backlogs across the link.
 pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
+/// The commits per second of the group `Application`. With 0, the writers are not throttled.
+pub const APPLICATION_RATES: [u64; 2] = [500, 0];
+pub const APPLICATION_PEERS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::None];
+
 const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -41,6 +45,8 @@ pub enum Group {
     Visibility,
     /// Events beside a large unrelated transaction
     Transaction,
+    /// The latency and the application's costs, beside walpost and beside a poller that NOTIFY wakes
+    Application,
     /// All other loads, with one broker on loopback
     SingleBroker,
 }
@@ -52,6 +58,7 @@ impl Group {
             _ if spec.replicated => Group::Latency,
             _ if spec.link && spec.variables.iter().any(|(name, _)| name == WAIT_UNTIL_VISIBLE) => Group::Visibility,
             _ if spec.link => Group::Link,
+            Workload::Steady if APPLICATION_RATES.contains(&spec.rate) => Group::Application,
             Workload::Transaction => Group::Transaction,
             _ => Group::SingleBroker,
         }
@@ -64,8 +71,16 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         Form::Smoke | Form::Short => against_baseline(),
         Form::Usual | Form::Long => [backlogs(form), other_loads(form)].concat(),
     };
-    let comparisons =
-        [replicated(form), across_link(form), visibility(form), vec![beside_transaction(form)], single_broker].concat();
+    let comparisons = [
+        replicated(form),
+        across_link(form),
+        visibility(form),
+        application(form),
+        vec![adopted_backlog().into()],
+        vec![beside_transaction(form)],
+        single_broker,
+    ]
+    .concat();
     let job = |spec: Spec| if form == Form::Smoke { (shrink(spec), 1) } else { (spec.clone(), runs(form, &spec)) };
     comparisons.into_iter().map(|specs| specs.into_iter().map(job).collect()).collect()
 }
@@ -127,7 +142,7 @@ fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
     };
     let mut specs = vec![steady(Peer::Walpost), steady(Peer::DebeziumTuned)];
     if !is_short || rate == RATES[0] {
-        specs.extend([Peer::Baseline, Peer::Polling].map(steady));
+        specs.extend([Peer::Baseline, Peer::Polling, Peer::PollingNotify].map(steady));
     }
     let pools = POOLS.into_iter().filter(|producers| !is_short || [4, 16].contains(producers));
     specs.extend(pools.map(|producers| Spec { producers, ..steady(Peer::Producer) }));
@@ -165,6 +180,15 @@ pub fn visibility_rate(seconds: u64) -> [Spec; 2] {
 
 fn with_and_without_wait(spec: &Spec) -> [Spec; 2] {
     ["true", "false"].map(|value| Spec { variables: vec![(WAIT_UNTIL_VISIBLE.into(), value.into())], ..spec.clone() })
+}
+
+fn application(form: Form) -> Vec<Vec<Spec>> {
+    let seconds = if form <= Form::Short { 10 } else { 30 };
+    APPLICATION_RATES.map(|rate| for_each(&APPLICATION_PEERS, &Spec::steady(Peer::Walpost, rate, seconds, 3))).into()
+}
+
+pub fn adopted_backlog() -> [Spec; 2] {
+    [Peer::WalpostAdopted, Peer::Walpost].map(|peer| Spec::drain(peer, 300_000, 500))
 }
 
 fn beside_transaction(form: Form) -> Vec<Spec> {

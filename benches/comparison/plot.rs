@@ -12,9 +12,9 @@ const SIZE: (u32, u32) = (900, 420);
 
 fn colour(peer: Peer) -> RGBColor {
     match peer {
-        Peer::Walpost | Peer::WalpostProtocol1 => RGBColor(0, 114, 178),
+        Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted => RGBColor(0, 114, 178),
         Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => RGBColor(120, 120, 120),
-        Peer::Polling => RGBColor(0, 158, 115),
+        Peer::Polling | Peer::PollingNotify => RGBColor(0, 158, 115),
         Peer::DebeziumDefault => RGBColor(230, 159, 0),
         Peer::DebeziumTuned => RGBColor(213, 94, 0),
         Peer::DebeziumBest => RGBColor(204, 121, 167),

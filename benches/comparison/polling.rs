@@ -3,13 +3,14 @@
 //!
 //! Each batch is one transaction. The relay claims unpublished rows in id order, publishes them, waits for all
 //! acknowledgements, marks the rows as published, and commits. It starts the next batch immediately after a full batch,
-//! and pauses after a partial one.
+//! and pauses after a partial one. A notification ends the pause, if the table has a trigger that sends one.
 
-use std::{env, error::Error, time::Duration};
+use std::{env, error::Error, future::poll_fn, sync::Arc, time::Duration};
 
 use rdkafka::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
+use tokio::{sync::Notify, time::timeout};
 use tokio_postgres::NoTls;
 
 fn setting(name: &str, default: &str) -> String {
@@ -28,8 +29,15 @@ async fn poll() -> Result<(), Box<dyn Error>> {
     let idle = Duration::from_millis(setting("IDLE_MS", "100").parse()?);
 
     let dsn = env::var("DATABASE_URL")?;
-    let (mut client, connection) = tokio_postgres::connect(&dsn, NoTls).await?;
-    tokio::spawn(connection);
+    let (mut client, mut connection) = tokio_postgres::connect(&dsn, NoTls).await?;
+    let inserted = Arc::new(Notify::new());
+    let announcer = inserted.clone();
+    tokio::spawn(async move {
+        while let Some(Ok(_)) = poll_fn(|context| connection.poll_message(context)).await {
+            announcer.notify_one();
+        }
+    });
+    client.batch_execute(&format!("listen {table}")).await?;
 
     let producer: FutureProducer = ClientConfig::new()
         .set("bootstrap.servers", setting("KAFKA_BOOTSTRAP_SERVERS", "127.0.0.1:9092"))
@@ -53,7 +61,7 @@ async fn poll() -> Result<(), Box<dyn Error>> {
         let rows = transaction.query(&claim, &[&batch]).await?;
         if rows.is_empty() {
             transaction.commit().await?;
-            tokio::time::sleep(idle).await;
+            let _ = timeout(idle, inserted.notified()).await;
             continue;
         }
 
@@ -76,7 +84,7 @@ async fn poll() -> Result<(), Box<dyn Error>> {
         transaction.execute(&mark, &[&ids]).await?;
         transaction.commit().await?;
         if rows.len() < batch as usize {
-            tokio::time::sleep(idle).await;
+            let _ = timeout(idle, inserted.notified()).await;
         }
     }
 }

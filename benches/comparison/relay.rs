@@ -63,7 +63,9 @@ impl Relay {
         let (peer, started_s) = (spec.peer, now_s());
         let printed = Arc::default();
         let program = match peer {
-            Peer::Walpost | Peer::WalpostProtocol1 | Peer::Baseline => Program::Walpost(run(servers, spec, slot)),
+            Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline => {
+                Program::Walpost(run(servers, spec, slot))
+            }
             Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => {
                 let mut command = Command::new("pg_recvlogical");
                 command.args(["-d", &servers.peer_url(spec), "--slot", slot, "--start"]);
@@ -80,11 +82,12 @@ impl Relay {
                     other(peer, command, Some(record_arrivals(Arc::clone(&printed))))
                 }
             }
-            Peer::Polling | Peer::Walsender | Peer::Producer => {
+            Peer::Polling | Peer::PollingNotify | Peer::Walsender | Peer::Producer => {
                 let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
                 match peer {
                     Peer::Walsender => command.args(["walsender", slot, end.expect("a backlog")]),
                     Peer::Producer => command.args(["producer", &serde_json::to_string(spec).expect("JSON")]),
+                    Peer::PollingNotify => command.arg("polling").env("LINGER_MS", "0"),
                     _ => command.arg("polling"),
                 };
                 command.env("DATABASE_URL", servers.peer_url(spec)).env("TABLE", peer.table());

@@ -99,6 +99,15 @@ impl Servers {
     pub fn fresh_table_of(&self, peer: Peer) {
         match peer {
             Peer::Polling => self.fresh_polled_table(),
+            Peer::PollingNotify => {
+                self.fresh_polled_table();
+                self.sql.execute(&format!(
+                    "create or replace function announce() returns trigger language plpgsql \
+                     as $$ begin perform pg_notify(tg_table_name, ''); return null; end $$; \
+                     create trigger announce after insert on {} execute function announce()",
+                    peer.table()
+                ));
+            }
             _ => self.fresh_table(),
         }
     }
@@ -128,6 +137,8 @@ impl Servers {
         self.sql.execute(&format!("select pg_copy_logical_replication_slot('{master}', '{slot}')"));
         if peer.is_walpost() {
             self.set_up_walpost(&slot);
+        }
+        if peer.is_walpost() && peer != Peer::WalpostAdopted {
             // The copy stands for an outbox that was set up before its backlog. Otherwise walpost would treat the
             // backlog as rows of an adopted slot, and write a receipt for each of them.
             let copied = self.sql.rows(&format!(

@@ -15,6 +15,8 @@ pub enum Peer {
     WalpostProtocol1,
     /// Another build of walpost: the binary that --baseline names.
     Baseline,
+    /// walpost on a slot that another program created, so that each row of the backlog gets a receipt.
+    WalpostAdopted,
     /// Only the walsender, with walpost's columns. This peer applies only to a drain.
     Walsender,
     /// Only librdkafka, with walpost's settings.
@@ -28,6 +30,8 @@ pub enum Peer {
     #[value(name = "pg_recvlogical-streaming")]
     PgRecvlogicalStreaming,
     Polling,
+    /// The polling relay, woken by a trigger that runs NOTIFY.
+    PollingNotify,
     DebeziumDefault,
     DebeziumTuned,
     /// The tuned Debezium, with Java's parallel collector and an initial heap of 2 GiB.
@@ -42,15 +46,19 @@ impl Peer {
     }
 
     pub fn is_walpost(self) -> bool {
-        matches!(self, Peer::Walpost | Peer::WalpostProtocol1 | Peer::Baseline)
+        matches!(self, Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline)
     }
 
     pub fn is_debezium(self) -> bool {
         matches!(self, Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest)
     }
 
+    pub fn polls(self) -> bool {
+        matches!(self, Peer::Polling | Peer::PollingNotify)
+    }
+
     pub fn reads_slot(self) -> bool {
-        !matches!(self, Peer::Polling | Peer::Producer | Peer::None)
+        !self.polls() && !matches!(self, Peer::Producer | Peer::None)
     }
 
     pub fn writes_kafka(self) -> bool {
@@ -59,7 +67,7 @@ impl Peer {
 
     /// The polling relay has its own table, with an additional column and index.
     pub fn table(self) -> &'static str {
-        if self == Peer::Polling { "outbox_polled" } else { "outbox_messages" }
+        if self.polls() { "outbox_polled" } else { "outbox_messages" }
     }
 }
 
@@ -106,7 +114,7 @@ pub struct Spec {
     /// walpost's window, as a multiple of its default.
     #[serde(default = "one")]
     pub window: u64,
-    /// The requested number of rows per second.
+    /// The requested number of rows per second. In a steady load, 0 means as many as the writers can commit.
     pub rate: u64,
     pub seconds: u64,
     pub warm_up: u64,
