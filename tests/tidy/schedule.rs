@@ -8,7 +8,7 @@ fn the_schedule_names_tests_that_exist() {
     let sources = files(&["tests"], &[".rs"]);
     let exists = |name: &str| match name.strip_suffix("::") {
         Some(module) => sources.iter().any(|file| file.path.ends_with(&format!("/{}.rs", module.replace("::", "/")))),
-        None => sources.iter().any(|file| file.text.contains(&format!("#[test]\nfn {name}"))),
+        None => sources.iter().any(|file| file.text.contains(&format!("]\nfn {name}"))),
     };
     let schedule = RepositoryFile::read(".config/nextest.toml").text;
     let names: Vec<&str> = schedule.split("test(").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0)).collect();

@@ -72,6 +72,7 @@ fn crashes_and_restarts_of_postgres_lose_nothing() {
 }
 
 #[test]
+#[ignore = "slow: restarts a broker several times"]
 fn kills_of_the_broker_under_load_lose_nothing() {
     let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

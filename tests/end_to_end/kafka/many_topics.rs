@@ -26,6 +26,7 @@ fn missing_topics_are_created_together_as_configured() {
 }
 
 #[test]
+#[ignore = "slow: creates hundreds of topics"]
 fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_a_backlog() {
     let (kafka, postgres) = (Kafka::builder().start(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

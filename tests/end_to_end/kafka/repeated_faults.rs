@@ -123,6 +123,7 @@ fn partitions_added_under_load_lose_and_duplicate_nothing() {
 /// For a moment, the metadata of a new topic names leaders that are not ready yet. The broker then rejects the first
 /// request but accepts the following ones. More partitions make this interval longer.
 #[test]
+#[ignore = "slow: creates many partitions"]
 fn new_topics_with_many_partitions_receive_each_row_once() {
     let (kafka, postgres) = (Kafka::builder().property("num.partitions=100").start(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -223,6 +224,7 @@ fn repeated_freezes_of_the_broker_lose_nothing() {
 /// After a rejected batch, records are sent one at a time, which can last for days on a quiet outbox. That producer may
 /// also hang after a freeze.
 #[test]
+#[ignore = "slow: freezes a broker many times"]
 fn freezes_while_records_are_sent_singly_lose_nothing() {
     let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

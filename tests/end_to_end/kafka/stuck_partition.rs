@@ -112,6 +112,7 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
 
 /// `WALPOST_TEST_ROWS=5000000` runs the test with five million rows.
 #[test]
+#[ignore = "slow: starts several brokers"]
 fn a_large_transaction_passes_when_the_stuck_partition_recovers() {
     const KEYS: usize = 1_000;
     let rows: usize = std::env::var("WALPOST_TEST_ROWS").ok().and_then(|rows| rows.parse().ok()).unwrap_or(200_000);

@@ -126,6 +126,7 @@ const LARGEST: u64 = 5;
 
 /// This follows `docs/migrating.md`: each relay continues from the position of the other's slot.
 #[test]
+#[ignore = "slow: restarts Debezium under load"]
 fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Debezium);
