@@ -11,5 +11,9 @@ BEGIN
     LOOP
         EXECUTE 'GRANT ' || held.privilege_type || ' ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, '
              || 'walpost.unsent_messages, walpost.definitions, walpost.take_overs TO ' || held.grantee;
+        -- pg_dump also reads the sequences.
+        IF held.privilege_type = 'SELECT' THEN
+            EXECUTE 'GRANT SELECT ON ALL SEQUENCES IN SCHEMA walpost TO ' || held.grantee;
+        END IF;
     END LOOP;
 END $privileges$;

@@ -11,6 +11,7 @@ pub mod connector;
 pub mod fingerprint;
 pub mod history;
 mod inspection;
+pub mod neighbors;
 pub mod provider;
 mod publication;
 pub mod publication_age;
@@ -19,6 +20,7 @@ pub mod row_moves;
 pub mod server;
 pub mod setup_plan;
 pub mod slot;
+pub mod subtransactions;
 pub mod synchronous;
 mod table;
 

@@ -82,8 +82,10 @@ bugs! {
     ConfirmsBeforeItIsParked,
     /// The rows of one streamed transaction are published when another one commits.
     MixesStreamedTransactions,
-    /// Streamed rows of a subtransaction are held and published, although it may have been rolled back.
-    HoldsRowsOfSubtransactions,
+    /// Streamed rows of a subtransaction are published, although it was rolled back.
+    PublishesRolledBackSavepoints,
+    /// Subtransactions whose outcome Postgres has not reported count as committed.
+    GuessesSavepoints,
     /// Streamed logical messages are held and published, although they may have been rolled back.
     HoldsLogicalMessages,
     /// Streamed rows are held beyond the budget.

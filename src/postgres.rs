@@ -8,6 +8,7 @@
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::oneshot;
 use tokio_postgres::AsyncMessage;
@@ -44,11 +45,20 @@ use socket::Socket;
 
 /// The settings of every session. They fix the text formats of values, as Postgres' own logical replication does. They
 /// also override timeouts and read-only defaults of the role or the database, because a session may wait for a long
-/// time and must write the checkpoint. The last setting is a marker for [`after_login`].
+/// time and must write the checkpoint. A serializable reader could make the application's transactions fail, and JIT
+/// compilation takes longer than walpost's statements. The last setting is a marker for [`after_login`].
 const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 \
                                -c timezone=UTC -c statement_timeout=0 -c lock_timeout=0 \
                                -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
-                               -c default_transaction_read_only=off -c walpost.session=on";
+                               -c default_transaction_read_only=off -c standard_conforming_strings=on \
+                               -c default_transaction_isolation=read\\ committed -c jit=off -c walpost.session=on";
+
+static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
+/// Returns how often a connection limit has refused this process, so that less urgent work can release its connection.
+pub fn refusals_by_limit() -> u64 {
+    REFUSALS.load(Ordering::Relaxed)
+}
 
 /// Returns the first statement of a session. It fails before setting anything if [`SESSION_OPTIONS`] did not arrive,
 /// because a pooler may be configured to ignore them, and would then pass later settings on to other clients.
@@ -174,10 +184,14 @@ impl Connector {
         address: &ConnectionConfig,
         login: &L,
     ) -> Result<L::Session, ConnectError> {
-        match primary::is_sought(address) {
+        let session = match primary::is_sought(address) {
             true => Box::pin(primary::connect(self, address, login)).await,
             false => dial::connect(address, login).await,
+        };
+        if self.only.is_none() && session.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooManyConnections) {
+            REFUSALS.fetch_add(1, Ordering::Relaxed);
         }
+        session
     }
 }
 

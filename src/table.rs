@@ -5,6 +5,7 @@ pub mod cleanup;
 pub mod days;
 pub mod evidence;
 pub mod last_row;
+pub mod lookup;
 pub mod marks;
 pub mod order;
 pub mod reader;

@@ -38,7 +38,16 @@ SELECT row_id, row_version FROM outbox_messages WHERE is_candidate AND is_covere
 -- planner hash the list instead of joining it.
 clean_rows WHERE is_addressed
     AND ((row_id::int8, row_version) IN (SELECT * FROM unnest($1::int8[], $2::text[]))) IS TRUE
-    AND (is_covered AND is_confirmed AND NOT is_exception) IS TRUE
+    AND (is_covered AND is_confirmed AND NOT is_exception) IS TRUE AND is_unlocked
+
+-- name: is_unlocked
+-- A condition on a row: the transaction that last locked it has one of `statuses`. Unlike SKIP LOCKED, it needs no UPDATE
+-- privilege and writes no WAL. If xmax is a multixact id, the result is arbitrary, and lock_timeout ends the wait.
+(xmax = '0' OR (
+    SELECT CASE WHEN ahead > 10000 THEN 'unknown' WHEN ahead >= 0 THEN 'in progress'
+                ELSE coalesce(pg_xact_status(greatest(latest::text::int8 + ahead, 0)::text::xid8), 'unknown') END
+    FROM pg_snapshot_xmax(pg_current_snapshot()) snapshot (latest),
+         LATERAL (SELECT age(latest::xid)::int8 - age(xmax)) distance (ahead)) IN (statuses))
 
 -- name: by_ctid
 -- is_addressed, without an integer id. The version and row_id, a hash of the message id, exclude another row with the
@@ -50,11 +59,26 @@ ctid = ANY (ARRAY(SELECT split_part(version, ' ', 2)::tid FROM unnest($2::text[]
 has_key AND (row_witness IN (SELECT unnest($1::bytea[]))) IS TRUE
 
 -- name: by_receipt
-clean_rows WHERE has_receipt AND is_candidate AND is_due
+clean_rows WHERE has_receipt AND is_candidate AND is_due AND is_unlocked
 
 -- name: remaining
--- The witnesses of those rows that still exist.
-SELECT row_witness FROM outbox_messages WHERE has_receipt
+-- The witnesses of those rows that still need their receipts.
+SELECT row_witness FROM outbox_messages WHERE has_receipt AND is_candidate
+
+-- name: are_young
+-- Returns whether 20 of the rows with these keys exist, of which none is due. A row that has no age is not counted.
+SELECT count(*) = 20 AND NOT bool_or(due)
+FROM (SELECT is_due FROM outbox_messages WHERE has_key AND (row_created_at <= now()) IS TRUE LIMIT 20) sample (due)
+
+-- name: unindexed_bytes
+-- Returns the size of those parts of a table that have no index that begins with one of some columns, or NULL if all
+-- have one. $1 the table's oid, $2 the columns.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid
+    UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT sum(pg_relation_size(c.oid))::int8 FROM tree JOIN pg_class c USING (oid)
+WHERE c.relkind = 'r' AND NOT EXISTS (
+    SELECT FROM pg_index i JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+    WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY ($2::text[]))
 
 -- name: without_evidence
 FROM outbox_messages WHERE has_no_receipt AND (is_covered AND is_confirmed AND NOT is_exception) IS NOT TRUE

@@ -77,9 +77,13 @@ WITH placed AS NOT MATERIALIZED (
     WHERE state <> 'parked' AND (rank > (SELECT ranks FROM heads) ->> queue) IS NOT TRUE
 ), oldest AS (
     SELECT id, value_bytes, row_number() OVER in_order AS place, sum(value_bytes) OVER in_order AS total
-    FROM ((SELECT * FROM open WHERE system_identifier < $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
+    FROM ((SELECT * FROM open WHERE system_identifier < $2::text
+               AND (SELECT min(system_identifier) FROM placed) < $2::text
+           ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
           UNION ALL
-          (SELECT * FROM open WHERE system_identifier > $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
+          (SELECT * FROM open WHERE system_identifier > $2::text
+               AND (SELECT max(system_identifier) FROM placed) > $2::text
+           ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
           UNION ALL
           (SELECT * FROM open WHERE system_identifier = $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)) found
     WINDOW in_order AS (ORDER BY system_identifier = $2::text, commit_lsn, ordinal, id)
@@ -90,6 +94,13 @@ FROM oldest, LATERAL (SELECT * FROM walpost.parked_messages WHERE id = oldest.id
 WHERE place <= $3::int8 AND total - oldest.value_bytes < $4::int8
 ORDER BY place
 
+-- name: changes
+-- Returns how many messages were ever updated or deleted, or NULL if the server keeps no statistics. A session reports
+-- its changes within seconds of its commit, and at the latest when it ends.
+SELECT CASE WHEN current_setting('track_counts')::bool
+            THEN pg_stat_get_tuples_updated(parked) + pg_stat_get_tuples_deleted(parked) END
+FROM to_regclass('walpost.parked_messages') parked
+
 -- name: settle
 -- Deletes the messages that were published or discarded, and parks those that were rejected again. $1 slot, $2 the ids
 -- that are done, $3 the ids that failed, $4 their reasons, $5 their errors. Returns the number and size of the deleted
@@ -98,7 +109,7 @@ WITH failed AS (
     UPDATE walpost.parked_messages p
     SET state = 'parked', reason = f.reason, error = f.error, attempts = p.attempts + 1, updated_at = clock_timestamp()
     FROM unnest($3::int8[], $4::text[], $5::text[]) AS f (id, reason, error)
-    WHERE p.slot_name = $1::text AND p.id = f.id
+    WHERE p.slot_name = $1::text AND p.id = f.id AND p.id = ANY ($3::int8[])
 ), done AS (
     DELETE FROM walpost.parked_messages WHERE slot_name = $1::text AND id = ANY ($2::int8[])
     RETURNING value_bytes
@@ -111,7 +122,7 @@ SELECT u.topic, u.key
 FROM unnest($2::text[], $3::bytea[]) AS u (topic, key)
 WHERE NOT EXISTS (
     SELECT FROM walpost.parked_messages p
-    WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key)
+    WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key OFFSET 0)
 
 -- name: list
 -- Lists parked messages by id. $1 slots, $2 whether to include those that wait behind others, $3 the maximum number.

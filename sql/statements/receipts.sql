@@ -70,6 +70,12 @@ FROM (
 WHERE earlier_rows < $5::int8 AND (stage <> 'waiting' OR written_by < pg_snapshot_xmin(pg_current_snapshot()))
 ORDER BY id
 
+-- name: pending
+-- Returns those of the tables $2 that have receipts to apply. $1 outbox.
+SELECT wanted FROM unnest($2::oid[]) wanted
+WHERE EXISTS (SELECT FROM walpost.receipts
+              WHERE outbox = $1::text AND table_oid = wanted AND stage IN ('new', 'waiting') OFFSET 0)
+
 -- name: advance
 -- $1 receipts that are no longer needed, $2 those whose rows are marked, $3 those that must be tried again when they
 -- are final.

@@ -10,8 +10,9 @@ use crate::config::{Config, Preset};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{fill, without_comments};
 
-/// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time.
-pub const LOCK_TIMEOUT_S: u32 = 5;
+/// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
+/// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
+pub const LOCK_TIMEOUT: &str = "500ms";
 
 const SCHEMA_TOOLS: &str = "configure tools that compare all schemas of the database to ignore the schema walpost; \
                             Doctrine fails without a schema_filter (docs/tables.md#tools-that-compare-schemas)";
@@ -40,7 +41,7 @@ pub struct DesiredState<'a> {
     pub row_filter: Option<&'a str>,
     /// Add `row_filter` to an existing publication that has none.
     pub add_row_filter: bool,
-    /// The column that the role may update, to mark published rows.
+    /// The column that the role may update, to mark published rows. A new table gets it too.
     pub grant_update: Option<String>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
@@ -138,7 +139,7 @@ pub fn altered_by_hand(statement: &str) -> String {
 /// of open transactions would never be decoded.
 pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> String {
     let alter: String = actions.iter().map(|action| format!("ALTER PUBLICATION {publication} {action}; ")).collect();
-    format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {tables} IN SHARE MODE; {alter}COMMIT")
+    format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK TABLE {tables} IN SHARE MODE; {alter}COMMIT")
 }
 
 /// The steps of a setup in their order, and notes for the operator.
@@ -167,7 +168,11 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     };
     if let Some(preset) = wanted.create_table {
         let title = format!("table {table}");
-        let create = |file| fill(file, &[("outbox_messages", &table)]);
+        let create = |file: &str| {
+            let lacks_mark = wanted.grant_update.as_ref().filter(|mark| !preset_table(preset).has_column(mark));
+            let add = |mark: &String| format!("\nALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark));
+            fill(file, &[("outbox_messages", &table)]) + &lacks_mark.map(add).unwrap_or_default()
+        };
         steps.push(match present.table {
             Some(_) => SetupStep::done(SetupObjectKind::Table, title),
             // Before Postgres 17, a partitioned table cannot have an identity column.
@@ -245,7 +250,7 @@ fn publication_steps(
     let entry = table_entry(table, listed, present.version);
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
-    let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s';\nLOCK TABLE {table} IN SHARE MODE;\n");
+    let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}';\nLOCK TABLE {table} IN SHARE MODE;\n");
     let locked = |title, sql: String| {
         SetupStep::todo(SetupObjectKind::Publication, title, format!("{lock}{sql}")).in_transaction()
     };
@@ -317,6 +322,14 @@ fn added_tables() -> String {
         include_str!("../../sql/014_take_overs.sql"),
     ];
     files.map(without_comments).join("\n")
+}
+
+/// Returns statements that create or complete every table of the schema `walpost`.
+pub fn whole_schema() -> String {
+    let [schema, shards] = [include_str!("../../sql/002_schema.sql"), include_str!("../../sql/004_shards.sql")];
+    // A subscriber that copies the tables receives their rows from the publisher.
+    let schema = schema.split("INSERT INTO").next().unwrap_or(schema);
+    [without_comments(schema), without_comments(shards), added_tables()].join("\n")
 }
 
 /// Returns the note for the quoted role that `--grants` names. It is unnecessary if the role is known to have the

@@ -24,6 +24,7 @@ mod failover;
 mod hosts;
 pub mod kafka;
 mod leader;
+mod neighbors;
 mod placement;
 mod promotion;
 pub mod publication;
@@ -232,6 +233,7 @@ async fn inspect(
     let take_over = store::take_over::read(session, config.postgres.outbox(), &inspection.identity.system_identifier);
     checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, config, table).await);
+    checks.extend(neighbors::checks(session, config, &inspection).await?);
     checks.extend(after_publish::check(session, config).await);
     Ok(ServerCheckResults {
         checks,

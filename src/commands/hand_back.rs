@@ -105,7 +105,7 @@ impl HandBackArgs {
             );
         }
         let shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
-        receipts::create_if_missing(session).await?;
+        receipts::create_if_missing(session, config).await?;
         let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
             let reason =
@@ -174,6 +174,14 @@ impl HandBackArgs {
         marked += mark_by_receipts(session, cleaner).await?;
         writeln!(console, "all rows that committed before {end} are in Kafka; {} marked", counted(marked, "row"))?;
         let left = cleaner.count(session, evidence).await?;
+        if let count @ 1.. = left.with_evidence {
+            let reason = format!("{} could not be marked, probably because of locks", counted(count, "published row"));
+            return Err(CommandError::new(
+                exit::TEMPORARY,
+                reason,
+                "run this command again before the polling relay starts",
+            ));
+        }
         if let count @ 1.. = left.without_evidence() {
             write!(console, "unmarked rows that are left to the polling relay: {count}\n{left}")?;
         }

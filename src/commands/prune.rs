@@ -129,6 +129,9 @@ impl PruneArgs {
             return Ok(writeln!(console, "{:#}", json!({ "table": table, "deleted": deleted, "kept": kept }))?);
         }
         writeln!(console, "{} of {table} deleted", counted(deleted, "row"))?;
+        if let left @ 1.. = kept.with_evidence {
+            writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
+        }
         if self.yes { self.explain(&kept, console) } else { Ok(()) }
     }
 

@@ -1,4 +1,4 @@
-//! `walpost run` starts the admin server, the cleanup threads and the relay, and runs until it receives a signal.
+//! `walpost run` starts the admin server, the cleanup thread and the relay, and runs until it receives a signal.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ mod cleanup;
 mod systemd;
 pub mod to_stdout;
 
-use cleanup::CleanupThreads;
+use cleanup::CleanupThread;
 
 /// The arguments of `walpost run`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -96,7 +96,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    let cleanup = CleanupThreads::start(&config, &status, &shutdown)?;
+    let cleanup = CleanupThread::start(&config, &status, &shutdown)?;
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {

@@ -7,7 +7,7 @@ use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primar
 use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
-use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns};
+use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
 use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
@@ -56,6 +56,9 @@ pub struct SetupArgs {
     /// Print the SQL for a migration instead of running it
     #[arg(long)]
     pub print: bool,
+    /// Print only the SQL for the schema walpost, which a logical replica of all tables needs
+    #[arg(long, conflicts_with = "print")]
+    pub print_schema: bool,
     /// Also create the outbox table
     #[arg(long)]
     pub create_table: bool,
@@ -98,6 +101,9 @@ pub struct SetupArgs {
 
 impl SetupArgs {
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+        if self.print_schema {
+            return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
+        }
         match connect::postgres(config, APPLICATION_NAME).await {
             Ok((_, session)) => {
                 let mut setup = Setup { client: &session, args: self, out };
@@ -165,6 +171,7 @@ impl Setup<'_> {
     pub async fn run(&mut self, config: &Config) -> CommandResult {
         let config = &definition::apply(self.client, config).await?;
         self.print_stored_settings(config)?;
+        self.warn_about_side_effects(config).await?;
         match self.args.shards {
             Some(count) => self.reshard(config, count).await?,
             None => self.each_shard(config).await?,
@@ -178,6 +185,18 @@ impl Setup<'_> {
             self.inherit_parked(config).await?;
             for config in &config.tables() {
                 self.finish_table(config).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn warn_about_side_effects(&mut self, config: &Config) -> CommandResult {
+        for config in &config.tables() {
+            // A later step reports why the database cannot be inspected.
+            let Ok(database) = inspect(self.client, config).await else { break };
+            for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
+                let warning = format!("warning: {}, and {}", effect.consequence, effect.diagnosis);
+                if self.args.print { print::comment(self.out, &warning)? } else { writeln!(self.out, "{warning}")? }
             }
         }
         Ok(())

@@ -73,6 +73,9 @@ pub struct TailRequest {
     pub topic: Arc<str>,
     pub partitions: Vec<u32>,
     pub confirmed: Lsn,
+    /// The earliest timestamp that the records are expected to have. The search ends among older records of other
+    /// producers.
+    pub since_ms: Option<i64>,
     /// The response carries the same id.
     pub id: u64,
 }
@@ -218,7 +221,13 @@ mod tests {
         config.headers.token = String::new();
         let mailbox = Arc::new(Mailbox::default());
         let reader = TailReader::start(&config, Arc::default(), mailbox.clone()).expect("a reader");
-        reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 7 });
+        reader.send(TailRequest {
+            since_ms: None,
+            topic: "orders".into(),
+            partitions: vec![0],
+            confirmed: Lsn(1),
+            id: 7,
+        });
         let answer = scripted_tests::answer(&mailbox);
         assert_eq!((&*answer.topic, answer.id), ("orders", 7));
         let error = answer.tails.expect_err("no tails");

@@ -10,6 +10,7 @@
 //! a later record of a key never overtakes an earlier one. A poison record stays held until the relay decides on it.
 //! Only [`KafkaSink::release`] waits, with a timeout.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -220,9 +221,10 @@ impl KafkaSink {
         self.brokers.under_min_isr.as_ref()
     }
 
-    /// Starts a session at the confirmed position. The clock of Postgres is `clock_ahead_ms` ahead of the local one.
-    pub fn begin(&mut self, confirmed: Lsn, clock_ahead_ms: i64) {
-        self.deduplication.begin(confirmed, clock_ahead_ms);
+    /// Starts a session. Rows that committed within `in_doubt` may already be in Kafka. The clock of Postgres is
+    /// `clock_ahead_ms` ahead of the local one.
+    pub fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
+        self.deduplication.begin(in_doubt, clock_ahead_ms);
     }
 
     /// Notes that the server sent the latest row this long after its commit.

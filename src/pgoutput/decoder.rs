@@ -4,7 +4,7 @@
 //! and `Commit` when it commits. The decoder never guesses. A row that it cannot identify with certainty is an error,
 //! and a change that an insert-only outbox does not relay is returned as [`SourceEvent::Ignored`], to be counted.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -67,6 +67,13 @@ pub enum StreamedTransactionEnd {
     RolledBack,
 }
 
+/// The subtransactions that wrote rows of a committed transaction. Any of them may have been rolled back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Subtransactions {
+    pub parent: u32,
+    pub xids: Vec<u32>,
+}
+
 /// Decodes the messages of one replication connection. It cannot be reused for another connection, because the server
 /// sends all table definitions and uncommitted changes again.
 #[derive(Debug, Default)]
@@ -86,7 +93,8 @@ pub struct Decoder {
     /// The id of the current transaction, between Stream Start and Stream Stop.
     block: Option<u32>,
     /// The remaining rows and the `Commit` of a streamed transaction that has committed.
-    released: Option<(std::vec::IntoIter<Row>, SourceEvent)>,
+    released: Option<(VecDeque<(u32, Row)>, SourceEvent)>,
+    undecided: Option<Subtransactions>,
     outcome: Option<StreamedTransactionEnd>,
 }
 
@@ -101,8 +109,8 @@ impl Decoder {
         Decoder { messages: prefix.map(LogicalMessages::of), ..Self::default() }
     }
 
-    /// Accepts streamed transactions, and holds at most `budget` bytes of them. The caller must then exhaust
-    /// [`Decoder::next_released`] before each call of [`Decoder::decode`].
+    /// Accepts streamed transactions, and holds at most `budget` bytes of them. Before each call of
+    /// [`Decoder::decode`], the caller must then resolve [`Decoder::undecided`] and exhaust [`Decoder::next_released`].
     pub fn streaming(self, budget: usize) -> Self {
         Decoder { held: Some(HeldTransactions::new(budget)), ..self }
     }
@@ -123,11 +131,27 @@ impl Decoder {
         self.block.is_some()
     }
 
+    /// Returns the subtransactions whose outcome must be passed to [`Decoder::decide`] before any row is released.
+    #[inline]
+    pub fn undecided(&self) -> Option<&Subtransactions> {
+        self.undecided.as_ref()
+    }
+
+    /// Drops the rows of the subtransactions that were rolled back, and releases the others.
+    pub fn decide(&mut self, rolled_back: &BTreeSet<u32>) {
+        if let (Some(_), Some((rows, _))) = (self.undecided.take(), &mut self.released) {
+            rows.retain(|(xid, _)| !rolled_back.contains(xid) || injected_bug!(PublishesRolledBackSavepoints));
+        }
+    }
+
     /// Returns the next event of the streamed transaction whose `Begin` [`Decoder::decode`] has returned.
     #[inline]
     pub fn next_released(&mut self) -> Option<SourceEvent> {
         let (rows, _) = self.released.as_mut()?;
-        rows.next().map(SourceEvent::Row).or_else(|| self.released.take().map(|(_, commit)| commit))
+        assert!(self.undecided.is_none(), "no row is released while its subtransaction may have been rolled back");
+        rows.pop_front()
+            .map(|(_, row)| SourceEvent::Row(row))
+            .or_else(|| self.released.take().map(|(_, commit)| commit))
     }
 
     /// Decodes one XLogData payload. Returns None if the message produces no event at this point.
@@ -223,10 +247,7 @@ impl Decoder {
             debug_assert!(self.open.is_some(), "only the rows of a committed transaction are passed on");
             return Ok(Some(SourceEvent::Row(row)));
         };
-        if written_by != Some(xid) && !injected_bug!(HoldsRowsOfSubtransactions) {
-            return Err(StreamingFallbackReason::Subtransaction { xid }.into());
-        }
-        held.hold(xid, row)?;
+        held.hold(xid, written_by.unwrap_or(xid), row)?;
         Ok(None)
     }
 
@@ -265,7 +286,9 @@ impl Decoder {
         if !injected_bug!(ForgetsCommittedRelations) {
             self.relations.adopt(transaction.relations);
         }
-        self.released = Some((transaction.rows.into_iter(), SourceEvent::Commit { commit_lsn, end_lsn }));
+        let writers = BTreeSet::from_iter(transaction.rows.iter().map(|(writer, _)| *writer).filter(|it| *it != xid));
+        self.undecided = (!writers.is_empty()).then(|| Subtransactions { parent: xid, xids: Vec::from_iter(writers) });
+        self.released = Some((transaction.rows.into(), SourceEvent::Commit { commit_lsn, end_lsn }));
         self.outcome = Some(StreamedTransactionEnd::Committed);
         Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
     }
@@ -274,7 +297,7 @@ impl Decoder {
         let Some(held) = self.held.as_mut().filter(|held| held.relations(xid).is_some()) else {
             return Some(SourceEvent::Ignored(IgnoredChange::StreamAbort));
         };
-        // No row of a subtransaction is held, and the server repeats its Relation messages after such an abort.
+        // The rows of a subtransaction are dropped at the commit. The server repeats its Relation messages.
         if subxid == xid {
             held.remove(xid);
             self.outcome = Some(StreamedTransactionEnd::RolledBack);

@@ -1,8 +1,8 @@
 //! Holds the rows of transactions that the server streams before they commit (protocol version 2). No row leaves this
 //! module before its transaction has committed, and the held rows never exceed a budget of bytes.
 //!
-//! Only rows of top-level transactions are held. The server can omit the Stream Abort for a subtransaction that it has
-//! spilled to disk, so a row that was rolled back to a savepoint could not be told from one that was committed.
+//! Each row is held with the id of the subtransaction that wrote it. The server can omit the Stream Abort for a
+//! subtransaction that it has spilled to disk, so the caller must ask it which ones were rolled back.
 
 use std::collections::HashMap;
 
@@ -19,8 +19,6 @@ const ENTRY_BYTES: usize = 64;
 pub enum StreamingFallbackReason {
     #[error("the uncommitted rows of transaction {xid} do not fit into the {budget} bytes that walpost holds")]
     OverBudget { xid: u32, budget: usize },
-    #[error("transaction {xid} has written an outbox row in a subtransaction, which may still be rolled back")]
-    Subtransaction { xid: u32 },
     #[error("transaction {xid} has written a logical message, which may belong to a subtransaction")]
     LogicalMessage { xid: u32 },
     #[error("the server did not send the first block of transaction {xid}")]
@@ -30,7 +28,8 @@ pub enum StreamingFallbackReason {
 /// The rows and Relation messages that one streamed transaction has sent so far.
 #[derive(Debug, Default)]
 pub(super) struct HeldTransaction {
-    pub(super) rows: Vec<Row>,
+    /// Each row, with the transaction or subtransaction that wrote it.
+    pub(super) rows: Vec<(u32, Row)>,
     /// These definitions apply only to this transaction until it commits.
     pub(super) relations: Relations,
     bytes: usize,
@@ -74,11 +73,11 @@ impl HeldTransactions {
     }
 
     /// Holds a copy of the row. Its frame is a slice of the socket's buffer, all of which it would keep in memory.
-    pub(super) fn hold(&mut self, xid: u32, row: Row) -> Result<(), StreamingFallbackReason> {
+    pub(super) fn hold(&mut self, xid: u32, written_by: u32, row: Row) -> Result<(), StreamingFallbackReason> {
         let bytes = ENTRY_BYTES + size_of::<Row>() + row.frame.len() + row.values.len() * size_of::<Value>();
         let xid =
             if injected_bug!(MixesStreamedTransactions) { *self.by_xid.keys().min().unwrap_or(&xid) } else { xid };
-        self.charge(xid, bytes)?.rows.push(Row { frame: Bytes::copy_from_slice(&row.frame), ..row });
+        self.charge(xid, bytes)?.rows.push((written_by, Row { frame: Bytes::copy_from_slice(&row.frame), ..row }));
         Ok(())
     }
 

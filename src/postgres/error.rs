@@ -335,7 +335,8 @@ impl ConnectionFailure {
             ConnectionFailure::Server(error) => server_remedy(error, user, database),
             ConnectionFailure::Protocol(_) => "check that the host and port belong to a Postgres server".into(),
             ConnectionFailure::SessionAttrs { .. } => {
-                "specify the primary in the connection string, or list all servers with target_session_attrs=read-write"
+                "during a failover, wait until a standby has been promoted; otherwise specify the primary in the \
+                 connection string, or list all servers with target_session_attrs=read-write"
                     .into()
             }
             ConnectionFailure::Pooler(_) | ConnectionFailure::OptionsLost => POOLER.into(),

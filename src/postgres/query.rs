@@ -60,6 +60,11 @@ impl QueryError {
         self.source()?.downcast_ref().map(kind_of)
     }
 
+    /// Returns whether the statement gave up waiting for a lock.
+    pub fn is_lock_timeout(&self) -> bool {
+        self.sqlstate() == Some("55P03")
+    }
+
     /// Returns whether `walpost.checkpoint` is missing or not accessible to the role.
     pub fn is_absent(&self) -> bool {
         matches!(self, QueryError::NotSetUp { .. } | QueryError::NotPermitted { .. })

@@ -4,6 +4,7 @@
 //! shuts down. Losing it never disturbs the stream: it reconnects automatically. Requests go in and events come out
 //! through channels, so the relay's loop never waits for SQL.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,15 +26,16 @@ use crate::units::Lsn;
 
 mod connector_watch;
 mod recovery_notes;
-mod snapshots;
 mod status_writer;
 mod table_watch;
+mod transactions;
 mod worker;
 
 pub use connector_watch::ConnectorWatch;
 pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
+pub use transactions::TransactionQuestion;
 use worker::ControlWorker;
 
 /// The name of the connection in `pg_stat_activity`.
@@ -49,8 +51,8 @@ pub enum ControlConnectionRequest {
     Checkpoint(Lsn),
     /// The stream has reached this position, so a server with less WAL must be a different one.
     Received(Lsn),
-    /// Take a snapshot after this pause. This request does not wait for the others.
-    Snapshot(Duration),
+    /// Ask about transactions. This request does not wait for the others.
+    Ask(TransactionQuestion),
     /// Park these messages, in this order.
     Park(Vec<ParkedMessage>),
     /// Check whether the publication still matches the checkpoint.
@@ -107,8 +109,10 @@ pub enum ControlConnectionEvent {
     Rows(Option<f64>),
     /// The answer to [`ControlConnectionRequest::ReserveSlot`].
     SlotReserved,
-    /// The answer to [`ControlConnectionRequest::Snapshot`], or the reason why there is none.
+    /// The answer to [`TransactionQuestion::Snapshot`], or the reason why there is none.
     Snapshot(Result<Snapshot, String>),
+    /// The answer to [`TransactionQuestion::RolledBack`], or the reason why there is none.
+    RolledBack(Result<BTreeSet<u32>, String>),
     Connected,
     Disconnected(String),
 }
@@ -143,23 +147,23 @@ pub struct ControlContext {
 pub struct ControlConnection {
     requests: mpsc::UnboundedSender<ControlConnectionRequest>,
     events: mpsc::UnboundedReceiver<ControlConnectionEvent>,
-    /// The requests for snapshots, if they have their own connection.
-    snapshots: Option<mpsc::UnboundedSender<Duration>>,
+    /// The questions about transactions, if they have their own connection.
+    questions: Option<mpsc::UnboundedSender<TransactionQuestion>>,
     task: JoinHandle<()>,
 }
 
 impl ControlConnection {
     /// Takes over an open session.
     pub fn start(connector: Connector, session: SqlSession, context: ControlContext) -> ControlConnection {
-        let (snapshots, pauses) = mpsc::unbounded_channel();
+        let (questions, asked) = mpsc::unbounded_channel();
         let mut connection = ControlConnection::over(|requests, events| async move {
-            let snapshots = snapshots::serve(connector.clone(), context.server.clone(), pauses, events.clone());
+            let answers = transactions::serve(connector.clone(), context.server.clone(), asked, events.clone());
             tokio::select! {
-                never = snapshots => match never {},
+                never = answers => match never {},
                 () = ControlWorker::new(connector, context, requests, events).run(session) => {}
             }
         });
-        connection.snapshots = Some(snapshots);
+        connection.questions = Some(questions);
         connection
     }
 
@@ -175,14 +179,14 @@ impl ControlConnection {
     {
         let (requests, received) = mpsc::unbounded_channel();
         let (sender, events) = mpsc::unbounded_channel();
-        ControlConnection { requests, events, snapshots: None, task: tokio::spawn(worker(received, sender)) }
+        ControlConnection { requests, events, questions: None, task: tokio::spawn(worker(received, sender)) }
     }
 
     /// Sends a request, whose result arrives as a [`ControlConnectionEvent`].
     pub fn request(&self, request: ControlConnectionRequest) {
         // A failure can be ignored, because the session ends if the task has ended.
-        match (request, &self.snapshots) {
-            (ControlConnectionRequest::Snapshot(pause), Some(snapshots)) => _ = snapshots.send(pause),
+        match (request, &self.questions) {
+            (ControlConnectionRequest::Ask(question), Some(questions)) => _ = questions.send(question),
             (request, _) => _ = self.requests.send(request),
         }
     }

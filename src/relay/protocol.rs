@@ -49,6 +49,8 @@ pub enum FallbackCause {
     Decode(DecodeError),
     #[error("Postgres could not send a transaction that may still be rolled back: {0}")]
     Server(String),
+    #[error("it is unknown which savepoints of a transaction were rolled back: {0}")]
+    Savepoints(String),
 }
 
 /// Returns whether the server will never again decode a transaction that was in progress at `lsn`.

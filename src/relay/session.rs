@@ -15,7 +15,7 @@ use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpoint_tracker::CheckpointTracker;
-use crate::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest};
+use crate::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest, TransactionQuestion};
 use crate::relay::ending::Ending;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::protocol::PgoutputMode;
@@ -77,7 +77,7 @@ impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, goal, .. } = start;
-        sink.begin(confirmed, start.clock_ahead_ms);
+        sink.begin(confirmed..start.unpublished_from, start.clock_ahead_ms);
         let source = RowSource::Stream { epoch };
         let metrics = PublishMetricsRecorder::new(config, telemetry, topics);
         let mut publisher =
@@ -233,7 +233,7 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let activity = self.read_frames(now)?;
         if let Some(pause) = self.gate.visibility.next_request(now) {
-            self.control.request(ControlConnectionRequest::Snapshot(pause));
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause)));
         }
         if was_running && self.publisher.stopped().is_some() {
             self.report_state(now);
@@ -328,6 +328,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.gate.visibility.on_snapshot(snapshot, now);
                 return Ok(None);
             }
+            ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
             ControlConnectionEvent::Synchronous(standbys) => {
                 let setting = publisher.config().postgres.wait_until_visible;
                 self.gate.visibility.configure(setting, standbys.are_configured());

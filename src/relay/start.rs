@@ -58,6 +58,8 @@ pub(super) const APPLICATION_NAME: &str = "walpost";
 /// The time limit for taking over the checkpoint. The stream gets no status updates until then, so the limit is below
 /// the server's timeout. It also keeps a wait for a lock from looking like a slow start.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
+/// The time that each additional table adds to that limit.
+const TAKE_OVER_PER_TABLE: Duration = Duration::from_millis(300);
 
 /// Creates what is missing in Postgres before the first inspection: `run --setup`.
 pub trait SetupHook: Send + Sync {
@@ -247,6 +249,7 @@ impl SessionStarter {
             stream => stream?,
         };
 
+        let limit = TAKE_OVER_WITHIN + TAKE_OVER_PER_TABLE * (tables.len() as u32 - 1);
         let taking_over = async {
             // This relay now holds the slot, but another relay may have held it since the inspection.
             let plan = self.plan(&control, kafka_cluster).await?;
@@ -255,9 +258,9 @@ impl SessionStarter {
             }
             self.begin(control, stream, protocol, plan, kafka_cluster).await
         };
-        match timeout(TAKE_OVER_WITHIN, taking_over).await {
+        match timeout(limit, taking_over).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(take_over_hangs(&self.connector, TAKE_OVER_WITHIN).await),
+            Err(_) => Err(take_over_hangs(&self.connector, limit).await),
         }
     }
 
@@ -376,6 +379,7 @@ impl SessionStarter {
         plan: StartPlan,
         kafka_cluster: Option<&str>,
     ) -> Result<SessionStart, StartBlocked> {
+        let unpublished_from = plan.inspection.identity.flush_lsn;
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
         let slot = self.config.postgres.slot.clone();
@@ -439,6 +443,7 @@ impl SessionStarter {
             epoch: epoch.unsigned_abs(),
             clock_ahead_ms,
             confirmed,
+            unpublished_from,
             remembered: self.resume_state.remembered().clone(),
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),

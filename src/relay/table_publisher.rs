@@ -240,7 +240,7 @@ impl<'a> TablePublisher<'a> {
         policies: Vec<Arc<ReceiptPolicy>>,
     ) -> Result<(), QueryError> {
         let outbox = config.postgres.outbox().to_owned();
-        let access = receipts::create_if_missing(client).await?;
+        let access = receipts::create_if_missing(client, config).await?;
         self.receipts = Some((client, ReceiptStore { outbox, access, queue: ReceiptQueue::default() }, policies));
         Ok(())
     }

@@ -19,8 +19,10 @@ pub mod left_behind;
 mod misrouted;
 mod outbox_rows;
 pub mod recognition;
+mod watch;
 
 pub use misrouted::TopicCorrection;
+pub use watch::{RequestWatch, changes};
 
 /// The first version of the schema `walpost` that has this table.
 pub const SINCE_VERSION: i32 = 2;
@@ -28,6 +30,9 @@ pub const SINCE_VERSION: i32 = 2;
 /// The limits of one batch. The first message is read even if it exceeds the byte limit.
 const BATCH_MESSAGES: i64 = 500;
 const BATCH_BYTES: i64 = 8 << 20;
+
+/// A queue changes faster than its statistics, and with stale statistics the planner would read or sort all of it.
+const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off";
 
 /// Gives one relay access to its parked messages.
 #[derive(Clone, Debug)]
@@ -167,9 +172,7 @@ impl ParkedStore {
     /// the outbox are read from there.
     pub async fn resolved(&self, client: &Client) -> Result<Vec<ActionableMessage>, QueryError> {
         let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
-        // A queue grows faster than its statistics are updated, and with stale statistics the planner would sort all of
-        // it.
-        read(client).batch("BEGIN; SET LOCAL enable_sort = off; SET LOCAL jit = off").await?;
+        read(client).batch(BEGIN).await?;
         let messages = read(client).all(statement!(parked, actionable), params).await;
         let mut messages = read(client).batch("ROLLBACK").await.and(messages)?;
         in_table::shorten(&mut messages);
@@ -194,7 +197,7 @@ impl ParkedStore {
         let topics = column(scopes, |scope| &*scope.topic);
         let keys = column(scopes, |scope| &*scope.key);
         let table = write(client);
-        table.batch("BEGIN").await?;
+        table.batch(BEGIN).await?;
         let transaction = async {
             if let Some(receipts) = receipts {
                 receipts.resolve_parked(client, outcome).await?;

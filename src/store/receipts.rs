@@ -12,7 +12,9 @@ use tokio_postgres::Client;
 
 use super::interval;
 use super::parked::RetryBatchResults;
+use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::{self, setup_plan};
+use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
@@ -46,13 +48,21 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
     })
 }
 
-/// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to.
-pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryError> {
+/// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
+/// replica would receive them.
+pub async fn create_if_missing(client: &Client, config: &Config) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing
         && (catalog::has_identity_columns(client).await?
             || !query::read(client, WHAT).one::<bool>(statement!(receipts, may_alter), &[]).await?)
     {
+        return Ok(found);
+    }
+    if LogicalReplicas::read(client, config).await?.may_exist() {
+        tracing::warn!(
+            "the schema walpost is not upgraded, because new tables and columns would stop a subscriber of a publication \
+             FOR ALL TABLES; run the output of `walpost setup --print-schema` on each subscriber, and then `walpost setup`"
+        );
         return Ok(found);
     }
     // A batch is one transaction. If another relay wins the race, this one fails and then finds the tables.

@@ -1,14 +1,21 @@
 //! Runs the steps of a setup plan, each in its own transaction. If a step changes the publication, the same transaction
 //! updates the checkpoint's fingerprint. Such a change loses no rows, so it must not look like an external one.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
 use tokio_postgres::Client;
 
 use crate::catalog::TableFacts;
 use crate::catalog::fingerprint;
-use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, SetupObjectKind, SetupStep, filter_clause, table_entry};
+use crate::catalog::setup_plan::{LOCK_TIMEOUT, SetupObjectKind, SetupStep, filter_clause, table_entry};
 use crate::names::quote_ident;
 use crate::postgres::query;
 use crate::sql::fill;
+
+/// A step that cannot get its locks is repeated, with pauses in which the application's writes proceed.
+const ATTEMPTS: u32 = 10;
+const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A step failed and was rolled back.
 #[derive(Debug, thiserror::Error)]
@@ -43,8 +50,18 @@ pub struct FingerprintUpdate<'a> {
 
 /// Runs the statements of a step. The client must not be in a transaction.
 pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
+    for _ in 1..ATTEMPTS {
+        match attempt(client, step, follow).await {
+            Err(error) if error.sqlstate() == Some("55P03") => sleep(ATTEMPT_PAUSE).await,
+            result => return result,
+        }
+    }
+    attempt(client, step, follow).await
+}
+
+async fn attempt(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
     let run = async {
-        client.batch_execute("BEGIN").await?;
+        client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'")).await?;
         client.batch_execute(&step.sql).await?;
         if let Some(follow) = follow {
             follow.run(client).await?;
@@ -77,11 +94,10 @@ pub struct RowFilterSwitch<'a> {
 impl RowFilterSwitch<'_> {
     const TITLE: &'static str = "the change of the publications";
 
-    /// Waits for the table's current writers. Fails with SQLSTATE 55P03 after [`LOCK_TIMEOUT_S`] seconds.
+    /// Waits for the table's current writers. Fails with SQLSTATE 55P03 after [`LOCK_TIMEOUT`].
     pub async fn begin(&self) -> Result<(), StepError> {
         let table = self.table.sql();
-        self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {table} IN SHARE MODE"))
-            .await
+        self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK TABLE {table} IN SHARE MODE")).await
     }
 
     /// Sets the row filter of a publication, and updates the checkpoint's fingerprint accordingly.
@@ -145,7 +161,7 @@ fn remedy(kind: SetupObjectKind, sqlstate: Option<&str>) -> &'static str {
         (SetupObjectKind::Publication, Some("55006")) => {
             ": a relay that is unaware of this change has started reading the slot; stop it, and run this command again"
         }
-        (SetupObjectKind::Publication, Some("55P03")) => {
+        (_, Some("55P03")) => {
             ": the table could not be locked in time, and setup does not wait longer because writers queue behind it; \
              end long transactions on the table, or try again"
         }

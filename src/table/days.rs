@@ -16,11 +16,10 @@ use crate::sql::fill;
 const DAYS_AHEAD: i32 = 7;
 
 /// Sets a short lock timeout, because writers queue behind a lock request.
-const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '2s'";
+const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '200ms'";
 
-/// `DROP TABLE` locks the outbox before the partition, whereas catalog queries about the outbox lock its partitions
-/// first. Postgres can therefore abort a drop with this SQLSTATE while a relay starts, and the drop is then repeated.
-const DEADLOCK: &str = "40P01";
+/// A drop that cannot get its locks is repeated, with pauses in which the application's writes proceed.
+const DROP_PAUSE: Duration = Duration::from_secs(1);
 const DROP_ATTEMPTS: u32 = 5;
 
 /// The result of [`drop_published`].
@@ -99,8 +98,9 @@ pub async fn drop_published(
         let mut attempt = 1;
         let is_dropped = loop {
             match drop_unless(client, &partition, &rows).await {
-                Err(error) if error.sqlstate() == Some(DEADLOCK) && attempt < DROP_ATTEMPTS => {
+                Err(error) if error.is_lock_timeout() && attempt < DROP_ATTEMPTS => {
                     query::to(client, "drop partition", &partition).batch("ROLLBACK").await?;
+                    tokio::time::sleep(DROP_PAUSE).await;
                     attempt += 1;
                 }
                 result => break result?,

@@ -10,10 +10,10 @@ use std::collections::HashSet;
 
 use tokio_postgres::{Client, Row};
 
-use super::cleanup::{Cleaner, CleanupMode};
+use super::cleanup::{BEGIN_LOOKUP, Cleaner, CleanupMode};
 use super::evidence::InspectedOutbox;
+use super::lookup;
 use crate::catalog::{self, RowAccessKind};
-use crate::names::quote_ident;
 use crate::postgres::SqlError;
 use crate::postgres::query::{self, FromRow, Param, Params, QueryError};
 use crate::sql::fill;
@@ -21,6 +21,8 @@ use crate::store::receipts::{BATCH_ROWS, ReceiptAccess};
 
 const WHAT: &str = "walpost.receipts";
 
+/// The limit of the statement `next`.
+const BATCH_RECEIPTS: usize = 1_000;
 /// The stages in which a receipt is evidence, starting with the stage that has the oldest receipts.
 const STAGES: [&str; 3] = ["marked", "waiting", "new"];
 
@@ -51,16 +53,25 @@ pub struct ReceiptScan {
     after: i64,
     /// The number of consecutive batches in which most rows were too young to be deleted.
     pub young_batches: u32,
+    /// Whether a row still needs its receipt, because it was locked or is too young.
+    pub has_left_rows: bool,
+    is_sampling: bool,
 }
 
 impl ReceiptScan {
+    /// Starts a pass that leaves a batch alone if a small sample of its rows exists and is too young to be deleted. Such
+    /// a pass is cheap enough to be repeated.
+    pub fn sampling() -> ReceiptScan {
+        ReceiptScan { is_sampling: true, ..ReceiptScan::default() }
+    }
+
     pub fn is_over(&self) -> bool {
         self.stage >= STAGES.len()
     }
 
     /// Skips the rest of the current stage.
     pub fn next_stage(&mut self) {
-        *self = ReceiptScan { stage: self.stage + 1, ..ReceiptScan::default() };
+        *self = ReceiptScan { stage: self.stage + 1, after: 0, young_batches: 0, ..*self };
     }
 
     /// Handles the next batch, and returns how many rows were marked or deleted. Without a `cleaner`, this only removes
@@ -90,21 +101,27 @@ impl ReceiptScan {
         for batch in
             receipts.chunk_by(|a, b| (&a.key_columns, &a.witness_columns) == (&b.key_columns, &b.witness_columns))
         {
-            let result = apply(client, outbox, cleaner, batch).await?;
+            let result = apply(client, outbox, cleaner, batch, self.is_sampling).await?;
             (changed, remaining) = (changed + result.0, remaining + result.1);
         }
         self.young_batches = if remaining * 2 > size { self.young_batches + 1 } else { 0 };
+        // A pass must not follow the arriving receipts one small batch after another.
+        if stage == Some(&"new") && size < BATCH_ROWS && receipts.len() < BATCH_RECEIPTS {
+            self.stage += 1;
+        }
+        self.has_left_rows |= remaining > 0;
         Ok(changed)
     }
 }
 
 /// Applies receipts that have the same columns, in one transaction. Returns how many rows were changed, and how many
-/// were too young to be deleted. An error leaves the session in a failed transaction.
+/// were left. An error leaves the session in a failed transaction.
 async fn apply(
     client: &Client,
     outbox: &InspectedOutbox,
     cleaner: Option<&Cleaner>,
     receipts: &[StoredReceipt],
+    is_sampling: bool,
 ) -> Result<(u64, usize), QueryError> {
     let table = outbox.table.sql();
     let mode = cleaner.map(|cleaner| cleaner.mode);
@@ -116,18 +133,30 @@ async fn apply(
     let params: Vec<&dyn Param> = [&witnesses].into_iter().chain(&key_columns).map(|array| array as _).collect();
     let mut changed = 0;
     let mut remaining = HashSet::new();
-    // The statistics of a queue are often those of an empty table, for which the planner would choose a sequential
-    // scan.
-    let has_index = outbox.table.has_primary_key;
-    rows.batch(if has_index { "BEGIN; SET LOCAL enable_seqscan = off" } else { "BEGIN" }).await?;
-    if let Some((has_receipt, witness)) = condition(outbox, &receipts[0]) {
-        let words = [("has_receipt", &*has_receipt), ("row_witness", &witness), ("outbox_messages", &table)];
-        if let Some(cleaner) = cleaner {
-            changed = rows.execute(&cleaner.sql(statement!(cleanup, by_receipt), &words), &params).await?;
+    // The receipts prove nothing if one of their columns was dropped or renamed.
+    let has_key = lookup::has_key(&outbox.table, &receipts[0].key_columns, &key_columns);
+    if let Some((has_key, witness)) = has_key.zip(outbox.witness(&receipts[0].witness_columns)) {
+        let words = [("has_key", &*has_key), ("row_witness", &witness), ("outbox_messages", &table)];
+        let has_receipt = fill(statement!(cleanup, has_receipt), &words);
+        let sql = |statement: &str, is_unlocked: &str| {
+            let words = [&words[..], &[("has_receipt", &*has_receipt), ("is_unlocked", is_unlocked)]].concat();
+            let unchanged = [("is_candidate", "true"), ("is_due", "false"), ("row_created_at", "now()")];
+            cleaner.map_or_else(|| fill(statement, &[&words[..], &unchanged].concat()), |it| it.sql(statement, &words))
+        };
+        let are_young = || sql(statement!(cleanup, are_young), "");
+        if is_sampling && rows.one_with("SET LOCAL enable_seqscan = off", &are_young(), &params).await? {
+            return Ok((0, witnesses.len()));
         }
-        if !mode.is_some_and(CleanupMode::is_immediate) {
-            remaining.extend(rows.all::<Vec<u8>>(&fill(statement!(cleanup, remaining), &words), &params).await?);
+        let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);
+        match cleaner {
+            Some(cleaner) => changed = cleaner.begin_change(client, change, &params).await?,
+            None => rows.batch(BEGIN_LOOKUP).await?,
         }
+        if changed < witnesses.len() as u64 || !outbox.identity.is_unique {
+            remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), ""), &params).await?);
+        }
+    } else {
+        rows.batch("BEGIN").await?;
     }
     // Row security may have been enabled since the table was inspected, and a hidden row would lose its receipt. With
     // `row_security = off`, the server reports that as an error.
@@ -148,35 +177,16 @@ async fn apply(
             _ => removed.push(receipt.id),
         }
     }
-    if outbox.receipts == ReceiptAccess::Writable {
+    if outbox.receipts == ReceiptAccess::Writable && removed.len() + marked.len() + waiting.len() > 0 {
         query::write(client, WHAT).execute(statement!(receipts, advance), &[&removed, &marked, &waiting]).await?;
     }
     rows.batch("COMMIT").await?;
     Ok((changed, remaining.len()))
 }
 
-/// Returns the SQL condition for the rows of such receipts, and the expression of their witness. Returns `None` if one
-/// of their columns was dropped or renamed, so that they no longer prove anything.
-fn condition(outbox: &InspectedOutbox, receipt: &StoredReceipt) -> Option<(String, String)> {
-    let witness = outbox.witness(&receipt.witness_columns)?;
-    let mut names = Vec::new();
-    let mut values = Vec::new();
-    let mut arrays = Vec::new();
-    let mut aliases = Vec::new();
-    for (index, name) in receipt.key_columns.iter().enumerate() {
-        let type_name = &outbox.table.column(name)?.type_name;
-        names.push(quote_ident(name));
-        values.push(format!("convert_from(key_{index}, {})::{type_name}", statement!(receipts, encoding)));
-        arrays.push(format!("${}::bytea[]", index + 2));
-        aliases.push(format!("key_{index}"));
-    }
-    let keys = format!("SELECT {} FROM unnest({}) keys ({})", values.join(", "), arrays.join(", "), aliases.join(", "));
-    let has_key = match names.as_slice() {
-        [] => "true".to_owned(),
-        [name] => format!("{name} = ANY (ARRAY({keys}))"),
-        names => format!("({}) IN ({keys})", names.join(", ")),
-    };
-    Some((fill(statement!(cleanup, has_receipt), &[("has_key", &has_key), ("row_witness", &witness)]), witness))
+/// Returns those of these tables that have receipts to apply.
+pub async fn pending(client: &Client, outbox: &str, tables: &[u32]) -> Result<Vec<u32>, QueryError> {
+    query::read(client, WHAT).all(statement!(receipts, pending), &[&outbox, &tables]).await
 }
 
 /// Returns for how many seconds the oldest receipt has waited to be applied, or the oldest message has been parked.

@@ -41,6 +41,8 @@ pub struct CleanupScan {
     /// Every row up to this id is confirmed, so the next scan may start here.
     pub done_to: i64,
     pub is_over: bool,
+    /// Whether a row that was due has been left, for example because it was locked.
+    pub has_skipped: bool,
     /// The time that it took to fill the cursor, or `None` if no cursor was opened.
     pub cursor_time: Option<Duration>,
 }
@@ -132,15 +134,20 @@ impl Cleaner {
             let scope = self.sweep_sql(scope, &[]);
             self.sweep_sql(statement!(cleanup, scan), &[&[("in_scope", &*scope)][..], &evidence.words()].concat())
         };
+        let cursor = format!("walpost_scan_{}", self.outbox.table.oid);
         if !has_integer_id && pass.cursor_time.is_none() {
+            // An earlier scan may have failed.
+            if query.one("SELECT EXISTS (SELECT FROM pg_cursors WHERE name = $1)", &[&cursor]).await? {
+                query.batch(&format!("CLOSE {cursor}")).await?;
+            }
             // WITH HOLD keeps no snapshot, so vacuum continues while the batches are processed.
             let started = Instant::now();
-            query.batch(&format!("DECLARE walpost_scan NO SCROLL CURSOR WITH HOLD FOR {}", scan("is_due"))).await?;
+            query.batch(&format!("DECLARE {cursor} NO SCROLL CURSOR WITH HOLD FOR {}", scan("is_due"))).await?;
             pass.cursor_time = Some(started.elapsed());
         }
         let select = match has_integer_id {
             true => scan(&format!("row_id > {} ORDER BY outbox_messages.row_id LIMIT {BATCH_ROWS}", pass.at)),
-            false => format!("FETCH {BATCH_ROWS} FROM walpost_scan"),
+            false => format!("FETCH {BATCH_ROWS} FROM {cursor}"),
         };
         let rows = query.all(&select, &[]).await?.into_iter();
         let rows = rows.map(|(id, written_by, confirmed, parked, age_seconds)| ScannedRow {
@@ -155,10 +162,12 @@ impl Cleaner {
             // The rows are unordered, so the scan cannot end early.
             pass.is_over = rows.len() < BATCH_ROWS;
             if pass.is_over {
-                query.batch("CLOSE walpost_scan").await?;
+                query.batch(&format!("CLOSE {cursor}")).await?;
             }
         }
-        self.clean_rows(client, evidence, &due).await
+        let changed = self.clean_rows(client, evidence, &due).await?;
+        pass.has_skipped |= changed < due.len() as u64;
+        Ok(changed)
     }
 
     /// Marks or deletes those of these rows for which the evidence still holds, and returns their number.
@@ -173,8 +182,12 @@ impl Cleaner {
         }
         let (ids, versions): (Vec<i64>, Vec<&str>) = rows.iter().map(|row| (row.id, &*row.written_by)).unzip();
         let table = self.outbox.table.sql();
-        let statement = self.sweep_sql(statement!(cleanup, by_version), &evidence.words());
-        query::to(client, self.mode.verb(), &table).execute(&statement, &[&ids, &versions]).await
+        let statement = |is_unlocked: &str| {
+            let words = [&evidence.words()[..], &[("is_unlocked", is_unlocked)]].concat();
+            self.sweep_sql(statement!(cleanup, by_version), &words)
+        };
+        let changed = self.begin_change(client, statement, &[&ids, &versions]).await?;
+        query::to(client, self.mode.verb(), &table).batch("COMMIT").await.map(|()| changed)
     }
 }
 

@@ -2,9 +2,11 @@
 
 mod after_publish;
 mod combinations;
+mod costs;
 mod evidence;
 mod identity;
 mod interval;
+mod locks;
 mod privileges;
 mod stored_settings;
 mod unpublished_rows;

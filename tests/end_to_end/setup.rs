@@ -3,6 +3,7 @@
 mod first_errors;
 mod guide;
 mod installed;
+mod neighbors;
 mod poolers;
 mod preconditions;
 mod providers;

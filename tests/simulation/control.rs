@@ -31,7 +31,7 @@ pub fn start(world: &SharedWorld, holder: String, streamed: DatabaseIdentity, ep
     let world = world.clone();
     ControlConnection::over(move |all_requests, events| async move {
         let (others, requests) = unbounded_channel();
-        let snapshots = serve_snapshots(world.clone(), streamed.timeline, all_requests, others, events.clone());
+        let snapshots = serve_questions(world.clone(), streamed.timeline, all_requests, others, events.clone());
         let owes_note = world.lock().plan.failover.auto_recover != AutoRecover::Never;
         let worker = ControlWorker {
             world,
@@ -57,7 +57,7 @@ pub fn start(world: &SharedWorld, holder: String, streamed: DatabaseIdentity, ep
 }
 
 /// Answers the requests for snapshots, which have their own connection, and passes the others on.
-async fn serve_snapshots(
+async fn serve_questions(
     world: SharedWorld,
     timeline: Option<u32>,
     mut requests: UnboundedReceiver<ControlConnectionRequest>,
@@ -65,11 +65,10 @@ async fn serve_snapshots(
     events: UnboundedSender<ControlConnectionEvent>,
 ) {
     while let Some(request) = requests.recv().await {
-        if let ControlConnectionRequest::Snapshot(pause) = request {
+        if let ControlConnectionRequest::Ask(question) = request {
             let (world, events) = (world.clone(), events.clone());
             tokio::spawn(async move {
-                let snapshot = visibility::snapshot(&world, timeline, pause).await;
-                let _ = events.send(ControlConnectionEvent::Snapshot(snapshot));
+                let _ = events.send(visibility::answer(&world, timeline, question).await);
             });
         } else {
             let _ = others.send(request);
@@ -222,7 +221,7 @@ impl ControlWorker {
                 return;
             }
             ControlConnectionRequest::Settle(outcome) => PendingControlRequest::Settle(Arc::new(outcome)),
-            ControlConnectionRequest::Snapshot(_) => unreachable!("snapshots have their own connection"),
+            ControlConnectionRequest::Ask(_) => unreachable!("questions have their own connection"),
             ControlConnectionRequest::SignOff => PendingControlRequest::SignOff,
             ControlConnectionRequest::ReserveSlot => PendingControlRequest::ReserveSlot,
         });

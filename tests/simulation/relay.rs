@@ -409,6 +409,7 @@ impl RelayProcess {
         drop(state);
         Ok(SessionStart {
             has_synchronous_standbys,
+            unpublished_from: again.identity.flush_lsn,
             topic_gate: None,
             protocol,
             stream: Stream::new(socket, bytes::BytesMut::new()),

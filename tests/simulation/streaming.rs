@@ -23,8 +23,14 @@ const OVERLAP: usize = 3;
 /// These offsets give each aborted transaction and each subtransaction an id of its own.
 const ABORTED_XIDS: u32 = 1_000;
 const SUBTRANSACTION_XIDS: u32 = 2_000;
+const RELEASED_XIDS: u32 = 4_000;
 /// No row has this id, so the simulated Kafka client reports a record that carries it.
 const ROLLED_BACK_ID: &str = "rolled-back";
+
+/// Returns whether a subtransaction was rolled back to its savepoint.
+pub fn is_rolled_back(xid: u32) -> bool {
+    (SUBTRANSACTION_XIDS..RELEASED_XIDS).contains(&xid)
+}
 
 /// Decides which transactions the walsender streams before their commit (pgoutput protocol 2) and what they contain.
 /// The decisions are the same for every connection.
@@ -207,7 +213,8 @@ impl OpenTransactionSender {
             send(&in_block(xid, rolled_back.clone()));
         } else {
             for row in rows {
-                let change = in_block(xid, insert(cells(state, row), added_columns));
+                let written_by = if row % 3 == 0 { RELEASED_XIDS + xid } else { xid };
+                let change = in_block(written_by, insert(cells(state, row), added_columns));
                 open.rows_sent += 1;
                 open.bytes_sent += change.len();
                 send(&change);
@@ -250,15 +257,13 @@ impl WorldState {
 
     /// A relay may fall back only for a transaction that it cannot hold, and only once for each.
     pub fn check_fallback(&mut self, relay: u32, epoch: u64, cause: &FallbackCause) {
-        use StreamingFallbackReason::{LogicalMessage, OverBudget, Subtransaction};
+        use StreamingFallbackReason::{LogicalMessage, OverBudget};
         let xid = match cause {
-            FallbackCause::Decode(DecodeError::Hold(
-                OverBudget { xid, .. } | Subtransaction { xid } | LogicalMessage { xid },
-            )) => *xid,
+            FallbackCause::Decode(DecodeError::Hold(OverBudget { xid, .. } | LogicalMessage { xid })) => *xid,
             FallbackCause::Decode(error) => {
                 return self.violated(format!("relay {relay} cannot decode the stream: {error}"));
             }
-            FallbackCause::Server(_) => return,
+            FallbackCause::Server(_) | FallbackCause::Savepoints(_) => return,
         };
         let earlier = &mut self.relays[relay as usize].fell_back_for;
         if earlier.contains(&(epoch, xid)) {

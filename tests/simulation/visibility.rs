@@ -1,17 +1,38 @@
-//! Simulates commits that are streamed before other sessions can see them, and the connection that takes snapshots.
+//! Simulates commits that are streamed before other sessions can see them, and the connection that asks about them.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::config::WaitUntilVisible;
+use walpost::relay::control::{ControlConnectionEvent, TransactionQuestion};
 use walpost::relay::visibility::Snapshot;
 use walpost::units::Lsn;
 
 use crate::log::{CommittedTransaction, RowId};
+use crate::streaming::is_rolled_back;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
-/// Takes a snapshot after `pause`, for a session that streams from `timeline`.
-pub async fn snapshot(world: &SharedWorld, timeline: Option<u32>, pause: Duration) -> Result<Snapshot, String> {
+/// Answers the question of a session that streams from `timeline`.
+pub async fn answer(
+    world: &SharedWorld,
+    timeline: Option<u32>,
+    question: TransactionQuestion,
+) -> ControlConnectionEvent {
+    match question {
+        TransactionQuestion::Snapshot(pause) => {
+            ControlConnectionEvent::Snapshot(snapshot(world, timeline, pause).await)
+        }
+        TransactionQuestion::RolledBack(of) => {
+            let round_trip = world.lock().rng.delay(10..=400);
+            world.pass(round_trip).await;
+            let is_known = *world.server.borrow() == PostgresStatus::Up && !world.lock().rng.percent(15);
+            let answer = is_known.then(|| of.xids.into_iter().filter(|xid| is_rolled_back(*xid)).collect());
+            ControlConnectionEvent::RolledBack(answer.ok_or_else(|| "the status is unknown".to_owned()))
+        }
+    }
+}
+
+async fn snapshot(world: &SharedWorld, timeline: Option<u32>, pause: Duration) -> Result<Snapshot, String> {
     let one_way = world.lock().rng.delay(5..=200);
     world.pass(pause + one_way).await;
     let answer = {

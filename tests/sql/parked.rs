@@ -237,3 +237,33 @@ async fn a_row_that_was_parked_unmapped_moves_to_its_assigned_queue() {
     assert!(holds().await);
     store.place(&database.client, &mut seen, |_| unreachable!("every row has already been placed")).await.unwrap();
 }
+
+#[tokio::test]
+async fn parked_messages_are_searched_only_after_a_change() {
+    let database = TestDatabase::new("watch").await;
+    let (store, client) = (store(&database).await, &database.client);
+    let mut watch = parked::RequestWatch::default();
+    store.park(client, &[parked_message(100, 1, "a", true)]).await.unwrap();
+    assert!(watch.resolved(client, &store).await.unwrap().is_empty());
+
+    // A search would wait for this lock.
+    let operator = connect(&database.config).await;
+    operator.batch_execute("BEGIN; LOCK walpost.parked_messages").await.unwrap();
+    assert!(tokio::time::timeout(WITHIN, watch.resolved(client, &store)).await.unwrap().unwrap().is_empty());
+    operator.batch_execute("UPDATE walpost.parked_messages SET state = 'retry'; COMMIT").await.unwrap();
+    drop(operator);
+    let found = async { while watch.resolved(client, &store).await.unwrap().is_empty() {} };
+    tokio::time::timeout(WITHIN, found).await.expect("the request is noticed");
+}
+
+#[tokio::test]
+async fn a_message_that_joins_an_emptied_queue_is_found() {
+    let database = TestDatabase::new("emptied").await;
+    let (store, client) = (store(&database).await, &database.client);
+    let mut watch = parked::RequestWatch::default();
+    assert!(watch.resolved(client, &store).await.unwrap().is_empty());
+    let messages = [parked_message(100, 1, "a", false)];
+    watch.on_parking(&messages);
+    store.park(client, &messages).await.unwrap();
+    assert_eq!(watch.resolved(client, &store).await.unwrap().len(), 1);
+}

@@ -213,6 +213,8 @@ impl TortureCluster {
         let command = command.env("WALPOST_DATABASE_URL", url);
         let (window, linger) = SETTINGS[relay.starts % SETTINGS.len()];
         let command = command.env("WALPOST_WINDOW_MESSAGES", window).env("WALPOST_KAFKA_LINGER_MS", linger);
+        // A streamed logical message causes a fallback. A relay that expects such messages does not recover by itself.
+        let command = if self.promotions.is_some() { command } else { command.env("WALPOST_MESSAGES_PREFIX", "bulk") };
         let command = command.env("WALPOST_READ_BACK", self.read_back.to_string());
         relay.process = Some(command.spawn());
         relay.starts += 1;

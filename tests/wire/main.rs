@@ -169,8 +169,9 @@ async fn hosts_are_tried_in_order_and_the_error_names_each() {
 #[tokio::test]
 async fn session_settings_override_the_defaults_of_the_role() {
     let server = PostgresServer::start(&["ssl=off"]).await;
-    let session = server.session("options='-c work_mem=7MB -c datestyle=SQL'").await.unwrap();
-    let mut connection = server.connection("options='-c work_mem=7MB -c datestyle=SQL'").await.unwrap();
+    let options = "options='-c work_mem=7MB -c datestyle=SQL -c default_transaction_isolation=serializable'";
+    let session = server.session(options).await.unwrap();
+    let mut connection = server.connection(options).await.unwrap();
     assert_eq!(session.server_version(), connection.server_version());
     let mut expected = vec![
         ("work_mem", "7MB"),
@@ -182,6 +183,8 @@ async fn session_settings_override_the_defaults_of_the_role() {
         ("client_encoding", "UTF8"),
         ("statement_timeout", "0"),
         ("lock_timeout", "0"),
+        ("jit", "off"),
+        ("default_transaction_isolation", "read committed"),
         ("default_transaction_read_only", "off"),
         ("idle_session_timeout", "0"),
         ("idle_in_transaction_session_timeout", "0"),

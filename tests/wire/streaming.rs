@@ -1,5 +1,6 @@
 //! Protocol version 2 against a real server: the decoder yields the same events as with version 1, or refuses.
 
+use walpost::catalog::subtransactions;
 use walpost::pgoutput::SourceEvent;
 use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamedTransactionEnd};
 use walpost::pgoutput::streamed::StreamingFallbackReason;
@@ -44,6 +45,9 @@ impl StreamReader {
                     Some(Frame::XLogData { data, .. }) => {
                         let mut event = self.decoder.decode(data)?;
                         self.outcomes.extend(self.decoder.take_outcome());
+                        if let Some(undecided) = self.decoder.undecided().cloned() {
+                            self.decoder.decide(&subtransactions::rolled_back(session, &undecided).await.unwrap());
+                        }
                         while let Some(current) = event {
                             self.note(current);
                             event = self.decoder.next_released();
@@ -113,17 +117,28 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
 /// The subtransaction is spilled to disk inside a TOAST value and then streamed. The server then sends no Stream Abort
 /// for it, so a reader that relied on that message would publish the row.
 #[tokio::test]
-async fn a_row_of_a_spilled_subtransaction_is_refused() {
+async fn savepoints_yield_the_events_of_protocol_1_even_if_they_were_spilled() {
     let (server, session) = start("1MB").await;
+    session.batch_execute("SELECT pg_create_logical_replication_slot('plain', 'pgoutput')").await.unwrap();
     let mut reader = StreamReader::start(&server, "walpost", true).await;
     let writer = server.session("user=super").await.unwrap();
-    let sql = format!(
-        "BEGIN; SAVEPOINT s; INSERT INTO outbox VALUES (1, 'undone');
-         {BULK}; {BULK}; INSERT INTO bulk VALUES (repeat('y', 1000000))"
-    );
-    writer.batch_execute(&sql).await.unwrap();
-    let error = reader.catch_up(&session, 100).await.unwrap_err();
-    assert!(matches!(error, DecodeError::Hold(StreamingFallbackReason::Subtransaction { .. })), "{error}");
+    let spill = format!("{BULK}; {BULK}; INSERT INTO bulk VALUES (repeat('y', 1000000))");
+    // A session caches the ids of only 64 subtransactions.
+    let kept: String = (10..80).map(|id| format!("SAVEPOINT k; INSERT INTO outbox VALUES ({id}, 'kept');")).collect();
+    let undone = "SAVEPOINT s; SAVEPOINT nested; INSERT INTO outbox VALUES (1, 'undone'); RELEASE nested";
+    writer.batch_execute(&format!("BEGIN; {kept} {undone}; {spill}")).await.unwrap();
+    reader.catch_up(&session, 100).await.unwrap();
+    let migrate = "ALTER TABLE outbox ADD COLUMN undone int; INSERT INTO outbox VALUES (3, 'undone')";
+    let rest = format!("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); SAVEPOINT m; {migrate}; {spill}");
+    writer.batch_execute(&rest).await.unwrap();
+    writer.batch_execute("ROLLBACK TO m; COMMIT").await.unwrap();
+    reader.catch_up(&session, 101).await.unwrap();
+    assert_eq!(reader.outcomes, [StreamedTransactionEnd::Committed]);
+
+    let mut plain = StreamReader::start(&server, "plain", false).await;
+    plain.catch_up(&session, 101).await.unwrap();
+    assert_eq!(reader.events, plain.events);
+    assert_eq!(reader.events.iter().filter(|event| event.contains("kept")).count(), 71);
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ use crate::units::counted;
 
 /// Each attempt waits only briefly for the table's lock, because new writers queue behind it. A long transaction
 /// therefore delays the switch, but does not block the application for long.
-const SWITCH_ATTEMPTS: u32 = 12;
+const SWITCH_ATTEMPTS: u32 = 32;
 const SWITCH_PAUSE: Duration = Duration::from_secs(2);
 /// Relays that keep up drain the old slots within seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,6 +4,9 @@
 //! Reading ends with the chunk whose *first* walpost record is below the confirmed LSN. One relay writes a partition in
 //! commit order, so nothing before that record matters. The chunk's lowest LSN would not work: an outdated process may
 //! append a few old records at the very end, which would hide everything before them.
+//!
+//! Reading also ends with a chunk that has only records of other producers, if everything before it is older than the
+//! rows. A wrong clock therefore matters only in a partition that other producers still write to.
 
 use crate::kafka::read_back::{FoundRecord, PartitionTailHashes, TailTruncation};
 use crate::units::Lsn;
@@ -22,6 +25,8 @@ const GROWTH: i64 = 4;
 pub struct BackwardScan {
     /// The first offset of the partition.
     low: i64,
+    /// The offset before which every record is older than the rows that are sought.
+    pub old_before: i64,
     /// The current chunk is `from..until`.
     from: i64,
     until: i64,
@@ -70,7 +75,17 @@ impl BackwardScan {
         let share = FIRST_CHUNKS / i64::try_from(partitions).unwrap_or(i64::MAX).max(1);
         let from = high.saturating_sub(share.clamp(1, FIRST_CHUNK)).max(low);
         let state = if low < high { ScanState::Reading } else { ScanState::Done };
-        BackwardScan { low, from, until: high, confirmed, allowed: records_max, oldest: None, known: Vec::new(), state }
+        BackwardScan {
+            low,
+            old_before: low,
+            from,
+            until: high,
+            confirmed,
+            allowed: records_max,
+            oldest: None,
+            known: Vec::new(),
+            state,
+        }
     }
 
     /// Returns `None` when the read is finished.
@@ -106,7 +121,7 @@ impl BackwardScan {
         if self.state != ScanState::Reading {
             return;
         }
-        let below = self.oldest.take().is_some_and(|oldest| oldest < self.confirmed);
+        let below = self.oldest.take().map_or(self.from <= self.old_before, |oldest| oldest < self.confirmed);
         if below || self.from <= self.low {
             self.state = ScanState::Done;
         } else if self.allowed == 0 {
@@ -244,6 +259,14 @@ mod tests {
         assert_eq!(whole(&log, 5).0.len(), 5);
         let (tail, _) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, 100, Lsn(5)), ALL);
         assert_eq!((tail.len(), tail.truncation()), (0, Some(TailTruncation::Records)));
+    }
+
+    #[test]
+    fn the_scan_ends_among_old_foreign_records_but_not_among_own_ones() {
+        let log: Log = (0..100_000).map(|offset| (offset, (offset >= 99_900).then_some(7))).collect();
+        let scan = BackwardScan { old_before: i64::MAX, ..BackwardScan::new(0, 100_000, 1, ALL, Lsn(5)) };
+        let (tail, chunks) = read(&log, 0, 100_000, scan, ALL);
+        assert_eq!((tail.len(), tail.truncation(), chunks), (100, None, 3));
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub struct IdentityHeaders {
 /// Identifies a streamed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordIdentity {
-    pub(super) commit_lsn: Lsn,
+    pub commit_lsn: Lsn,
     /// This covers the ordinal, the key, the value and all headers except the token.
     pub(super) digest: Digest,
     pub(super) epoch: u64,

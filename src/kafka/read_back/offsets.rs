@@ -49,7 +49,7 @@ pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> 
     existing.into_iter().map(|partitions| partitions?.into_iter().map(range).collect()).collect()
 }
 
-/// Returns an entry for each of the partitions.
+/// Returns an entry for each of the partitions. If `which` is a time after the last record, the offset is `i64::MAX`.
 pub(super) fn fetch<'a>(
     consumer: &Consumer,
     partitions: &[(&'a str, i32)],
@@ -64,6 +64,7 @@ pub(super) fn fetch<'a>(
             let element = response.as_ref().map_err(Clone::clone)?.find_partition(topic, partition);
             match element.map(|element| element.error().map(|()| element.offset())).transpose()? {
                 Some(Offset::Offset(offset)) => Ok(offset),
+                Some(Offset::End) if which != Offset::End => Ok(i64::MAX),
                 _ => Err(TopicProblem::new(Code::NoOffset, "a partition reports no offset")),
             }
         };

@@ -11,7 +11,6 @@ use std::time::Instant;
 
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::RDKafkaErrorCode as Code;
 use regex_lite::Regex;
 
 use super::{IdentityHeaders, offsets};
@@ -74,7 +73,8 @@ pub enum SearchProblem {
     )]
     UnknownEpoch { epoch: u64, records: u64 },
     #[error(
-        "the topic {0:?} has records that look like phantoms; if this outbox uses it, run `walpost phantoms --search`"
+        "the topic {0:?} has records that look like phantoms; if this outbox uses it, run `walpost phantoms --search`, \
+         and otherwise ignore this"
     )]
     UnknownTopic(String),
     #[error("could not read from Kafka: {0}; run `walpost phantoms` when the brokers are available")]
@@ -197,7 +197,7 @@ impl PhantomSearch {
         let since = if has_row_times { Offset::Beginning } else { since };
         let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);
         // These have no record since that time.
-        partitions.retain(|partition| !matches!(&starts[partition], Err(error) if error.code == Code::NoOffset));
+        partitions.retain(|partition| starts[partition] != Ok(i64::MAX));
         let ends = offsets::fetch(consumer, &partitions, Offset::End, Instant::now() + TIMEOUT);
         let mut unread = PartitionRanges::new();
         for partition @ (topic, number) in partitions {
@@ -261,10 +261,11 @@ impl PhantomSearch {
     fn note_producer(&mut self, query: &PhantomQuery, record: &ConsumedRecord, token: Option<PositionToken>) {
         let is_known =
             |it: &PositionToken| query.old_epochs.contains(&it.epoch) || query.new_epochs.contains(&it.epoch);
-        let is_own =
-            token.as_ref().is_some_and(is_known) || record.header(&query.config.headers.origin) == Some("recover");
+        let is_own = token.as_ref().is_some_and(is_known);
+        // A recovered record does not show which outbox has written it.
+        let is_recovered = record.header(&query.config.headers.origin) == Some("recover");
         let foreign = self.foreign.entry(record.topic.clone()).or_insert(Some(0));
-        *foreign = foreign.filter(|_| !is_own).map(|records| records + 1);
+        *foreign = foreign.filter(|_| !is_own).map(|records| records + u64::from(!is_recovered));
         // An epoch is the second in which it began.
         let Range { start, end } = query.period_ms;
         if let Some(token) = token.filter(|token| !is_known(token) && token.commit_lsn >= query.fork)

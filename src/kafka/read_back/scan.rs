@@ -114,7 +114,25 @@ impl TailScan<'_> {
                 Err(problem) => _ = self.problems.insert(index, problem),
             }
         }
+        self.find_old_records();
         filled
+    }
+
+    /// Tells each scan where the old records of its partition end. Without an answer, the scan only reads more.
+    fn find_old_records(&mut self) {
+        let requests = self.requests;
+        let Some(since_ms @ 1..) = requests.iter().filter_map(|request| request.since_ms).min() else { return };
+        let scans = self.partitions.iter_mut().filter(|((index, _), scan)| {
+            requests[*index].since_ms.is_some() && scan.chunk().is_some_and(|chunk| chunk.from > scan.old_before)
+        });
+        let (names, scans): (Vec<_>, Vec<_>) =
+            scans.map(|((index, partition), scan)| ((&*requests[*index].topic, *partition), scan)).unzip();
+        let began = Instant::now();
+        let found = offsets::fetch(self.consumer, &names, Offset::Offset(since_ms), began + BATCH_TIMEOUT);
+        self.until += began.elapsed();
+        for (name, scan) in names.iter().zip(scans) {
+            scan.old_before = found[name].clone().unwrap_or(scan.old_before);
+        }
     }
 
     fn read(&mut self) -> Result<(), TopicProblem> {

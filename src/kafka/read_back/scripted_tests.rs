@@ -69,6 +69,7 @@ impl ReadBackFixture {
         confirmed: u64,
     ) -> Vec<(u32, PartitionTailHashes)> {
         reader.send(TailRequest {
+            since_ms: None,
             topic: topic.into(),
             partitions: partitions.to_vec(),
             confirmed: Lsn(confirmed),
@@ -142,7 +143,13 @@ fn a_response_carries_the_id_of_its_request() {
     fixture.append("orders", 0, Some(0), 3, "x");
     let reader = fixture.reader(None);
     for asked in [5, 9] {
-        reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(0), id: asked });
+        reader.send(TailRequest {
+            since_ms: None,
+            topic: "orders".into(),
+            partitions: vec![0],
+            confirmed: Lsn(0),
+            id: asked,
+        });
         assert_eq!(answer(&fixture.mailbox).id, asked);
     }
 }
@@ -153,6 +160,7 @@ fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: Tail
         properties::tail(&fixture.config).create_with_context(LastErrorContext::default()).expect("a client");
     let names = IdentityHeaders::of(&fixture.config.headers).expect("the token is on");
     let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
+        since_ms: None,
         topic: (*topic).into(),
         partitions: partitions.to_vec(),
         confirmed: Lsn(0),
@@ -192,7 +200,7 @@ fn a_tail_truncated_by_a_shared_limit_is_reread_separately() {
     assert!(together(&fixture, &requests, limits).contains(&None), "the limit is wide enough for all");
     let reader = fixture.reader(Some(limits));
     for topic in topics {
-        reader.send(TailRequest { topic: topic.into(), partitions: vec![0], confirmed: Lsn(0), id: 1 });
+        reader.send(TailRequest { since_ms: None, topic: topic.into(), partitions: vec![0], confirmed: Lsn(0), id: 1 });
     }
     for answer in answers(&fixture.mailbox, topics.len()) {
         let tails = answer.tails.expect("tails");
@@ -221,7 +229,7 @@ fn a_request_without_a_broker_ends_with_the_reason() {
     let down = MockBroker::unreachable();
     fixture.config.kafka.brokers = Some(down.brokers());
     let reader = fixture.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
-    reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
+    reader.send(TailRequest { since_ms: None, topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
     let error = answer(&fixture.mailbox).tails.expect_err("no tails");
     assert!(error.to_string().contains(&down.brokers()), "{error}");
 }

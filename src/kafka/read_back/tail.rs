@@ -56,12 +56,17 @@ pub struct CommitTime {
 }
 
 impl CommitTime {
+    /// Returns the earliest time at which the row's record can have been written.
+    pub fn earliest_record(self) -> Option<i64> {
+        let since_1970 = self.at.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        i64::try_from(since_1970.as_millis()).ok()?.checked_sub(self.clock_ahead_ms)?.checked_sub(CLOCK_ERROR_MS)
+    }
+
     /// Returns the earliest timestamp that the row's record can have if it was written before `epoch` began. Returns
     /// `None` if the row committed in that epoch, whose number is the second in which it began.
     fn earliest_record_before(self, epoch: u64) -> Option<i64> {
         let since_1970 = self.at.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        let local_ms = i64::try_from(since_1970.as_millis()).ok()?.checked_sub(self.clock_ahead_ms)?;
-        (since_1970 < Duration::from_secs(epoch.saturating_add(1))).then(|| local_ms.saturating_sub(CLOCK_ERROR_MS))
+        self.earliest_record().filter(|_| since_1970 < Duration::from_secs(epoch.saturating_add(1)))
     }
 }
 

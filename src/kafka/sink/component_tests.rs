@@ -235,7 +235,7 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
     let mut deduplication = Deduplication::new(&Config::default());
     let client = Calls::default();
     for _ in 0..2 {
-        deduplication.begin(Lsn(1), 0);
+        deduplication.begin(Lsn(1)..Lsn(9), 0);
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
     }
     for TailRequest { topic, id, .. } in client.tails.take() {
@@ -292,4 +292,13 @@ fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
     sink.run_iteration(now, &mut Vec::new());
     let in_flight = Vec::from_iter(sink.pending.in_flight().map(|(ticket, entry)| (ticket, entry.partition)));
     assert_eq!(in_flight, [(1, 2)]);
+}
+
+#[test]
+fn nothing_is_read_back_for_a_row_that_committed_during_the_session() {
+    let client = Calls::default();
+    let mut deduplication = Deduplication::new(&Config::default());
+    deduplication.begin(Lsn(1)..Lsn(9), 0);
+    assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(9), None, &client), DuplicateLookup::New);
+    assert!(client.tails.take().is_empty());
 }

@@ -1,5 +1,5 @@
 //! Skips rows that their topics already contain. With the first record for a topic in each session, the tails of its
-//! partitions are read back to the confirmed position.
+//! partitions are read back to the confirmed position, unless the row committed after the session began.
 //!
 //! A row is a duplicate only if **its own record** was read: one with the same position, key, value and headers. **The
 //! first row that is not found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A
@@ -7,6 +7,7 @@
 //! worst case is a duplicate, never a lost row.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -23,7 +24,8 @@ use crate::units::{Lsn, counted};
 pub struct Deduplication {
     /// This is `None` if the read-back, or the token that it needs, is disabled.
     headers: Option<IdentityHeaders>,
-    confirmed: Lsn,
+    /// The commits that an earlier session may have published without confirming them.
+    in_doubt: Range<Lsn>,
     clock_ahead_ms: i64,
     last_request: u64,
     /// A partition without an entry has no more duplicates.
@@ -51,7 +53,7 @@ impl Deduplication {
         let headers = IdentityHeaders::of(&config.headers).filter(|_| config.read_back);
         Deduplication {
             headers,
-            confirmed: Lsn::INVALID,
+            in_doubt: Lsn::INVALID..Lsn(u64::MAX),
             clock_ahead_ms: 0,
             last_request: 0,
             topics: HashMap::new(),
@@ -60,8 +62,8 @@ impl Deduplication {
     }
 
     /// Starts a session. The topics may have grown since they were read.
-    pub fn begin(&mut self, confirmed: Lsn, clock_ahead_ms: i64) {
-        self.confirmed = confirmed;
+    pub fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
+        self.in_doubt = in_doubt;
         self.clock_ahead_ms = clock_ahead_ms;
         self.topics.clear();
     }
@@ -77,8 +79,16 @@ impl Deduplication {
         client: &dyn Client,
     ) -> DuplicateLookup {
         let Some(names) = &self.headers else { return DuplicateLookup::New };
+        let committed = committed.map(|at| CommitTime { at, clock_ahead_ms: self.clock_ahead_ms });
         let Some(partitions) = self.topics.get_mut(&topic) else {
-            self.request_tails(topic, &record.topic, (0..count).collect(), client);
+            let row = names.identify_record(record);
+            if row.is_some_and(|row| row.commit_lsn >= self.in_doubt.end) {
+                self.topics.insert(topic, HashMap::new());
+                return DuplicateLookup::New;
+            }
+            let since_ms = row.and(committed).and_then(CommitTime::earliest_record);
+            let since_ms = since_ms.map(|since| record.timestamp.map_or(since, |own| own.get().min(since)));
+            self.request_tails(topic, &record.topic, (0..count).collect(), since_ms, client);
             return DuplicateLookup::Loading;
         };
         let tail = match partitions.get_mut(&partition) {
@@ -90,7 +100,6 @@ impl Deduplication {
         let Some(row) = names.identify_record(record) else { return DuplicateLookup::New };
         // A timestamp that comes from the row does not show when a record was written.
         let committed = committed.filter(|_| record.timestamp.is_none());
-        let committed = committed.map(|at| CommitTime { at, clock_ahead_ms: self.clock_ahead_ms });
         let found = tail.take(&row, committed) && !injected_bug!(ReadsNothingBack);
         if found || injected_bug!(TakesAnythingForTheRow) {
             return DuplicateLookup::Duplicate;
@@ -100,13 +109,26 @@ impl Deduplication {
     }
 
     /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
-    pub fn request_tails(&mut self, topic: TopicIndex, name: &Arc<str>, partitions: Vec<u32>, client: &dyn Client) {
+    pub fn request_tails(
+        &mut self,
+        topic: TopicIndex,
+        name: &Arc<str>,
+        partitions: Vec<u32>,
+        since_ms: Option<i64>,
+        client: &dyn Client,
+    ) {
         if self.headers.is_some() {
             self.last_request += 1;
             let id = self.last_request;
             let requested = partitions.iter().map(|partition| (*partition, TailState::Requested(id)));
             self.topics.entry(topic).or_default().extend(requested);
-            client.read_tails(TailRequest { topic: name.clone(), partitions, confirmed: self.confirmed, id });
+            client.read_tails(TailRequest {
+                topic: name.clone(),
+                partitions,
+                confirmed: self.in_doubt.start,
+                since_ms,
+                id,
+            });
         }
     }
 

@@ -164,7 +164,7 @@ impl KafkaSink {
         let partitions =
             uncertain.filter_map(|it| Some((&it.record.topic, self.pending.get_mut(it.ticket)?.partition)));
         for (name, partition) in BTreeSet::from_iter(partitions) {
-            self.deduplication.request_tails(self.topics.id(name), name, vec![partition], &*self.client);
+            self.deduplication.request_tails(self.topics.id(name), name, vec![partition], None, &*self.client);
         }
         if injected_bug!(LosesTheRestOfADrain) {
             failed.truncate(1);

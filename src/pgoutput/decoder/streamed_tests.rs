@@ -6,6 +6,8 @@ use crate::pgoutput::Column;
 use crate::pgoutput::parser::encode::{self, in_block};
 
 const TABLE: u32 = 5;
+/// The id of every subtransaction that is rolled back.
+const ROLLED_BACK: u32 = 1_000_000;
 
 fn relation(column: &str) -> Vec<u8> {
     let columns = vec![Column { name: column.to_owned(), type_oid: 25, key: false }];
@@ -38,6 +40,7 @@ fn events(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Result<Vec<String>, 
     let mut events = Vec::new();
     for message in messages {
         events.extend(decoder.decode(message.into())?);
+        decoder.decide(&[ROLLED_BACK].into());
         events.extend(std::iter::from_fn(|| decoder.next_released()));
     }
     let describe = |event| match event {
@@ -76,15 +79,20 @@ fn a_commit_does_not_replace_a_newer_relation() {
 }
 
 #[test]
-fn rows_of_subtransactions_and_logical_messages_are_not_held() {
-    let cases = [
-        (in_block(8, insert("1")), StreamingFallbackReason::Subtransaction { xid: 7 }),
-        (in_block(7, encode::logical(true, 1, "outbox", b"{}")), StreamingFallbackReason::LogicalMessage { xid: 7 }),
-    ];
-    for (change, expected) in cases {
-        let messages = vec![encode::stream_start(7, true), in_block(7, relation("a")), change];
-        assert_eq!(events(&mut streaming(10_000), messages), Err(expected.into()));
-    }
+fn a_logical_message_is_not_held() {
+    let messages = block(7, true, &[encode::logical(true, 1, "outbox", b"{}")]);
+    assert_eq!(
+        events(&mut streaming(10_000), messages),
+        Err(StreamingFallbackReason::LogicalMessage { xid: 7 }.into())
+    );
+}
+
+#[test]
+fn only_the_rows_of_rolled_back_subtransactions_are_dropped() {
+    let mut messages = vec![encode::stream_start(7, true), in_block(8, relation("a"))];
+    messages.extend([8, ROLLED_BACK, 7, 8].map(|xid| in_block(xid, insert(&xid.to_string()))));
+    messages.push(encode::stream_stop());
+    assert_eq!(rows(&mut streaming(10_000), [messages, stream_commit(7, 10)].concat()), ["a=8", "a=7", "a=8"]);
 }
 
 #[test]
@@ -165,7 +173,7 @@ fn messages(steps: &[(usize, Step)], streams: bool) -> Vec<Vec<u8>> {
             Step::Stream if streams => {
                 messages.extend(block(*xid, !std::mem::replace(is_streamed, true), &std::mem::take(changes)))
             }
-            Step::RollBackToSavepoint if *is_streamed => messages.push(encode::stream_abort(*xid, 1_000_000)),
+            Step::RollBackToSavepoint if *is_streamed => messages.push(encode::stream_abort(*xid, ROLLED_BACK)),
             Step::RollBack if *is_streamed => messages.push(encode::stream_abort(*xid, *xid)),
             Step::Commit if *is_streamed => {
                 messages.extend([block(*xid, false, changes), stream_commit(*xid, lsn)].concat())

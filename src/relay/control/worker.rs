@@ -20,7 +20,7 @@ use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
-use crate::store::parked::{self, ParkedStore};
+use crate::store::parked::{self, ParkedStore, RequestWatch};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore};
 use crate::store::{definition, leader, shard_layout};
 use crate::units::Lsn;
@@ -45,6 +45,7 @@ pub(super) struct ControlWorker {
     checkpointing: OptionalCheckpointWriter,
     /// The table of parked messages, or None if parking is unavailable.
     store: Option<ParkedStore>,
+    parked_requests: RequestWatch,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
     connectors: ConnectorWatch,
@@ -106,6 +107,7 @@ impl ControlWorker {
             table_oid,
             checkpointing,
             store: parked,
+            parked_requests: RequestWatch::default(),
             receipts,
             tables,
             connectors,
@@ -253,6 +255,7 @@ impl ControlWorker {
                     std::future::pending().await
                 }
                 (ControlConnectionRequest::Park(messages), Some(store)) => {
+                    self.parked_requests.on_parking(messages);
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (added, flushed) = match within(store.park(session, messages)).await {
                         Err(error @ QueryError::Superseded(_)) => {
@@ -269,9 +272,10 @@ impl ControlWorker {
                     self.changed(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
                 (ControlConnectionRequest::FindResolved, Some(store)) => {
-                    ControlConnectionEvent::Resolved(within(store.resolved(session)).await?)
+                    ControlConnectionEvent::Resolved(within(self.parked_requests.resolved(session, store)).await?)
                 }
                 (ControlConnectionRequest::Settle(outcome), Some(store)) => {
+                    self.parked_requests = RequestWatch::default();
                     // The receipts of these messages may still be queued.
                     self.write_receipts(session).await?;
                     let before = std::mem::replace(&mut self.uncertain, true);

@@ -45,6 +45,8 @@ pub struct SessionStart<S = Socket> {
     /// How far the server's clock is ahead of the local one.
     pub clock_ahead_ms: i64,
     pub confirmed: Lsn,
+    /// The end of the WAL after this relay had acquired the slot. No earlier session has received a later commit.
+    pub unpublished_from: Lsn,
     pub remembered: DeliveredRows,
     pub history: HistoryCheck,
     /// The time before which nothing is produced, because the slot's previous holder may still have requests in flight.

@@ -1,5 +1,6 @@
 //! Takes frames from the stream's buffer, decodes them, and passes their rows to the publisher.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use crate::pgoutput::{IgnoredChange, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
 use crate::postgres::{ServerError, StreamError};
-use crate::relay::control::ControlConnectionRequest;
+use crate::relay::control::{ControlConnectionRequest, TransactionQuestion};
 use crate::relay::ending::Ending;
 use crate::relay::protocol::FallbackCause;
 use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
@@ -27,6 +28,7 @@ const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 impl<S: Transport> Session<'_, S> {
     pub(super) fn may_read(&self) -> bool {
         self.gate.is_open(self.publisher.parking().is_passed(self.stream.received()))
+            && self.decoder.undecided().is_none()
             && self.publisher.can_send()
             && self.publisher.stopped().is_none()
             // Retries run between transactions, so an open transaction is read to its end.
@@ -93,6 +95,9 @@ impl<S: Transport> Session<'_, S> {
             self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
             self.control.request(ControlConnectionRequest::CheckPublication);
         }
+        if let Some(undecided) = self.decoder.undecided() {
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::RolledBack(undecided.clone())));
+        }
         match self.decoder.take_outcome() {
             Some(StreamedTransactionEnd::Committed) => self.telemetry.metrics.streamed("committed"),
             Some(StreamedTransactionEnd::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
@@ -104,6 +109,14 @@ impl<S: Transport> Session<'_, S> {
             self.on_event(event, now)?;
         }
         Ok(())
+    }
+
+    pub(super) fn on_rolled_back(&mut self, answer: Result<BTreeSet<u32>, String>, now: Instant) {
+        match answer {
+            Ok(rolled_back) => self.decoder.decide(&rolled_back),
+            Err(_) if injected_bug!(GuessesSavepoints) => self.decoder.decide(&BTreeSet::new()),
+            Err(error) => self.fall_back(FallbackCause::Savepoints(error), now),
+        }
     }
 
     fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {

@@ -62,7 +62,7 @@ impl WaitingRowsPublisher<'_> {
         let mut topics = Vec::new();
         let metrics = PublishMetricsRecorder::new(config, telemetry, &mut topics);
         let source = RowSource::Stream { epoch };
-        self.sink.begin(section.from, catalog::clock_ahead_ms(client).await?);
+        self.sink.begin(section.from..crate::units::Lsn(u64::MAX), catalog::clock_ahead_ms(client).await?);
         let mut publisher =
             Publisher::new(config, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
                 .with_receipts(issuer)

@@ -62,7 +62,7 @@ impl SessionStarter {
         inspection: &Inspection,
         tables: &[TableFacts],
     ) -> Result<(), StartBlocked> {
-        if receipts::create_if_missing(client).await? != ReceiptAccess::Writable {
+        if receipts::create_if_missing(client, &self.config).await? != ReceiptAccess::Writable {
             return Ok(());
         }
         for (config, table) in self.config.tables().iter().zip(tables) {

@@ -81,9 +81,10 @@ fn a_receipt_does_not_match_another_row_with_the_same_id() {
     assert_eq!((&report["deleted"], &report["kept"]["filtered"]), (&0.into(), &1.into()));
 
     // A relay removes the receipts of rows that the application has deleted.
-    outbox.sql.execute("begin; insert into outbox_messages (payload) values ('c'); delete from outbox_messages where payload = 'c'; commit");
+    outbox.add("c");
     outbox.catch_up();
     assert_eq!(receipts(&outbox), 1);
+    outbox.sql.execute("delete from outbox_messages where payload = 'c'");
     let _relay = outbox.walpost("run").spawn();
     wait_for(seconds(90), "the receipt to be removed", || receipts(&outbox) == 0);
 }

@@ -35,7 +35,7 @@ fn a_deletion_that_has_waited_for_a_lock_reads_the_interval_again() {
     blocker.execute("begin; lock table outbox_messages in share mode");
     let prune = outbox.walpost("prune --older-than 1d --yes").spawn();
     let is_waiting =
-        "select count(*) = 1 from pg_stat_activity where wait_event_type = 'Lock' and query like 'DELETE%'";
+        "select count(*) = 1 from pg_stat_activity where wait_event_type = 'Lock' and query like '%DELETE FROM%'";
     wait_for(seconds(30), "the deletion to wait", || outbox.sql.is_true(is_waiting));
     outbox.sql.execute("update walpost.first_rows set row_id = 2");
     blocker.execute("commit");

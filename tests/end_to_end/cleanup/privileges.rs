@@ -161,3 +161,16 @@ fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     assert!(outbox.run("setup --install emit").stdout.contains("function walpost.emit(): created"));
     assert!(outbox.refuses("setup --install payload-limit", 78).contains("not a plain column"));
 }
+
+#[test]
+fn a_table_that_is_created_for_marking_has_the_mark() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    let (role, _) = outbox.role(&postgres);
+    outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --create-table --grants {role}"));
+    assert!(
+        outbox
+            .sql
+            .is_true(&format!("select has_column_privilege('{role}', 'outbox_messages', 'published_at', 'update')"))
+    );
+}

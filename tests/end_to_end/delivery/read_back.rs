@@ -52,6 +52,18 @@ fn read_back_prevents_duplicates_of_unconfirmed_rows() {
 }
 
 #[test]
+fn kafka_3_receives_each_row_once_across_a_crash() {
+    let (kafka, postgres) = (Kafka::builder().version("3.6.2").start(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    let workload = fixture.workload().rows(500);
+    let (expected, skipped) = killed_before_it_could_confirm(&fixture, &workload, "true");
+    let report = kafka.verify(&workload, &expected);
+    report.assert_at_least_once();
+    assert!(report.repeated.is_empty() && skipped > 0.0, "{report}");
+    fixture.walpost("doctor").succeeds(seconds(60));
+}
+
+#[test]
 fn kills_under_load_cause_no_duplicates() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);

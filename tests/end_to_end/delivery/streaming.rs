@@ -88,8 +88,28 @@ fn rows_and_messages_of_a_rolled_back_savepoint_never_arrive() {
         outbox.wait_arrived(&[1]);
         job.execute(&format!("rollback to s; {} {BULK} commit", event(3)));
         outbox.wait_arrived(&[1, 2, 3]);
-        assert_eq!(outcomes(&relay), [0, 0, 1]);
+        assert_eq!(outcomes(&relay), if uses_messages { [0, 0, 1] } else { [1, 0, 0] });
     }
+}
+
+#[test]
+fn savepoints_are_decided_while_their_commit_waits_for_a_standby() {
+    let builder = Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 64kB").conf("synchronous_commit = local");
+    let postgres = builder.conf("synchronous_standby_names = 'absent'").start();
+    let outbox = outbox(&postgres);
+    let relay = start(outbox.fixture.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "false"));
+    let (kept, undone) = (outbox.row("k", [1]), outbox.row("k", [99]));
+    let job = begin(&outbox, &format!("set synchronous_commit = on; savepoint a; {kept} savepoint b; {undone} {BULK}"));
+    let pid = job.number("select pg_backend_pid()");
+    outbox.insert([0]);
+    outbox.wait_arrived(&[0]);
+    let commit = std::thread::spawn(move || job.execute("rollback to b; commit"));
+    outbox.wait_contains([1]);
+    outbox.sql.execute(&format!("select pg_cancel_backend({pid})"));
+    commit.join().unwrap();
+    outbox.insert([2]);
+    outbox.wait_arrived(&[0, 1, 2]);
+    assert_eq!(outcomes(&relay), [1, 0, 0]);
 }
 
 #[test]
@@ -161,6 +181,7 @@ fn a_fallback_inside_a_backlog_does_not_end_a_run_until_caught_up() {
     begin(&outbox, &format!("{} {BULK} commit", outbox.row("k", [2])));
     begin(&outbox, &format!("savepoint s; {} {BULK} commit", outbox.row("k", [3])));
     outbox.insert([4]);
+    outbox.sql.execute("alter function pg_xact_status rename to unavailable");
     let output = outbox.fixture.walpost("run --until-caught-up").succeeds(seconds(60));
     assert_eq!(output.stderr.matches("reconnects without streaming").count(), 1, "{}", output.stderr);
     assert_eq!(outbox.arrived(), [1, 2, 3, 4]);
@@ -176,7 +197,15 @@ fn tokens_are_the_same_with_streaming_turned_off() {
     };
     plain("setup");
     let relay = start(outbox.fixture.walpost("run"));
-    begin(&outbox, &format!("{} {BULK} {} commit", outbox.row("k", [1, 2]), outbox.row("k", [3])));
+    begin(
+        &outbox,
+        &format!(
+            "{} savepoint s; {} {BULK} rollback to s; {} {BULK} commit",
+            outbox.row("k", [1, 2]),
+            outbox.row("k", [99]),
+            outbox.row("k", [3])
+        ),
+    );
     outbox.wait_arrived(&[1, 2, 3]);
     assert_eq!(outcomes(&relay), [1, 0, 0]);
     let printed = plain("run --until-caught-up --to-stdout").stdout;

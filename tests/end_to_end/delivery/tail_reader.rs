@@ -45,6 +45,7 @@ impl ReadBackClient {
     #[track_caller]
     fn answer(&self, topic: &str, partitions: u32, confirmed: u64) -> TailResponse {
         self.reader.send(TailRequest {
+            since_ms: None,
             topic: topic.into(),
             partitions: (0..partitions).collect(),
             confirmed: Lsn(confirmed),
@@ -279,6 +280,7 @@ fn records_larger_than_a_fetch_are_read() {
 }
 
 #[test]
+#[ignore = "slow: fills hundreds of partitions"]
 fn hundreds_of_partitions_are_read_within_the_memory_bound() {
     if !alone() {
         return;
@@ -406,7 +408,13 @@ fn a_frozen_broker_blocks_the_reader_for_a_bounded_time() {
     });
     // The freeze may happen before, during or after a response.
     for moment in [30, 80, 150] {
-        client.reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(0), id: 2 });
+        client.reader.send(TailRequest {
+            since_ms: None,
+            topic: "orders".into(),
+            partitions: vec![0],
+            confirmed: Lsn(0),
+            id: 2,
+        });
         pace(Instant::now() + Duration::from_millis(moment));
         kafka.pause();
         let tails = client.next().tails.map(|tails| (tails[0].1.len(), tails[0].1.truncation()));

@@ -74,7 +74,7 @@ impl WorkloadSettings {
     }
 
     /// Makes each transaction also write about this many rows to the table `bulk (n int)`, which must exist. Half of
-    /// them are rolled back to a savepoint. Only few of these transactions write outbox rows in a savepoint.
+    /// them are rolled back to a savepoint, now and then with a logical message that has the prefix `bulk`.
     pub fn bulk_rows(mut self, rows: u64) -> Self {
         self.bulk_rows = rows;
         self
@@ -237,7 +237,7 @@ impl WorkloadWriter {
     fn transaction(&mut self, sql: &Sql, rows: &[(OutboxRow, ExpectedRecord)]) -> Result<bool, tokio_postgres::Error> {
         let is_bulk = self.workload.bulk_rows > 0;
         let fate = match self.random.below(8) {
-            1..=3 if is_bulk && self.random.below(8) > 0 => 0,
+            4..=6 if is_bulk => 0,
             fate => fate,
         };
         let messages: Vec<OutboxRow> = rows.iter().map(|(message, _)| message.clone()).collect();
@@ -250,7 +250,9 @@ impl WorkloadWriter {
         self.insert(sql, before)?;
         if is_bulk {
             let fill = format!("insert into bulk select generate_series(1, {})", self.workload.bulk_rows / 2);
-            sql.try_execute(&format!("savepoint bulk; {fill}; rollback to bulk; release bulk; {fill}"))?;
+            let emit =
+                if self.random.below(16) == 0 { "select pg_logical_emit_message(true, 'bulk', '');" } else { "" };
+            sql.try_execute(&format!("savepoint bulk; {emit} {fill}; rollback to bulk; release bulk; {fill}"))?;
         }
         match fate {
             1 | 2 => {

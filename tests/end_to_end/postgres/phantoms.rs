@@ -198,6 +198,14 @@ fn records_of_another_outbox_with_the_same_epoch_are_not_counted() {
     other.sql.execute(&format!("update walpost.checkpoint set epoch = {epoch}"));
     other.add("foreign");
     other.catch_up();
+    // A third outbox has a new epoch, and a recovered record.
+    let third = ShortPayloadOutbox::new(&pair.old, "");
+    third.run("setup");
+    third.add("recovered");
+    third.lose_slots();
+    third.run("recover --yes");
+    third.add("streamed");
+    third.catch_up();
     pair.fail_over();
     let output = pair.walpost("phantoms --json").output(seconds(60));
     assert!(output.code == 1 && output.stderr.contains(&other.name), "{output:?}");

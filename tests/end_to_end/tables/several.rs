@@ -323,7 +323,7 @@ fn a_parked_table_does_not_overtake_parked_messages_of_its_keys() {
 fn tables_in_one_slot_are_recovered_together() {
     let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
-    sql.execute("alter table outbox_messages add published_at timestamptz");
+    sql.execute("alter table outbox_messages add if not exists published_at timestamptz");
     walpost("setup").succeeds(seconds(30));
     shared.insert(1, "payload");
     walpost("run --until-caught-up").succeeds(seconds(60));

@@ -56,7 +56,7 @@ impl WorldState {
     }
 
     pub fn answer_tails(&mut self, process: usize, now: Instant) {
-        let Some(TailRequest { topic, partitions, confirmed: from, id: asked }) =
+        let Some(TailRequest { topic, partitions, confirmed: from, id: asked, .. }) =
             self.kafka.tails[process].requests.pop_front()
         else {
             return;

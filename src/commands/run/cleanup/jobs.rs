@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::turns::Turn;
 use crate::catalog::ColumnFacts;
 use crate::commands::CommandResult;
 use crate::config::Config;
 use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
-use crate::store::definition;
 use crate::store::receipts::ReceiptAccess;
+use crate::store::{definition, parked};
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
 use crate::table::receipts::{self, ReceiptScan};
@@ -28,8 +29,13 @@ const YOUNG_BATCHES: u32 = 2;
 /// Each pass also handles this many batches beyond that point, so that every receipt is eventually reached.
 const ROTATING_BATCHES: u32 = 10;
 
+/// The pauses between two passes of `after_publish` and of pruning, if each lookup reads all of a large table.
+const UNINDEXED_PASS_EVERY: Duration = Duration::from_secs(60);
+const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
+
 /// The session, table and metrics that a cleanup job uses.
-pub(super) struct JobContext<'a> {
+pub(super) struct JobContext<'a, 'session> {
+    pub turn: &'a Turn<'session>,
     pub session: &'a SqlSession,
     pub config: &'a Config,
     pub outbox: &'a InspectedOutbox,
@@ -37,14 +43,15 @@ pub(super) struct JobContext<'a> {
     /// The table's name in the settings.
     pub name: &'a str,
     pub is_by_day: bool,
+    pub lacks_index: bool,
 }
 
-impl JobContext<'_> {
+impl JobContext<'_, '_> {
     async fn evidence(&self) -> CommandResult<HorizonEvidence> {
         Ok(self.outbox.horizon(self.session, false).await??)
     }
 
-    /// Counts the rows that one statement changed, and pauses if they were pruned.
+    /// Counts the rows that one statement changed, and lets the other tables have their turns.
     async fn on_changed(&self, mode: CleanupMode, rows: u64) {
         let counter = if mode == CleanupMode::Mark { &self.metrics.marked } else { &self.metrics.deleted };
         if rows > 0 && counter.get() == 0 && mode != CleanupMode::Mark {
@@ -54,9 +61,7 @@ impl JobContext<'_> {
             );
         }
         counter.inc_by(rows);
-        if rows > 0 && !mode.is_immediate() {
-            sleep(PRUNE_PAUSE).await;
-        }
+        self.turn.pause(sleep(if rows > 0 && !mode.is_immediate() { PRUNE_PAUSE } else { Duration::ZERO })).await;
     }
 
     /// Sweeps the rows after `id` that the horizon covers, and returns the finished scan.
@@ -77,8 +82,8 @@ fn after_sweep(started: Instant) -> Instant {
 ///
 /// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings,
 /// are swept until the horizon has passed the start of this job, and again when a message that was parked by then is
-/// resolved. The last id is then stored, and the next process sweeps only later rows. The job starts over when a column changes, because the receipts of that moment may no longer match their
-/// rows.
+/// resolved. The last id is then stored, and the next process sweeps only later rows. The job starts over when a column
+/// changes, because the receipts of that moment may no longer match their rows.
 #[derive(Default)]
 pub(super) struct AfterPublishJob {
     /// The sweeps continue until the horizon reaches this transaction. It is `None` before the first pass.
@@ -88,6 +93,10 @@ pub(super) struct AfterPublishJob {
     sweep_at: Option<Instant>,
     /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
     parked: (i64, i64),
+    /// The [`parked::changes`] before they were last counted.
+    parked_changes: Option<i64>,
+    /// The end of the pause after a pass that was expensive or futile.
+    next_at: Option<Instant>,
     columns: Vec<ColumnFacts>,
     /// The id after which the sweeps begin, if an earlier process has stored one.
     stored_id: Option<i64>,
@@ -96,7 +105,15 @@ pub(super) struct AfterPublishJob {
 }
 
 impl AfterPublishJob {
-    pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult {
+    pub(super) async fn run(
+        &mut self,
+        context: &JobContext<'_, '_>,
+        cleaner: &Cleaner,
+        is_last: bool,
+    ) -> CommandResult {
+        if !is_last && self.next_at.is_some_and(|at| at > Instant::now()) {
+            return Ok(());
+        }
         let JobContext { session, outbox, .. } = *context;
         if self.columns != outbox.table.columns {
             let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
@@ -110,13 +127,22 @@ impl AfterPublishJob {
         }
         let evidence = context.evidence().await?;
         let mut pass = ReceiptScan::default();
+        let (started, mut changed) = (Instant::now(), 0);
         while !pass.is_over() {
-            context.on_changed(cleaner.mode, pass.step(session, outbox, Some(cleaner)).await?).await;
+            let rows = pass.step(session, outbox, Some(cleaner)).await?;
+            changed += rows;
+            context.on_changed(cleaner.mode, rows).await;
         }
+        self.next_at = match (context.lacks_index, changed > 0, pass.has_left_rows) {
+            (true, true, _) | (true, _, true) => Some(Instant::now() + UNINDEXED_PASS_EVERY),
+            (false, false, true) => Some(after_sweep(started).min(Instant::now() + UNINDEXED_PASS_EVERY)),
+            _ => None,
+        };
         if evidence.covers.is_some() && self.needs_sweep(context, evidence.progress).await? {
             let started = Instant::now();
-            context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
-            (self.swept_to, self.sweep_at) = (evidence.progress, Some(after_sweep(started)));
+            let sweep = context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
+            (self.swept_to, self.sweep_at) =
+                (if sweep.has_skipped { 0 } else { evidence.progress }, Some(after_sweep(started)));
             let is_complete = self.parked.1 == 0 && self.sweeps_until.is_some_and(|until| self.swept_to >= until);
             if let Some(id) = self.last_id.take_if(|_| is_complete) {
                 definition::set_swept_to(session, context.config, &outbox.table, id).await?;
@@ -128,12 +154,13 @@ impl AfterPublishJob {
         Ok(())
     }
 
-    async fn needs_sweep(&mut self, context: &JobContext<'_>, horizon: u64) -> CommandResult<bool> {
+    async fn needs_sweep(&mut self, context: &JobContext<'_, '_>, horizon: u64) -> CommandResult<bool> {
         let session = context.session;
         if self.sweeps_until.is_none() {
             self.parked = receipts::parked_up_to(session, i64::MAX).await?;
             self.sweeps_until = Some(recovery::next_transaction(session).await?);
         } else if self.parked.1 > 0
+            && parked::changes(session).await?.is_none_or(|now| self.parked_changes.replace(now) != Some(now))
             && let (_, left) = receipts::parked_up_to(session, self.parked.0).await?
             && left < self.parked.1
         {
@@ -154,14 +181,14 @@ pub(super) struct PruneJob {
     /// The id after which the next sweep resumes, and the time at which that id expires. A later sweep starts from the
     /// beginning, and so finds the rows of long transactions and rows that were parked.
     resume: Option<(i64, Instant)>,
-    rotation: ReceiptScan,
+    rotation: Option<ReceiptScan>,
     /// The old partitions that the previous pass could not drop. Each is logged once.
     kept: Vec<String>,
 }
 
 impl PruneJob {
     /// Runs one pass if it is due. Without a `cleaner`, it only removes receipts.
-    pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: Option<&Cleaner>) -> CommandResult {
+    pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> CommandResult {
         if self.next_at.is_some_and(|at| at > Instant::now()) {
             return Ok(());
         }
@@ -173,12 +200,13 @@ impl PruneJob {
         if cleaner.is_some() {
             context.metrics.pruned(context.name);
         }
-        self.next_at = Some(next_at.max(Instant::now() + PRUNE_EVERY));
+        self.next_at =
+            Some(next_at.max(Instant::now() + if context.lacks_index { UNINDEXED_PRUNE_EVERY } else { PRUNE_EVERY }));
         Ok(())
     }
 
     /// Prunes the rows that the horizon covers, and returns the earliest time for the next pass.
-    async fn prune_by_horizon(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult<Instant> {
+    async fn prune_by_horizon(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> CommandResult<Instant> {
         let session = context.session;
         let evidence = context.evidence().await?;
         let started = Instant::now();
@@ -205,15 +233,17 @@ impl PruneJob {
         Ok(Instant::now() + (pass.cursor_time.unwrap_or_default() * 20).min(SWEEP_PAUSE.1))
     }
 
-    async fn go_through_receipts(&mut self, context: &JobContext<'_>, cleaner: Option<&Cleaner>) -> CommandResult {
+    async fn go_through_receipts(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> CommandResult {
         let step = async |pass: &mut ReceiptScan| -> CommandResult {
             let rows = pass.step(context.session, context.outbox, cleaner).await?;
             if let Some(cleaner) = cleaner {
                 context.on_changed(cleaner.mode, rows).await;
+            } else {
+                context.turn.pause(async {}).await;
             }
             Ok(())
         };
-        let mut pass = ReceiptScan::default();
+        let mut pass = ReceiptScan::sampling();
         let mut is_complete = true;
         while !pass.is_over() {
             step(&mut pass).await?;
@@ -224,13 +254,12 @@ impl PruneJob {
         }
         // Removed batches are not counted, so that the rotation keeps up with any rate of rows.
         let mut young_batches = 0;
-        while !is_complete && young_batches < ROTATING_BATCHES && !self.rotation.is_over() {
-            step(&mut self.rotation).await?;
-            young_batches += self.rotation.young_batches.min(1);
+        let rotation = self.rotation.get_or_insert_with(ReceiptScan::sampling);
+        while !is_complete && young_batches < ROTATING_BATCHES && !rotation.is_over() {
+            step(rotation).await?;
+            young_batches += rotation.young_batches.min(1);
         }
-        if self.rotation.is_over() {
-            self.rotation = ReceiptScan::default();
-        }
+        self.rotation.take_if(|rotation| rotation.is_over());
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ use crate::postgres::{Connector, SqlSession};
 const SILENCE: Duration = Duration::from_secs(15);
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Returns when `session` is dead. `progress` is the time of its last completed pass.
+/// Returns when `session` is dead. `progress` is the time at which its last turn began.
 pub(super) async fn dead_connection(
     connector: &Connector,
     session: &SqlSession,

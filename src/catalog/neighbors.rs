@@ -1,0 +1,137 @@
+//! Finds the other users of a database that walpost's objects affect: backups, logical replicas and triggers.
+
+use super::{Inspection, TableFacts};
+use crate::config::{AfterPublish, Config};
+use crate::diagnosis::Diagnosis;
+use crate::postgres::{Client, QueryError, query};
+
+const WHAT: &str = "the other users of the database";
+
+/// Something that may stop working because of walpost.
+pub struct SideEffect {
+    /// The name of the check in `walpost doctor`.
+    pub check: &'static str,
+    pub consequence: &'static str,
+    pub diagnosis: Diagnosis,
+}
+
+/// The publications that include walpost's tables, and the slots that may feed their subscribers.
+pub struct LogicalReplicas {
+    publications: Vec<String>,
+    slots: Vec<String>,
+    are_connected: bool,
+}
+
+impl LogicalReplicas {
+    pub async fn read(client: &Client, config: &Config) -> Result<LogicalReplicas, QueryError> {
+        let params: query::Params<'_> = &[&config.postgres.outbox(), &config.postgres.publication];
+        let (publications, slots, are_connected) =
+            query::read(client, WHAT).one(statement!(neighbors, replicas), params).await?;
+        Ok(LogicalReplicas { publications, slots, are_connected })
+    }
+
+    /// Returns whether a new table or column in the schema `walpost` could stop a subscriber.
+    pub fn may_exist(&self) -> bool {
+        !self.publications.is_empty() && !self.slots.is_empty()
+    }
+
+    fn side_effect(&self) -> SideEffect {
+        let slots = if self.slots.is_empty() { "none yet".to_owned() } else { self.slots.join(", ") };
+        let reason = format!(
+            "the publication {} is FOR ALL TABLES, so it includes the schema walpost (other slots: {slots})",
+            self.publications.join(", ")
+        );
+        SideEffect {
+            check: "database.replicas",
+            consequence: "a Postgres subscriber stops at the first row of a table or column that it lacks",
+            diagnosis: Diagnosis::new(
+                reason,
+                "run the output of `walpost setup --print-schema` on each Postgres subscriber, as the owner of its \
+                 subscription; a subscriber that has stopped then continues",
+            ),
+        }
+    }
+}
+
+/// Returns what an installation with these settings affects. `relay_role` is about to get a relay's privileges.
+pub async fn side_effects(
+    client: &Client,
+    config: &Config,
+    database: &Inspection,
+    relay_role: Option<&str>,
+) -> Result<Vec<SideEffect>, QueryError> {
+    let mut effects = Vec::new();
+    if config.postgres.first_table.is_none() {
+        let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
+        effects = of_schema(client, config, is_changing, relay_role).await?;
+    }
+    if let Some(table) = database.table() {
+        effects.extend(of_cleanup(client, config, table).await?);
+    }
+    Ok(effects)
+}
+
+/// `is_changing` means that the schema `walpost` is yet to be created or extended.
+async fn of_schema(
+    client: &Client,
+    config: &Config,
+    is_changing: bool,
+    relay_role: Option<&str>,
+) -> Result<Vec<SideEffect>, QueryError> {
+    let catalog = query::read(client, WHAT);
+    let mut effects = Vec::new();
+    let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), &[&relay_role]).await?.join(", ");
+    if !roles.is_empty() {
+        let grants = ["TABLES", "SEQUENCES"].map(|kind| {
+            format!(
+                "GRANT SELECT ON ALL {kind} IN SCHEMA walpost TO {roles}; \
+                 ALTER DEFAULT PRIVILEGES IN SCHEMA walpost GRANT SELECT ON {kind} TO {roles}"
+            )
+        });
+        let remedy = format!(
+            "if such a role makes backups or schema dumps, run this after `walpost setup`, as the same user: GRANT USAGE \
+             ON SCHEMA walpost TO {roles}; {}",
+            grants.join("; ")
+        );
+        effects.push(SideEffect {
+            check: "database.backups",
+            consequence: "pg_dump fails for a role that cannot read every table",
+            diagnosis: Diagnosis::new(
+                format!("these roles can read everything but the schema walpost: {roles}"),
+                remedy,
+            ),
+        });
+    }
+    let replicas = LogicalReplicas::read(client, config).await?;
+    if !replicas.publications.is_empty() && (is_changing || !replicas.are_connected) {
+        effects.push(replicas.side_effect());
+    }
+    let triggers = catalog.all::<String>(statement!(neighbors, event_triggers), &[]).await?.join(", ");
+    if is_changing && !triggers.is_empty() {
+        effects.push(SideEffect {
+            check: "database.event_triggers",
+            consequence: "an event trigger can reject, replicate or alter walpost's tables",
+            diagnosis: Diagnosis::new(
+                format!("`walpost setup` fires these event triggers: {triggers}"),
+                "let them ignore the schema walpost if they do more than log; `walpost setup --print` shows the statements",
+            ),
+        });
+    }
+    Ok(effects)
+}
+
+/// Returns what the configured cleanup of a table affects.
+async fn of_cleanup(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<SideEffect>, QueryError> {
+    let marks = config.after_publish == AfterPublish::Mark;
+    let deletes = config.after_publish == AfterPublish::Delete || config.prune.older_than.is_some();
+    let reactions: Vec<String> =
+        query::read(client, WHAT).all(statement!(neighbors, reactions), &[&table.oid, &marks, &deletes]).await?;
+    Ok((!reactions.is_empty()).then(|| SideEffect {
+        check: "table.triggers",
+        consequence: "marking or deleting a row can then change other tables, or fail",
+        diagnosis: Diagnosis::new(
+            format!("cleanup of {} invokes {}", table.sql(), reactions.join(", ")),
+            "make sure that this is intended, or change after_publish and prune.older_than",
+        ),
+    }))
+}

@@ -1,0 +1,58 @@
+//! Lets the tables share one SQL session. They take turns after each batch, so a large table does not delay the others.
+
+use std::cell::Cell;
+
+use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio::time::Instant;
+
+use crate::postgres::SqlSession;
+
+/// The cleanup session. Only the holder of the [`Turn`] may run statements.
+pub(super) struct SharedSession {
+    pub session: SqlSession,
+    /// The time at which the last turn began.
+    pub progress: Cell<Instant>,
+    queue: Mutex<()>,
+}
+
+impl SharedSession {
+    pub(super) fn new(session: SqlSession) -> SharedSession {
+        SharedSession { session, progress: Cell::new(Instant::now()), queue: Mutex::new(()) }
+    }
+
+    pub(super) async fn turn(&self) -> Turn<'_> {
+        let guard = Cell::new(Some(self.queue.lock().await));
+        self.progress.set(Instant::now());
+        Turn { shared: self, guard }
+    }
+}
+
+/// The exclusive use of a [`SharedSession`].
+pub(super) struct Turn<'a> {
+    shared: &'a SharedSession,
+    guard: Cell<Option<MutexGuard<'a, ()>>>,
+}
+
+impl Turn<'_> {
+    pub(super) fn session(&self) -> &SqlSession {
+        &self.shared.session
+    }
+
+    /// Leaves the session to the other tables, at least until `wait` has ended. No transaction may be open.
+    pub(super) async fn pause(&self, wait: impl Future) {
+        self.guard.set(None);
+        wait.await;
+        self.guard.set(self.shared.turn().await.guard.take());
+    }
+}
+
+/// What the scheduler and the worker of one table tell each other.
+#[derive(Default)]
+pub(super) struct TableCall {
+    /// Asks the worker for a pass.
+    pub bell: Notify,
+    /// Whether the worker needs the connection.
+    pub is_working: Cell<bool>,
+    /// The table's OID, if new receipts call for a pass.
+    pub applies_receipts_of: Cell<Option<u32>>,
+}

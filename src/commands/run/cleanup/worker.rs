@@ -1,0 +1,298 @@
+//! Performs the cleanup of one table. For each table, only one process does so at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::PASS_EVERY;
+use super::jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
+use super::turns::{SharedSession, TableCall, Turn};
+use crate::catalog::RelationKind;
+use crate::commands::{CommandError, CommandResult, outbox};
+use crate::config::Config;
+use crate::diagnosis::ErrorChainText as _;
+use crate::postgres::{QueryError, SqlSession};
+use crate::relay::shutdown::Shutdown;
+use crate::status::ProcessStatus;
+use crate::store::definition;
+use crate::store::receipts::ReceiptAccess;
+use crate::table::cleanup::{self, Cleaner, CleanupMode};
+use crate::table::evidence::{HorizonUnavailable, InspectedOutbox};
+use crate::table::{days, receipts};
+
+/// The table, its partitions and the role's privileges are inspected again at this interval.
+const INSPECT_EVERY: Duration = Duration::from_secs(60);
+/// A table that needs no cleanup is inspected at this interval, because it may start to get receipts.
+const IDLE_INSPECT_EVERY: Duration = Duration::from_secs(600);
+/// walpost warns if daily partitions exist for fewer days ahead than this.
+const DAYS_NEEDED: i32 = 3;
+const DAYS_RETRY_AFTER: Duration = Duration::from_secs(900);
+const RETRY_EVERY: Duration = Duration::from_secs(10);
+const WARN_EVERY: Duration = Duration::from_secs(600);
+const UNDEFINED_COLUMN: &str = "42703";
+
+/// The state of one table's cleanup, which outlasts a connection.
+pub(super) struct TableWorker {
+    config: Config,
+    status: Arc<ProcessStatus>,
+    modes: Vec<CleanupMode>,
+    /// The kind of the last failure, as its exit code, and the time at which it was logged.
+    warned: Option<(u8, Instant)>,
+    /// Whether the last failure was not reported, and no pass has succeeded since.
+    is_retrying_quietly: bool,
+    /// The time of the next check for missing daily partitions.
+    days_at: Instant,
+    /// The request for one last pass, after which the worker ends.
+    last_pass: Shutdown,
+    after_publish: AfterPublishJob,
+    prune: PruneJob,
+    /// The time at which the worker next needs the connection.
+    resume_at: Instant,
+    /// This is dropped when the worker has ended.
+    running: Option<oneshot::Sender<()>>,
+    has_named_index: bool,
+}
+
+/// The table as it was last inspected, with the cleaners for it.
+struct InspectedTable {
+    outbox: InspectedOutbox,
+    after_publish: Option<Cleaner>,
+    prune: Option<Cleaner>,
+    /// Whether each lookup reads all of a large table.
+    lacks_index: bool,
+    at: Instant,
+}
+
+impl TableWorker {
+    /// Also returns the signal of the worker's end, if the table has `after_publish`.
+    pub(super) fn new(
+        config: Config,
+        status: Arc<ProcessStatus>,
+        last_pass: Shutdown,
+    ) -> (TableWorker, Option<oneshot::Receiver<()>>) {
+        let modes = CleanupMode::asked_for(&config);
+        if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
+            status.cleanup.pruned(&config.postgres.table);
+        }
+        let (running, end) = oneshot::channel();
+        let end = modes.iter().any(|mode| mode.is_immediate()).then_some(end);
+        let worker = TableWorker {
+            config,
+            status,
+            modes,
+            warned: None,
+            is_retrying_quietly: false,
+            days_at: Instant::now(),
+            last_pass,
+            after_publish: AfterPublishJob::default(),
+            prune: PruneJob::default(),
+            resume_at: Instant::now(),
+            running: Some(running),
+            has_named_index: false,
+        };
+        (worker, end)
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.running.is_none()
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.resume_at <= Instant::now()
+    }
+
+    /// Returns when the worker has ended. The future may be dropped together with the session.
+    pub(super) async fn run(&mut self, shared: &SharedSession, call: &TableCall) {
+        while !self.is_done() {
+            if !self.is_due() {
+                let _ = timeout_at(self.resume_at, self.last_pass.asked()).await;
+            }
+            call.is_working.set(true);
+            let turn = shared.turn().await;
+            let is_last_pass = self.last_pass.is_asked();
+            match self.clean(&turn, call).await {
+                Ok(Some(pause)) if !is_last_pass => self.resume_at = Instant::now() + pause,
+                Ok(_) => {
+                    self.status.cleanup.forget(&self.config.postgres.table);
+                    self.running = None;
+                }
+                Err(error) => {
+                    // If this fails, the connection is closed.
+                    let _ = turn.session().batch_execute("ROLLBACK").await;
+                    self.on_failure(&error, is_last_pass);
+                }
+            }
+            call.is_working.set(false);
+        }
+    }
+
+    /// Notes that another process is responsible for the table.
+    pub(super) fn on_replaced(&self) {
+        self.status.cleanup.forget_failure(&self.config.postgres.table);
+    }
+
+    /// Reports a failure, and schedules the next attempt.
+    pub(super) fn on_failure(&mut self, error: &CommandError, is_last_pass: bool) {
+        // If the slot was created with SQL, the first relay is about to write the checkpoint.
+        let is_brief = matches!(error.cause(), Some(HorizonUnavailable::NoCheckpoint(_)))
+            || error.cause().is_some_and(QueryError::is_lock_timeout);
+        // Setup and resharding change the publication, and a migration can rename columns. One retry resolves these
+        // cases.
+        let is_outdated = error.cause() == Some(&HorizonUnavailable::PublicationChanged)
+            || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
+        self.is_retrying_quietly = !self.is_retrying_quietly && (is_brief || is_outdated);
+        if (!self.is_retrying_quietly || is_last_pass) && !self.modes.is_empty() {
+            self.report_failure(error);
+        }
+        self.running.take_if(|_| is_last_pass);
+        self.resume_at =
+            Instant::now() + if is_brief && self.is_retrying_quietly { 2 * PASS_EVERY } else { RETRY_EVERY };
+    }
+
+    fn report_failure(&mut self, error: &CommandError) {
+        // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
+        let mut text = error.to_string();
+        text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
+        self.status.cleanup.set_failure(&self.config.postgres.table, Some(text.clone()));
+        if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
+            tracing::warn!("cannot mark or delete published rows (retrying): {text}");
+            self.warned = Some((error.exit_code(), Instant::now()));
+        }
+    }
+
+    /// Runs passes until an error occurs. If the table needs no cleanup from this process, it returns the time after
+    /// which that may change, or `None` if it cannot.
+    async fn clean(&mut self, turn: &Turn<'_>, call: &TableCall) -> CommandResult<Option<Duration>> {
+        let session = turn.session();
+        self.config = definition::apply(session, &self.config).await?;
+        if self.config.postgres.dropped_oid.is_some() {
+            return Ok(None);
+        }
+        let table = outbox::find_table(session, &self.config).await?;
+        let is_by_day = days::is_by_day(session, &table).await?;
+        if self.modes.is_empty() && !is_by_day && !has_receipts(&outbox::find(session, &self.config).await?) {
+            return Ok((table.kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
+        }
+        // The lock is held until this session ends.
+        let postgres = &self.config.postgres;
+        let lock = match postgres.first_table {
+            None => postgres.slot.clone(),
+            Some(_) => format!("{} {}", postgres.slot, postgres.table),
+        };
+        if !cleanup::try_lock(session, &lock).await? {
+            self.on_replaced();
+            return Ok(Some(RETRY_EVERY));
+        }
+        let mut inspected: Option<InspectedTable> = None;
+        loop {
+            let is_last_pass = self.last_pass.is_asked();
+            // Partitions are created first, because inserts depend on them and the remaining steps may fail.
+            if is_by_day && self.days_at <= Instant::now() {
+                self.days_at = Instant::now() + self.create_partitions(session).await?;
+            }
+            let table = match inspected.take().filter(|table| table.at.elapsed() < INSPECT_EVERY) {
+                Some(table) => table,
+                None => self.inspect(session, is_by_day).await?,
+            };
+            let outbox = &table.outbox;
+            let name = &self.config.postgres.table;
+            if self.modes.contains(&CleanupMode::Mark) {
+                let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
+                self.status
+                    .cleanup
+                    .oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
+            }
+            let context = JobContext {
+                turn,
+                session,
+                lacks_index: table.lacks_index,
+                config: &self.config,
+                outbox,
+                metrics: &self.status.cleanup,
+                name,
+                is_by_day,
+            };
+            if let Some(cleaner) = &table.after_publish {
+                call.applies_receipts_of.set((outbox.receipts == ReceiptAccess::Writable).then_some(outbox.table.oid));
+                self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(outbox::with_grant_hint)?;
+            }
+            if !self.modes.is_empty() || has_receipts(outbox) {
+                self.prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
+            }
+            if !self.modes.is_empty() {
+                self.status.cleanup.set_failure(name, None);
+            }
+            self.is_retrying_quietly = false;
+            if self.warned.take().is_some() {
+                tracing::info!("marking or deleting published rows has resumed");
+            }
+            if is_last_pass {
+                return Ok(None);
+            }
+            inspected = Some(table);
+            turn.pause(async {
+                tokio::select! {
+                    () = call.bell.notified() => {}
+                    () = self.last_pass.asked() => {}
+                }
+            })
+            .await;
+        }
+    }
+
+    async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> CommandResult<InspectedTable> {
+        self.config = definition::apply(session, &self.config).await?;
+        let mut modes = self.modes.clone();
+        let at = Instant::now();
+        if is_by_day && modes == [CleanupMode::DELETE_ALL] {
+            // Deleting rows leaves empty partitions.
+            modes.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
+        }
+        let outbox = outbox::find(session, &self.config).await?;
+        let missing = outbox.missing_index(session, self.config.prune.older_than.is_some() && !is_by_day).await?;
+        let missing = missing.filter(|index| index.is_table_large);
+        if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
+            tracing::warn!(
+                "walpost rarely looks up the published rows of {}, because each lookup reads the whole table; run {}",
+                outbox.table.sql(),
+                index.creation
+            );
+        }
+        let mut table = InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, at };
+        for mode in modes {
+            let cleaner = outbox::usable_cleaner(session, &self.config, mode).await?;
+            *(if mode.is_immediate() { &mut table.after_publish } else { &mut table.prune }) = Some(cleaner);
+        }
+        Ok(table)
+    }
+
+    /// Creates the partitions for the coming days, and returns the time until the next check.
+    async fn create_partitions(&self, session: &SqlSession) -> CommandResult<Duration> {
+        let table = outbox::find_table(session, &self.config).await?;
+        if !days::is_by_day(session, &table).await? {
+            return Ok(PRUNE_EVERY);
+        }
+        match days::create_ahead(session, &table).await.map_err(|error| error.text()) {
+            Ok(created) if created.is_empty() => {}
+            Ok(created) => tracing::info!("created partitions for the coming days: {}", created.join(", ")),
+            Err(error) => {
+                // The owner may create them on a schedule.
+                if !days::missing(session, &table, DAYS_NEEDED).await?.is_empty() {
+                    tracing::warn!(
+                        "a partition for the coming days is missing, and inserts will fail without it: {error}; run \
+                         `walpost prune --yes` daily as the table's owner (with --older-than, unless prune.older_than \
+                         is set), or grant the owner's role to the relay's role"
+                    );
+                }
+                return Ok(DAYS_RETRY_AFTER);
+            }
+        }
+        Ok(PRUNE_EVERY)
+    }
+}
+
+fn has_receipts(outbox: &InspectedOutbox) -> bool {
+    outbox.scope.not_plain.is_some() && outbox.receipts == ReceiptAccess::Writable
+}

@@ -1,0 +1,72 @@
+//! The rows that a relay reads follow its work, and not the size of the outbox.
+
+use crate::kit::*;
+
+/// Returns how many rows of the matching tables were read, once the relay's sessions have reported that.
+fn rows_read(outbox: &ShortPayloadOutbox, tables: &str) -> i64 {
+    let have_ended = "select count(*) = 0 from pg_stat_activity where application_name ~ '^walpost($| )' and pid <> pg_backend_pid()";
+    wait_for(seconds(30), "the relay's sessions to end", || outbox.sql.is_true(have_ended));
+    outbox.sql.execute("select pg_stat_force_next_flush()");
+    let read = "sum(seq_tup_read + coalesce(idx_tup_fetch, 0))";
+    outbox.sql.number(&format!("select {read} from pg_stat_user_tables where relname like '{tables}'"))
+}
+
+#[test]
+fn receipts_are_kept_or_removed_without_reading_all_of_their_rows() {
+    let postgres = Postgres::start_major(17);
+    let table =
+        format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.run("setup");
+    for (payload, rows) in [("kept", 5_000), ("deleted", 10)] {
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (payload) select '{payload}' from generate_series(1, {rows})"
+        ));
+        outbox.catch_up();
+    }
+    outbox.sql.execute("delete from outbox_messages where payload = 'deleted'");
+    let before = rows_read(&outbox, "outbox%");
+    let relay = outbox.walpost("run").spawn();
+    wait_for(seconds(60), "fewer receipts", || outbox.sql.number("select sum(size) from walpost.receipts") == 5_000);
+    relay.stop();
+    let read = rows_read(&outbox, "outbox%") - before;
+    assert!(read < 100, "{read} rows were read");
+}
+
+#[test]
+fn marking_by_a_composite_key_reads_only_the_marked_rows() {
+    let postgres = Postgres::start_major(17);
+    let mut statements = format!(
+        "create table outbox_messages (id uuid default gen_random_uuid(), {EVENT_COLUMNS}, published_at timestamptz,
+             primary key (id, created_at)) partition by hash (created_at);"
+    );
+    for part in 0..10 {
+        statements += &format!(
+            "create table outbox_{part} partition of outbox_messages for values with (modulus 10, remainder {part});"
+        );
+    }
+    let insert = |rows| {
+        format!(
+            "insert into outbox_messages (payload, created_at) select 'a', clock_timestamp() from generate_series(1, {rows});"
+        )
+    };
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &(statements + &insert(5_000) + "analyze"));
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    outbox.catch_up();
+    outbox.sql.execute(&insert(200));
+    let before = rows_read(&outbox, "outbox%");
+    outbox.catch_up();
+    let read = rows_read(&outbox, "outbox%") - before;
+    assert_eq!(outbox.sql.number("select count(published_at) from outbox_messages"), 200);
+    assert!(read <= 600, "{read} rows were read");
+}
+
+#[test]
+fn doctor_names_the_index_that_cleanup_lacks() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox =
+        ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages (id serial, {EVENT_COLUMNS})"));
+    outbox.set("AFTER_PUBLISH", "delete").run("setup");
+    outbox.sql.execute(&outbox.run("doctor --json").check("table.index").remedy);
+    assert!(!outbox.run("doctor --json").stdout.contains("table.index"));
+}
