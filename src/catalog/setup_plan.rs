@@ -12,7 +12,9 @@ use crate::sql::{fill, without_comments};
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
-pub const LOCK_TIMEOUT: &str = "500ms";
+const LOCK_TIMEOUT: &str = "500ms";
+/// Sets the timeout for locks that block no writer. Postgres cancels an autovacuum only after `deadlock_timeout`.
+pub const WAIT_FOR_VACUUM: &str = "SET LOCAL lock_timeout = '5s'";
 
 const SCHEMA_TOOLS: &str = "configure tools that compare all schemas of the database to ignore the schema walpost; \
                             Doctrine fails without a schema_filter (docs/tables.md#tools-that-compare-schemas)";
@@ -135,11 +137,20 @@ pub fn altered_by_hand(statement: &str) -> String {
     format!("stop the relay, run {statement}, then walpost setup --accept-gap (no row is missed), and start the relay")
 }
 
+/// Returns statements that lock tables in a mode that blocks writers. They first wait for an autovacuum in one that does
+/// not.
+pub fn lock_briefly(tables: &str, mode: &str) -> String {
+    format!(
+        "{WAIT_FOR_VACUUM};\nLOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE;\n\
+         SET LOCAL lock_timeout = '{LOCK_TIMEOUT}';\nLOCK TABLE {tables} IN {mode} MODE;\n"
+    )
+}
+
 /// Returns a transaction that alters a publication while `tables` are locked against writes. Without the lock, the rows
 /// of open transactions would never be decoded.
 pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> String {
     let alter: String = actions.iter().map(|action| format!("ALTER PUBLICATION {publication} {action}; ")).collect();
-    format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK TABLE {tables} IN SHARE MODE; {alter}COMMIT")
+    format!("BEGIN; {}{alter}COMMIT", lock_briefly(tables, "SHARE").replace(";\n", "; "))
 }
 
 /// The steps of a setup in their order, and notes for the operator.
@@ -250,7 +261,7 @@ fn publication_steps(
     let entry = table_entry(table, listed, present.version);
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
-    let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}';\nLOCK TABLE {table} IN SHARE MODE;\n");
+    let lock = lock_briefly(table, "SHARE");
     let locked = |title, sql: String| {
         SetupStep::todo(SetupObjectKind::Publication, title, format!("{lock}{sql}")).in_transaction()
     };

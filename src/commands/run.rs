@@ -96,7 +96,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    let cleanup = CleanupThread::start(&config, &status, &shutdown)?;
+    let cleanup = CleanupThread::start(&config, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {

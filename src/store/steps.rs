@@ -8,7 +8,9 @@ use tokio_postgres::Client;
 
 use crate::catalog::TableFacts;
 use crate::catalog::fingerprint;
-use crate::catalog::setup_plan::{LOCK_TIMEOUT, SetupObjectKind, SetupStep, filter_clause, table_entry};
+use crate::catalog::setup_plan::{
+    SetupObjectKind, SetupStep, WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry,
+};
 use crate::names::quote_ident;
 use crate::postgres::query;
 use crate::sql::fill;
@@ -61,7 +63,7 @@ pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUp
 
 async fn attempt(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
     let run = async {
-        client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'")).await?;
+        client.batch_execute(&format!("BEGIN; {WAIT_FOR_VACUUM}")).await?;
         client.batch_execute(&step.sql).await?;
         if let Some(follow) = follow {
             follow.run(client).await?;
@@ -94,10 +96,10 @@ pub struct RowFilterSwitch<'a> {
 impl RowFilterSwitch<'_> {
     const TITLE: &'static str = "the change of the publications";
 
-    /// Waits for the table's current writers. Fails with SQLSTATE 55P03 after [`LOCK_TIMEOUT`].
+    /// Waits for the table's current writers. Fails with SQLSTATE 55P03 if they take too long.
     pub async fn begin(&self) -> Result<(), StepError> {
         let table = self.table.sql();
-        self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK TABLE {table} IN SHARE MODE")).await
+        self.run(&format!("BEGIN; {}", lock_briefly(&table, "SHARE"))).await
     }
 
     /// Sets the row filter of a publication, and updates the checkpoint's fingerprint accordingly.

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
 use crate::catalog::TableFacts;
+use crate::catalog::setup_plan::WAIT_FOR_VACUUM;
 use crate::names::{TableName, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
@@ -118,7 +119,10 @@ pub async fn drop_published(
 async fn drop_unless(client: &Client, partition: &str, rows: &str) -> Result<bool, QueryError> {
     let query = query::to(client, "drop partition", partition);
     // No write may occur between the check and the drop, and no policy may hide a row from the check.
-    let begin = format!("BEGIN; {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE");
+    let begin = format!(
+        "BEGIN; {WAIT_FOR_VACUUM}; LOCK TABLE {partition} IN SHARE UPDATE EXCLUSIVE MODE; \
+         {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE"
+    );
     query.batch(&begin).await?;
     // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
     if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {

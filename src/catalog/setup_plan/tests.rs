@@ -196,7 +196,8 @@ fn a_table_is_added_to_a_publication_under_a_lock_with_a_timeout() {
     let mut other = publication(&[]);
     other.in_itself = false;
     other.published.clear();
-    let locked = "BEGIN;\nSET LOCAL lock_timeout = '500ms';\nLOCK TABLE public.outbox_messages IN SHARE MODE;\n";
+    let locked = "BEGIN;\nSET LOCAL lock_timeout = '5s';\nLOCK TABLE public.outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;\n\
+                  SET LOCAL lock_timeout = '500ms';\nLOCK TABLE public.outbox_messages IN SHARE MODE;\n";
     let added = sql_of(&planned(170_000, Some(&other), Some(&slot())), SetupObjectKind::Publication);
     assert_eq!(
         added,

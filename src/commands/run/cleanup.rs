@@ -43,11 +43,13 @@ pub(super) struct CleanupThread {
 }
 
 impl CleanupThread {
-    /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup.
+    /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
+    /// could end before its partitions are created, so its cleanup does not wait for the relay.
     pub(super) fn start(
         config: &Config,
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
+        is_brief: bool,
     ) -> CommandResult<CleanupThread> {
         let (last_pass, is_last_pass) = watch::channel(false);
         let scheduler = CleanupScheduler {
@@ -62,7 +64,7 @@ impl CleanupThread {
         background::spawn("sweeper", move || async move {
             tokio::select! {
                 () = shutdown.asked() => {}
-                () = scheduler.run(workers) => {}
+                () = scheduler.run(workers, if is_brief { Duration::ZERO } else { START_WITHIN }) => {}
             }
         })?;
         Ok(CleanupThread { last_pass, ends: ends.into_iter().flatten().collect() })
@@ -84,11 +86,11 @@ struct CleanupScheduler {
 }
 
 impl CleanupScheduler {
-    async fn run(self, mut workers: Vec<TableWorker>) {
+    async fn run(self, mut workers: Vec<TableWorker>, start_within: Duration) {
         let began = Instant::now();
         while !workers.is_empty() {
             let is_last_pass = self.last_pass.is_asked();
-            let is_starting = began.elapsed() < START_WITHIN && self.status.now().state == State::Starting;
+            let is_starting = began.elapsed() < start_within && self.status.now().state == State::Starting;
             if !is_last_pass && (is_starting || !workers.iter().any(TableWorker::is_due) || self.is_standby()) {
                 let pause = if is_starting { STATE_CHECK_EVERY } else { PASS_EVERY };
                 let _ = timeout(pause, self.last_pass.clone().asked()).await;

@@ -62,7 +62,9 @@ impl OptionalObject {
                 // The text form of a bytea is twice as long.
                 let measured_as = if payload.type_name == "bytea" { "bytea" } else { "text" };
                 let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
-                step("payload size limit", fill(include_str!("../../../sql/121_payload_limit.sql"), &words))
+                let lock = setup_plan::lock_briefly(table, "ACCESS EXCLUSIVE");
+                let sql = lock + &fill(include_str!("../../../sql/121_payload_limit.sql"), &words);
+                step("payload size limit", sql).map(SetupStep::in_transaction)
             }
         }
     }

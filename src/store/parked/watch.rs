@@ -52,7 +52,9 @@ impl RequestWatch {
     /// Notes messages that are about to be parked. One that waits is actionable if its queue has just been emptied.
     pub fn on_parking(&mut self, messages: &[ParkedMessage]) {
         for message in messages {
-            let is_first = message.scope().is_none_or(|scope| self.extended.insert(scope));
+            // A key can be a slice of the stream's buffer, all of which it would keep in memory.
+            let scope = message.scope().map(|scope| OrderingScope { key: scope.key.to_vec().into(), ..scope });
+            let is_first = scope.is_none_or(|scope| self.extended.insert(scope));
             self.empty_search.take_if(|_| is_first && matches!(message.state, ParkingCause::Waiting));
         }
     }

@@ -90,3 +90,18 @@ fn writers_proceed_while_setup_waits_for_a_long_transaction() {
     report.execute("commit");
     assert_eq!(setup.wait_exit(seconds(30)), 0);
 }
+
+#[test]
+fn a_long_autovacuum_does_not_prevent_setup() {
+    let postgres = Postgres::builder(MAJOR).conf("autovacuum_naptime = 1s").start();
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.sql.execute(
+        "alter table outbox_messages set (autovacuum_vacuum_cost_limit = 1, autovacuum_vacuum_cost_delay = 100);
+         insert into outbox_messages (payload) select repeat('x', 1900) from generate_series(1, 6000)",
+    );
+    let is_vacuuming = "select count(*) > 0 from pg_stat_progress_vacuum where relid = 'outbox_messages'::regclass";
+    for command in ["setup", "setup --install payload-limit"] {
+        wait_for(seconds(60), "an autovacuum", || outbox.sql.is_true(is_vacuuming));
+        outbox.run(command);
+    }
+}

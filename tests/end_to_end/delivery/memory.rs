@@ -9,7 +9,6 @@ const KEYS: usize = 100;
 const MIB: u64 = 1 << 20;
 
 #[test]
-#[ignore = "slow: writes and publishes a million rows"]
 fn a_transaction_of_a_million_rows_stays_within_the_memory_bound() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
