@@ -117,9 +117,10 @@ seeds ?= 1000000
 simulation: ## a million seeds of the simulation; takes a long time (seeds=N)
 	WALPOST_SIM_SEEDS=$(seeds) cargo test --locked --release --features simulation --test simulation -- --nocapture every_seed
 
-examples: programs ## every example, including those that take minutes to build
+examples: programs ## every example, including those that take minutes to build, and the framework guides
+	@scripts/deps examples
 	WALPOST_TEST_EXAMPLES=python,node,go,java,spring,laravel,rust \
-	  $(cargo_test) --test end_to_end -- --nocapture --test-threads=1 examples::
+	  $(cargo_test) --test end_to_end -- --nocapture --include-ignored --test-threads=1 examples:: guides::
 
 pictures: programs ## the pictures of the status page, into docs/states; needs Chromium
 	$(cargo_test) --test end_to_end -- --ignored pictures::

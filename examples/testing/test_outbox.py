@@ -1,6 +1,7 @@
 """An application's test with pytest and psycopg. sql/assert_recorded.sql is loaded in the database at DATABASE_URL."""
 
 import os
+from collections.abc import Iterator
 
 import psycopg
 import pytest
@@ -17,13 +18,13 @@ def pay(db: psycopg.Connection, order_id: int) -> None:
 
 
 @pytest.fixture
-def db():
+def db() -> Iterator[psycopg.Connection]:
     with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
         yield connection
         connection.rollback()
 
 
-def test_a_payment_is_recorded(db):
+def test_a_payment_is_recorded(db: psycopg.Connection) -> None:
     pay(db, 4711)
     event = {"event_type": "OrderPaid", "aggregate_id": "4711", "payload": {"total_cents": 1999}}
     db.execute("SELECT assert_recorded(%s)", [Jsonb(event)])

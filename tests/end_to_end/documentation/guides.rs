@@ -1,0 +1,53 @@
+//! The framework guides and the testing recipes work as they are written. `examples/guides/run` extracts their files
+//! and commands, runs them, and checks that the events arrive.
+
+use std::process::{Command, Stdio};
+
+use crate::kit::*;
+
+/// The script's exit code if a tool is not installed.
+const MISSING_TOOL: i32 = 75;
+
+#[test]
+fn the_assertion_recipes_work_as_written() {
+    follow(&["python", "node", "go", "java"]);
+}
+
+/// These scenarios include the assertion recipe for Laravel.
+#[test]
+fn the_delivery_recipes_work_as_written() {
+    follow(&["delivery", "stdout"]);
+}
+
+#[test]
+#[ignore = "builds an application; run with `make examples`"]
+fn the_laravel_guide_works_as_written() {
+    follow(&["laravel"]);
+}
+
+#[test]
+#[ignore = "installs Django; run with `make examples`"]
+fn the_django_guide_works_as_written() {
+    follow(&["django"]);
+}
+
+fn follow(scenarios: &[&str]) {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let binary = std::env::var_os("WALPOST_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into());
+    for scenario in scenarios {
+        let output = Command::new(repository().join("examples/guides/run"))
+            .arg(&binary)
+            .arg(scenario)
+            .env("DATABASE_URL", postgres.url("postgres"))
+            .env("KAFKA_BOOTSTRAP_SERVERS", kafka.bootstrap())
+            .stdin(Stdio::null())
+            .output()
+            .expect("the script starts");
+        let (transcript, error) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        if output.status.code() == Some(MISSING_TOOL) {
+            skip(error.trim());
+        } else {
+            assert!(output.status.success(), "{scenario}:\n{transcript}\n{error}");
+        }
+    }
+}
