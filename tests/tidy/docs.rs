@@ -10,6 +10,7 @@ const KNOWN: &[&str] = &[
     "apt-get",
     "cargo",
     "cd",
+    "composer",
     "cp",
     "createdb",
     "curl",
@@ -18,6 +19,7 @@ const KNOWN: &[&str] = &[
     "eval",
     "export",
     "git",
+    "go",
     "helm",
     "install",
     "java",
@@ -30,14 +32,20 @@ const KNOWN: &[&str] = &[
     "kubectl",
     "ls",
     "mkdir",
-    "psql",
+    "mvn",
+    "node",
+    "php",
+    "phpunit",
     "pip",
+    "psql",
     "python3",
     "rustup",
+    "source",
     "sudo",
     "systemctl",
     "tail",
     "tar",
+    "unset",
     "watch",
 ];
 
@@ -181,18 +189,15 @@ fn shell_words(line: &str) -> Vec<String> {
     words
 }
 
-/// Files in subdirectories, such as the decisions, are linked from the pages instead.
+/// The decisions are listed in `docs/architecture.md` instead.
 #[test]
-fn the_readme_lists_every_page_once() {
-    let readme = RepositoryFile::read("README.md").text;
-    let rows_with = |page: &str| {
-        let link = format!("](docs/{page}) |");
-        readme.lines().filter(|line| line.starts_with("| [") && line.contains(&link)).count()
-    };
+fn the_index_lists_every_page_once() {
+    let index = RepositoryFile::read("docs/README.md").text;
+    let rows_with = |page: &str| index.matches(&format!("]({page}) |")).count();
     let pages =
         files(&["docs"], &[".md"]).into_iter().filter_map(|page| Some(page.path.strip_prefix("docs/")?.to_owned()));
-    let wrong = pages.filter(|page| !page.contains('/') && rows_with(page) != 1);
-    assert_no_violations("the table in README.md has one row for each page:", wrong.collect());
+    let wrong = pages.filter(|page| page != "README.md" && !page.starts_with("decisions/") && rows_with(page) != 1);
+    assert_no_violations("docs/README.md has one row for each page:", wrong.collect());
 }
 
 #[test]
@@ -212,10 +217,10 @@ fn the_documents_name_files_that_exist() {
 #[test]
 fn the_documented_grants_are_those_of_setup() {
     let (document, statements) =
-        (RepositoryFile::read("docs/security.md").text, RepositoryFile::read("sql/003_grants.sql").text);
+        (RepositoryFile::read("docs/privileges.md").text, RepositoryFile::read("sql/003_grants.sql").text);
     let grants = statements.lines().filter(|line| line.starts_with("GRANT"));
     let missing = grants.filter_map(|line| line.split(" -- ").next()).filter(|line| !document.contains(line));
-    assert_no_violations("docs/security.md has each grant:", missing.map(str::to_owned).collect());
+    assert_no_violations("docs/privileges.md has each grant:", missing.map(str::to_owned).collect());
 }
 
 #[test]

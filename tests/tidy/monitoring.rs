@@ -193,12 +193,84 @@ fn headings(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+fn anchor(heading: &str) -> String {
+    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+/// The pages and anchors to which the alerts, charts and messages of any release link. Entries are never removed.
+const RELEASED_LINKS: &[(&str, &[&str])] = &[
+    (
+        "alerts.md",
+        &[
+            "walpostabsent",
+            "walpostautorecovered",
+            "walpostcertificateends",
+            "walpostcleanupfailing",
+            "walpostclockskew",
+            "walpostdecisionneeded",
+            "walpostdown",
+            "walpostkafkalostrecords",
+            "walpostmessagesfail",
+            "walpostnoleader",
+            "walpostoutboxnotpruned",
+            "walpostparked",
+            "walpostphantoms",
+            "walpostpositionnotrecorded",
+            "walpostpostgressilent",
+            "walpostrecovering",
+            "walpostrecoverystuck",
+            "walpostslotatrisk",
+            "walpostslotlost",
+            "walpostslow",
+            "walpoststalled",
+            "walpostunsteady",
+            "walpostwalroomlow",
+            "walpostwalroomrunsout",
+            "walpostwalunbounded",
+            "state-starting",
+            "state-stalled",
+            "state-waiting_for_topic",
+            "state-stopped",
+            "state-draining",
+            "state-lost",
+            "state-gap",
+            "state-publication_changed",
+            "state-recovering",
+            "state-not_running",
+        ],
+    ),
+    ("architecture.md", &[]),
+    ("aws-credentials.md", &[]),
+    ("commands.md", &[]),
+    ("concepts.md", &["terms"]),
+    ("configuration.md", &[]),
+    ("guides/several-tables.md", &[]),
+    ("guides/systemd.md", &[]),
+    ("guides/tokens.md", &[]),
+    ("install.md", &["aws", "logins-with-cloud-identities", "managed-postgres"]),
+    ("operations.md", &["several-outboxes"]),
+    ("providers.md", &[]),
+    ("published-rows.md", &[]),
+    ("recovery.md", &["automatic-recovery"]),
+    ("security.md", &["kafka", "rotation", "secrets"]),
+    ("tables.md", &["column-expressions", "the-published-mark", "tools-that-compare-schemas"]),
+];
+
+#[test]
+fn released_links_still_resolve() {
+    let mut violations = Vec::new();
+    for (page, places) in RELEASED_LINKS {
+        let text = RepositoryFile::read(&format!("docs/{page}")).text;
+        let anchors: BTreeSet<String> = headings(&text).map(anchor).collect();
+        let missing = places.iter().filter(|&&place| !anchors.contains(place));
+        violations.extend(missing.map(|place| format!("docs/{page}#{place}")));
+    }
+    assert_no_violations("the manual keeps each anchor that a release links to:", violations);
+}
+
 #[test]
 fn links_between_documents_resolve() {
-    let anchor = |heading: &str| -> String {
-        let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        kept.collect::<String>().to_lowercase().replace(' ', "-")
-    };
     let mut violations = Vec::new();
     for file in files(&["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs", "deploy", "examples"], &[".md"]) {
         let folder = root().join(&file.path).parent().expect("a folder").to_owned();

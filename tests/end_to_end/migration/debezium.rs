@@ -106,7 +106,7 @@ fn the_same_row_through_debezium_and_walpost_is_the_same_record() {
     }
 }
 
-/// Formats a record without the parts that `docs/migrating.md` lists as different.
+/// Formats a record without the parts that `docs/guides/from-debezium.md` lists as different.
 fn comparable(record: &ConsumedRecord) -> String {
     let bytes = |value: &Option<Vec<u8>>| match value {
         Some(value) => format!("'{}'", value.escape_ascii()),
@@ -124,7 +124,7 @@ fn comparable(record: &ConsumedRecord) -> String {
 /// The maximum number of rows in one transaction.
 const LARGEST: u64 = 5;
 
-/// This follows `docs/migrating.md`: each relay continues from the position of the other's slot.
+/// This follows the manual: each relay continues from the position of the other's slot.
 #[test]
 #[ignore = "slow: restarts Debezium under load"]
 fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {

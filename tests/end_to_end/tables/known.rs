@@ -1,5 +1,5 @@
 //! Outbox tables of frameworks and public projects are relayed unchanged. `tests/tables/NAME.toml` has the table, its
-//! rows and the expected records. The settings come from `docs/tables.md`, or else from
+//! rows and the expected records. The settings come from `docs/guides/existing-table.md`, or else from
 //! `tests/tables/settings/NAME.toml`.
 
 use std::collections::{BTreeSet, HashMap};
@@ -49,7 +49,7 @@ fn tables_of_known_projects_give_the_documented_records() {
     for name in documented.keys() {
         assert!(
             cases.iter().any(|(case, _)| case == name),
-            "docs/tables.md has settings for {name}, which no test has"
+            "docs/guides/existing-table.md has settings for {name}, which no test has"
         );
     }
     let (next, failures) = (Mutex::new(cases.iter()), Mutex::new(Vec::new()));
@@ -91,7 +91,7 @@ fn cases() -> Vec<(String, KnownTableCase)> {
 /// Returns the documented settings of each case. They come from the row of the document's table whose link text is the
 /// case's name.
 fn documented() -> HashMap<String, String> {
-    let text = fs::read_to_string(repository().join("docs/tables.md")).expect("the document");
+    let text = fs::read_to_string(repository().join("docs/guides/existing-table.md")).expect("the document");
     let rows = text.lines().filter_map(|line| {
         let (name, settings) = line.strip_prefix("| [")?.split_once("](")?;
         // An escaped vertical bar does not separate cells.
