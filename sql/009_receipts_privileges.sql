@@ -1,5 +1,5 @@
 -- Completes a schema that an earlier release created. Each role receives the same privileges on the tables of 005, 007,
--- 009 and 014 that it has on walpost.checkpoint.
+-- 009, 014 and 015 that it has on walpost.checkpoint.
 DO $privileges$
 DECLARE held record;
 BEGIN
@@ -10,9 +10,11 @@ BEGIN
         WHERE c.oid = 'walpost.checkpoint'::regclass AND acl.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
     LOOP
         EXECUTE 'GRANT ' || held.privilege_type || ' ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, '
-             || 'walpost.unsent_messages, walpost.definitions, walpost.take_overs TO ' || held.grantee;
+             || 'walpost.unsent_messages, walpost.definitions, walpost.take_overs, walpost.table_lists, '
+            || 'walpost.last_rows TO ' || held.grantee;
         -- pg_dump also reads the sequences.
         IF held.privilege_type = 'SELECT' THEN
+            EXECUTE 'GRANT SELECT ON TABLE walpost.joining_rows TO ' || held.grantee;
             EXECUTE 'GRANT SELECT ON ALL SEQUENCES IN SCHEMA walpost TO ' || held.grantee;
         END IF;
     END LOOP;

@@ -11,7 +11,9 @@ pub mod connector;
 pub mod fingerprint;
 pub mod history;
 mod inspection;
+pub mod members;
 pub mod neighbors;
+mod served;
 pub mod provider;
 mod publication;
 pub mod publication_age;
@@ -27,6 +29,7 @@ mod table;
 pub use fingerprint::read as fingerprint;
 pub use inspection::Inspection;
 pub use publication::*;
+pub use served::{InspectedTable, inspect_tables, publication_of};
 pub use table::*;
 
 /// The first Postgres version whose publications support column lists, row filters and schemas.
@@ -93,6 +96,11 @@ pub(crate) async fn has_leader_status(client: &Client) -> Result<bool, QueryErro
 /// Returns whether the schema has the columns of `sql/013_added_columns.sql`, of which this one is added last.
 pub(crate) async fn has_identity_columns(client: &Client) -> Result<bool, QueryError> {
     has_own_column(client, "first_rows", "id_column").await
+}
+
+/// Returns whether the schema has everything up to `sql/015_table_lists.sql`, which is added last.
+pub(crate) async fn has_current_format(client: &Client) -> Result<bool, QueryError> {
+    has_own_table(client, "last_rows").await
 }
 
 pub(crate) async fn has_own_column(client: &Client, table: &str, column: &str) -> Result<bool, QueryError> {

@@ -12,6 +12,7 @@ mod console;
 mod error;
 mod demo;
 pub mod doctor;
+mod find;
 mod hand_back;
 mod import;
 mod man;
@@ -35,6 +36,7 @@ mod top;
 mod version;
 
 use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::Arc;
 
 use cli::{Command, ParsedArguments};
 pub use console::Console;
@@ -73,6 +75,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> CommandRe
         Command::Recover(args) => args.run(&config()?, console).await,
         Command::Backfill(args) => args.run(&config()?, console).await,
         Command::Parked(args) => args.run(&config()?, console).await,
+        Command::Find(args) => args.run(&config()?, console).await,
         Command::Phantoms(args) => args.run(&config()?, console).await,
         Command::TakeOver(args) => args.run(&config()?, console).await,
         Command::Teardown(args) => args.run(&config()?, console).await,
@@ -111,7 +114,7 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         tracing::warn!("{warning}");
     }
     let mut config = loaded.config;
-    config.record_settings.stored_use = match cli.command {
+    Arc::make_mut(&mut config.record_settings).stored_use = match cli.command {
         Command::Run(_) | Command::Bench(_) | Command::Demo => StoredSettingsUse::Replace,
         Command::Setup(_) | Command::Doctor(_) | Command::Tail(_) => StoredSettingsUse::Prepare,
         _ => StoredSettingsUse::Follow,

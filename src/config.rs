@@ -6,7 +6,8 @@
 //!   into a [`Config`], or reports all problems at once.
 //! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
 //!   `values`.
-//! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the additional tables.
+//! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the sections of tables.
+//! - `table_list` holds the tables of a relay that has several, and `table_config` the settings of each.
 //! - `record_settings` holds the settings that the relay stores for the other commands.
 //! - `secret` holds secrets, and `redact` decides which parts of the user's input may be printed.
 //! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
@@ -15,9 +16,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-
-use crate::names::TableName;
 
 mod accept;
 pub(crate) mod aliases;
@@ -43,6 +43,7 @@ mod secret;
 pub mod settings;
 pub(crate) mod show;
 mod table_config;
+mod table_list;
 mod tables;
 pub(crate) mod template;
 #[cfg(test)]
@@ -62,6 +63,7 @@ pub use record_settings::{
 };
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_config::TableConfig;
+pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin, TableState};
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -87,6 +89,9 @@ pub struct Config {
     /// Whether a new session skips the records that a topic already contains.
     pub read_back: bool,
     pub auto_recover: AutoRecover,
+    pub skip_marked_rows: bool,
+    /// Set by `run --dev`.
+    pub is_development: bool,
     pub on_poison: OnPoison,
     pub on_route_error: OnRouteError,
     pub parked: ParkedLimits,
@@ -102,9 +107,8 @@ pub struct Config {
     pub http: Http,
     pub traces: Traces,
     pub log: Log,
-    /// The tables in `[tables]`, which share the slot with `postgres.table`.
-    pub additional_tables: Vec<TableConfig>,
-    pub record_settings: RecordSettingsState,
+    pub list: TableList,
+    pub record_settings: Arc<RecordSettingsState>,
 }
 
 impl Default for Config {
@@ -125,10 +129,6 @@ pub struct Postgres {
     pub token: TokenSettings,
     /// The table's name as in SQL, such as `outbox_messages`, `app.outbox` or `"Odd Name"`.
     pub table: String,
-    /// For an additional table, the name of the main table (`postgres.table`), whose slot it shares.
-    pub first_table: Option<String>,
-    /// All other tables that share the slot.
-    pub others: Vec<TableName>,
     /// The name of the replication slot.
     pub slot: String,
     /// The name of the publication, without quotes.
@@ -138,8 +138,6 @@ pub struct Postgres {
     pub wait_until_visible: WaitUntilVisible,
     /// If `slot` belongs to a shard, this is the configured slot name.
     pub sharded_slot: Option<String>,
-    /// The former OID of an additional table that has been dropped. The WAL may still contain its rows.
-    pub dropped_oid: Option<u32>,
 }
 
 impl Postgres {

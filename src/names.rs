@@ -3,6 +3,10 @@
 
 use std::fmt;
 
+mod pattern;
+
+pub use pattern::TablePattern;
+
 /// The words that Postgres 14 to 19 do not accept as an unquoted table or column name.
 const RESERVED: &[&str] = &[
     "all",
@@ -125,7 +129,7 @@ pub fn quote_literal(text: &str) -> String {
 }
 
 /// A table's name with an optional schema, each spelled as in the catalog. `Display` quotes it for SQL.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TableName {
     pub schema: Option<String>,
     pub name: String,
@@ -181,6 +185,10 @@ impl TableName {
 }
 
 impl TableName {
+    pub fn qualified(schema: &str, name: &str) -> TableName {
+        TableName { schema: Some(schema.to_owned()), name: name.to_owned() }
+    }
+
     /// Returns whether this name refers to the given table. A name without a schema matches any schema.
     pub fn is(&self, schema: &str, name: &str) -> bool {
         self.name == name && self.schema.as_ref().is_none_or(|own| own == schema)

@@ -40,12 +40,13 @@ mod dead_letter;
 pub mod ending;
 mod repeated_failure;
 mod checkpoint_tracker;
+pub mod joiner;
 mod parking;
 pub mod phantoms;
 pub mod protocol;
 mod publisher;
 pub mod read_coalescer;
-mod read_gate;
+mod read_state;
 pub mod receipts;
 pub mod recovery;
 mod server_watch;
@@ -68,6 +69,8 @@ const NO_PRIMARY_EVERY: Duration = Duration::from_secs(1);
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
 /// The delay after the server has repeatedly failed to send the same transaction.
 const UNREADABLE_EVERY: Duration = Duration::from_secs(60);
+/// In development mode, this delay leaves time to drop the database after ending the relay's connections.
+const DEVELOPMENT_RETRY: Duration = Duration::from_secs(2);
 const KAFKA_RETRY: Duration = Duration::from_secs(1);
 /// With `--until-caught-up`, the relay waits this long for Kafka or for a slot that is in use.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -175,10 +178,13 @@ impl Relay {
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
     pub async fn run(mut self) -> Result<RunOutcome, CatchUpError> {
         let (connector, config, telemetry) = (self.starter.connector(), self.config.clone(), self.telemetry.clone());
+        let mut hook = self.starter.prepare.take();
         let has_kafka = tokio::select! {
             has_kafka = self.wait_for_kafka() => has_kafka?,
             never = slot_watch::run(&connector, &config, &telemetry) => match never {},
+            never = slot_watch::look_for_tables(&connector, hook.as_mut()) => match never {},
         };
+        self.starter.prepare = hook;
         if !has_kafka {
             return Ok(RunOutcome::Stopped);
         }
@@ -192,10 +198,10 @@ impl Relay {
                 () = self.shutdown.asked() => return Ok(RunOutcome::Stopped),
                 started = alive(&self.telemetry, self.starter.start(cluster.as_deref())) => started,
             };
-            if let Some(slot) = self.starter.take_seen_slot() {
+            if let Some(slot) = self.starter.take_slot_facts() {
                 session::show_slot(&self.telemetry, slot.as_ref());
             }
-            let leader = self.starter.take_seen_leader();
+            let leader = self.starter.take_leader_status();
             self.telemetry.update(|status| status.leader.clone_from(&leader));
             self.telemetry.metrics.leader.set(started.is_ok().into());
             let pause = match started {
@@ -223,12 +229,19 @@ impl Relay {
                     self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
-                        None if has_caught_up => return Ok(RunOutcome::CaughtUp),
+                        None if has_caught_up => {
+                            return match self.starter.table_problem.take() {
+                                Some((State::PublicationChanged, why)) => Err(CatchUpError::Decision(why)),
+                                Some((_, why)) => Err(CatchUpError::Blocked(why)),
+                                None => Ok(RunOutcome::CaughtUp),
+                            };
+                        }
                         // The next iteration handles a request to stop, or else closes the slot.
                         None => Duration::ZERO,
                     }
                 }
-                Err(StartBlocked::Divided(division)) => return Ok(RunOutcome::Divided(division)),
+                Err(StartBlocked::Divided(layout)) => return Ok(RunOutcome::Divided(layout)),
+                Err(StartBlocked::Refused(why)) => return Err(CatchUpError::Blocked(why)),
                 Err(StartBlocked::Closed) => return Ok(RunOutcome::Closed),
                 Err(StartBlocked::Waits(why)) => {
                     self.check_patience(why.clone())?;
@@ -387,8 +400,12 @@ impl Relay {
         if self.until_caught_up {
             return Err(give_up(why));
         }
-        self.report(state, why);
-        Ok(BLOCKED_EVERY)
+        if self.config.is_development && state != State::Starting {
+            self.report(State::Starting, Diagnosis::new("the database has been reset, and walpost starts over", ""));
+        } else {
+            self.report(state, why);
+        }
+        Ok(if self.config.is_development { STANDBY_EVERY } else { BLOCKED_EVERY })
     }
 
     /// Reports a lost or failed connection. Returns the pause before the next attempt.
@@ -396,7 +413,7 @@ impl Relay {
         self.telemetry.metrics.retry(Target::Postgres, label);
         self.telemetry.connected(Target::Postgres, ConnectionStatus { connected: Some(false), error: Some(error) });
         self.telemetry.set_state(state, why.reason, why.remedy);
-        self.backoff.next().unwrap_or(RETRY_DELAY_MAX)
+        if self.config.is_development { DEVELOPMENT_RETRY } else { self.backoff.next().unwrap_or(RETRY_DELAY_MAX) }
     }
 
     /// Returns false if the relay is asked to stop during the pause.

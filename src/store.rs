@@ -15,5 +15,7 @@ pub mod notes;
 pub mod parked;
 pub mod shards;
 pub mod steps;
+pub mod table_list;
 pub mod take_over;
+pub mod development;
 pub mod parked_queues;

@@ -4,6 +4,8 @@
 pub mod cleanup;
 pub mod days;
 pub mod evidence;
+pub mod find;
+pub mod joining;
 pub mod last_row;
 pub mod lookup;
 pub mod marks;

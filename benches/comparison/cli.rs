@@ -41,9 +41,11 @@ pub enum Task {
     Cluster,
     /// Count the statements, rows and bytes that each operation reads, at two sizes of the table
     Costs,
+    /// Measure the start, the connections, the idle statements and the memory with 10 to 1,000 tables
+    Tenants,
     /// Print each ratio with its goal
     Goals,
-    /// Write the results to docs/performance, docs/performance.md and README.md
+    /// Write the results to docs/development, docs/performance.md and README.md
     Report,
     #[command(flatten)]
     Measure(Measurement),

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::kit::{Process, new_dir, seconds};
 use super::servers::Servers;
-use super::spec::{Spec, USUAL_PAYLOAD};
+use super::spec::{Spec, USUAL_PAYLOAD, Workload};
 
 /// The number of concurrent pgbench clients.
 const CLIENTS: u64 = 16;
@@ -58,7 +58,7 @@ pub fn backlog(servers: &Servers, spec: &Spec) {
     servers.sql.execute("checkpoint");
 }
 
-/// Inserts and commits one row.
+/// Inserts one row, and commits it unless a transaction is open.
 pub fn one_row(servers: &Servers, spec: &Spec) {
     servers.sql.execute(&insert(spec, "1", ""));
 }
@@ -67,7 +67,11 @@ pub fn one_row(servers: &Servers, spec: &Spec) {
 pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let dir = new_dir("pgbench");
     let script = dir.join("script.sql");
-    let text = format!("\\set n random(1, 1000000000)\n{};\n", insert(spec, ":n::bigint", ""));
+    let mut event = insert(spec, ":n::bigint", "");
+    if spec.workload == Workload::Transaction {
+        event = format!("begin;\nsavepoint orm;\n{event};\nrelease orm;\ncommit");
+    }
+    let text = format!("\\set n random(1, 1000000000)\n{event};\n");
     fs::write(&script, text).expect("a script for pgbench");
     let output = fs::File::create(dir.join("output")).expect("a file for pgbench's output");
     let mut command = Command::new("pgbench");

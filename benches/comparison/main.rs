@@ -19,7 +19,6 @@ mod load;
 mod markdown;
 mod meter;
 mod plan;
-mod plot;
 mod polling;
 mod relay;
 mod report;
@@ -30,6 +29,7 @@ mod spec;
 mod stalls;
 mod steady;
 mod tables;
+mod tenants;
 mod topics;
 mod transaction;
 mod warm_up;
@@ -73,9 +73,9 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Some(Task::Producer { spec }) => return limits::produce(&serde_json::from_str(&spec)?),
         Some(Task::Report) => return report::write(&Results::open(&path)),
         Some(Task::Costs) => {
-            print!("{}", costs::table(&runner.binaries));
-            return Ok(());
+            return report::publish("costs", &costs::table(&runner.binaries));
         }
+        Some(Task::Tenants) => return report::publish("tables", &tenants::table(&runner.binaries)),
         Some(Task::Goals) => {
             print!("{}", goals::table(&Results::open(&path)));
             return Ok(());

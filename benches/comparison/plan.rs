@@ -25,9 +25,9 @@ const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
 pub enum Form {
     /// The short form with tiny loads and cold servers, which only checks that the harness works
     Smoke,
-    /// Only what the goals and the tables of production conditions need, with shorter runs
+    /// The goals and the tables of the manual, with short runs
     Short,
-    /// Every table of the manual
+    /// Longer runs, higher rates, and more loads on one broker
     Usual,
     /// At least three runs of everything, every configuration of Debezium, and more sizes
     Long,
@@ -99,6 +99,7 @@ fn runs(form: Form, spec: &Spec) -> usize {
     let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
     match (form, Group::of(spec)) {
         (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 2,
+        (Form::Short, Group::Application) if spec.rate > 0 && spec.peer != Peer::None => 3,
         (Form::Short, Group::Link | Group::Visibility | Group::SingleBroker) => 2,
         (Form::Smoke | Form::Short, _) => 1,
         // These take two seconds, and differ less from each other than from run to run.
@@ -114,8 +115,9 @@ fn runs(form: Form, spec: &Spec) -> usize {
 fn replicated(form: Form) -> Vec<Vec<Spec>> {
     let is_short = form <= Form::Short;
     let mut comparisons = Vec::new();
-    for partitions in PARTITIONS {
-        comparisons.extend(RATES.map(|rate| replicated_rate(is_short, partitions, rate)));
+    for partitions in PARTITIONS.into_iter().filter(|count| !is_short || BACKLOG_PARTITIONS.contains(count)) {
+        let rates = if is_short { &RATES[..1] } else { &RATES };
+        comparisons.extend(rates.iter().map(|rate| replicated_rate(is_short, partitions, *rate)));
         if BACKLOG_PARTITIONS.contains(&partitions) {
             let backlog = replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions);
             comparisons.push(for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog));
@@ -140,10 +142,8 @@ fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
         let (seconds, warm_up) = if is_short { (10, warm_up) } else { (30, 2 * warm_up) };
         Spec::steady(peer, rate, seconds, warm_up).replicated(partitions)
     };
-    let mut specs = vec![steady(Peer::Walpost), steady(Peer::DebeziumTuned)];
-    if !is_short || rate == RATES[0] {
-        specs.extend([Peer::Baseline, Peer::Polling, Peer::PollingNotify].map(steady));
-    }
+    let mut specs =
+        Vec::from([Peer::Walpost, Peer::DebeziumTuned, Peer::Baseline, Peer::Polling, Peer::PollingNotify].map(steady));
     let pools = POOLS.into_iter().filter(|producers| !is_short || [4, 16].contains(producers));
     specs.extend(pools.map(|producers| Spec { producers, ..steady(Peer::Producer) }));
     // The latency of Postgres does not depend on the partitions.

@@ -1,7 +1,5 @@
-//! Publishes the results in the repository: all figures, the goals, the plots, and the tables of the manual and the
-//! README. Figures that this run did not measure stay as they are.
+//! Publishes the results in the repository: all figures, the goals, and the tables of the manual and the README.
 
-use std::collections::HashSet;
 use std::error::Error;
 use std::fmt::Write;
 use std::fs;
@@ -12,15 +10,15 @@ use super::kit::{MAJOR, postgres_bindir, repository};
 use super::meter::processor;
 use super::plan::Group;
 use super::results::{Results, Spread};
-use super::{goals, markdown, plot, tables};
+use super::{goals, markdown, tables};
 
-const RESULTS_PAGE: &str = "docs/performance/results.md";
+pub const RESULTS_PAGE: &str = "docs/development/benchmark.md";
 
 pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
     if results.all.is_empty() {
         return Err("there are no results to report; run the plan first, or pass --results".into());
     }
-    let folder = repository().join("docs/performance");
+    let folder = repository().join("docs/development");
     update_csv(results, &folder.join("results.csv"))?;
     update_block(RESULTS_PAGE, "versions", &versions())?;
     update_block(RESULTS_PAGE, "goals", &goals::table(results))?;
@@ -30,15 +28,15 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
             continue;
         };
         update_block(page, name, &content)?;
-        // The plots show the same loads.
-        if name == "single-broker" {
-            let plots = plot::all(results, &folder)?;
-            let images: Vec<String> = plots.iter().map(|(file, title)| format!("![{title}]({file})\n")).collect();
-            update_block(RESULTS_PAGE, "plots", &images.join("\n"))?;
-        }
     }
     eprintln!("bench: {} results were written to {}", results.all.len(), folder.display());
     Ok(())
+}
+
+/// Prints a table, and replaces its block in the developers' page.
+pub fn publish(name: &str, table: &str) -> Result<(), Box<dyn Error>> {
+    print!("{table}");
+    update_block(RESULTS_PAGE, name, table)
 }
 
 fn update_block(page: &str, name: &str, content: &str) -> Result<(), Box<dyn Error>> {
@@ -50,19 +48,12 @@ fn update_block(page: &str, name: &str, content: &str) -> Result<(), Box<dyn Err
 /// Writes one line for each figure of each measurement. Experiments with additional variables are not published.
 fn update_csv(results: &Results, path: &Path) -> Result<(), Box<dyn Error>> {
     let mut text = "measurement,peer,figure,runs,median,lowest,highest,commit\n".to_owned();
-    let mut measured = HashSet::new();
     for spec in results.specs().filter(|spec| spec.variables.is_empty() || Group::of(spec) == Group::Visibility) {
         let key = format!("{},{},", spec.title(), spec.peer.name());
         let last = results.all.iter().rfind(|outcome| outcome.spec == *spec).expect("a run of the measurement");
         for figure in last.figures.keys() {
             let Spread { median, low, high, runs } = results.spread(spec, figure).expect("a measured figure");
             writeln!(text, "{key}{figure},{runs},{median:.2},{low:.2},{high:.2},{}", last.revision)?;
-        }
-        measured.insert(key);
-    }
-    for line in fs::read_to_string(path)?.lines().skip(1) {
-        if !measured.iter().any(|key| line.starts_with(key)) {
-            writeln!(text, "{line}")?;
         }
     }
     Ok(fs::write(path, text)?)

@@ -219,17 +219,23 @@ impl Spec {
     }
 
     pub fn title(&self) -> String {
-        let mut title = format!("{:?}", self.workload).to_lowercase();
-        for (value, unit) in [(self.rows, "rows"), (self.per_commit, "a commit"), (self.rate, "rows/s")] {
+        let mut title = if self.workload == Workload::Drain {
+            "backlog".to_owned()
+        } else {
+            format!("{:?}", self.workload).to_lowercase()
+        };
+        for (value, form) in
+            [(self.rows, " of N rows"), (self.per_commit, " in commits of N"), (self.rate, " at N rows/s")]
+        {
             if value > 0 {
-                title += &format!(" {value} {unit}");
+                title += &form.replace('N', &value.to_string());
             }
         }
         if self.workload == Workload::Steady {
             title += &format!(" for {} s", self.seconds);
         }
         for (value, usual, unit) in [
-            (self.payload, USUAL_PAYLOAD, "B payload"),
+            (self.payload, USUAL_PAYLOAD, "bytes per payload"),
             (self.topics, 1, "topics"),
             (self.keys, 10_000, "keys"),
             (self.shards, 1, "shards"),
@@ -237,7 +243,7 @@ impl Spec {
             (self.producers, 1, "producers"),
         ] {
             if value != usual {
-                title += &format!(" {value} {unit}");
+                title += &format!(" with {value} {unit}");
             }
         }
         if self.old_snapshot {

@@ -7,25 +7,25 @@ use super::goals::{backlog_rate, best_pool};
 use super::markdown::{integer, number, paragraph, table};
 use super::meter::processor;
 use super::plan::{self, BACKLOG_PARTITIONS, LINK_COMMITS, PARTITIONS, RATES};
+use super::report::RESULTS_PAGE;
 use super::results::Results;
-use super::spec::{Peer, Spec, USUAL_PAYLOAD};
+use super::spec::{Peer, Spec};
 
 type Render = fn(&Results) -> Option<String>;
 
 /// The page, the name of the block in that page, and the function that renders the block.
-pub const BLOCKS: [(&str, &str, Render); 9] = [
-    ("README.md", "replicated", readme_replicated),
-    ("README.md", "single-broker", readme_single_broker),
+pub const BLOCKS: [(&str, &str, Render); 7] = [
+    ("README.md", "comparison", comparison),
     ("docs/performance.md", "latency", latency),
-    ("docs/performance.md", "cost", cost),
     ("docs/performance.md", "backlog", backlog),
-    ("docs/performance.md", "link", link),
+    ("docs/performance.md", "application", application),
     ("docs/performance.md", "transaction", transaction),
-    ("docs/performance.md", "single-broker-backlog", single_broker_backlog),
-    ("docs/performance.md", "single-broker-rate", single_broker_rate),
+    (RESULTS_PAGE, "cost", cost),
+    (RESULTS_PAGE, "link", link),
 ];
 
-const RELAYS: [Peer; 3] = [Peer::Walpost, Peer::Polling, Peer::DebeziumTuned];
+const RELAYS: [Peer; 4] = [Peer::Walpost, Peer::Polling, Peer::PollingNotify, Peer::DebeziumTuned];
+const NOTIFY: &str = "Poller woken by `NOTIFY`";
 const PERCENTILES: [&str; 2] = ["p50_ms", "p99_ms"];
 
 /// Joins the figures of one cell, or returns `None` if one is missing.
@@ -72,10 +72,8 @@ fn rate_label(spec: &Spec) -> String {
 fn backlog_label(spec: &Spec) -> String {
     match spec {
         Spec { replicated: true, .. } => format!("{} partitions", spec.all_partitions()),
-        Spec { topics: 2.., .. } => format!("{} topics", integer(spec.topics)),
-        Spec { payload: USUAL_PAYLOAD, per_commit: 1, .. } => "1 row per commit".to_owned(),
-        Spec { payload: USUAL_PAYLOAD, .. } => format!("{} rows per commit", integer(spec.per_commit)),
-        _ => format!("{} kB payloads", spec.payload / 1000),
+        Spec { per_commit: 1, .. } => "1 row per commit".to_owned(),
+        _ => format!("{} rows per commit", integer(spec.per_commit)),
     }
 }
 
@@ -91,15 +89,14 @@ fn latency(results: &Results) -> Option<String> {
         rows.push(vec![
             rate_label(spec),
             of(spec.with(Peer::Walpost))?,
-            optional(of(spec.with(Peer::Baseline))),
             optional(of(spec.with(Peer::Polling))),
+            optional(of(spec.with(Peer::PollingNotify))),
             of(spec.with(Peer::DebeziumTuned))?,
             optional(cell(PERCENTILES.map(|figure| best_pool(results, spec, figure)))),
             optional(of(spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]))),
         ]);
     }
-    let header =
-        ["Load", "walpost", "Previous release", "Polling relay", "Debezium", "librdkafka alone", "`pg_recvlogical`"];
+    let header = ["Load", "walpost", "Polling relay", NOTIFY, "Debezium", "librdkafka alone", "`pg_recvlogical`"];
     let conditions = format!("Each cell shows p50 / p99 in milliseconds, over {} seconds.", specs[0].seconds);
     Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))
 }
@@ -119,7 +116,7 @@ fn cost(results: &Results) -> Option<String> {
             producers(results, spec),
         ]);
     }
-    let header = ["Load", "walpost", "Previous release", "Polling relay", "Debezium", "Producers of walpost"];
+    let header = ["Load", "walpost", "walpost 0.2.0", "Polling relay", "Debezium", "Producers of walpost"];
     let conditions = "Each cell shows the cores that the relay uses / the cores that the three brokers use / the peak \
                       memory of the relay in MB.";
     Some(with_caption(table(1, &header, &rows), conditions, results, specs.into_iter()))
@@ -143,7 +140,7 @@ fn backlog(results: &Results) -> Option<String> {
             producers(results, spec),
         ]);
     }
-    let header = ["Backlog", "walpost", "Previous release", "Polling relay", "Debezium", "Producers of walpost"];
+    let header = ["Backlog", "walpost", "walpost 0.2.0", "Polling relay", "Debezium", "Producers of walpost"];
     let peers = [Peer::Walpost, Peer::Baseline, Peer::Polling, Peer::DebeziumTuned];
     let loads = specs.iter().flat_map(|spec| peers.map(|peer| spec.with(peer)));
     let sizes: BTreeSet<u64> = loads.filter_map(|load| Some(results.latest_spec(&load)?.rows)).collect();
@@ -179,47 +176,37 @@ fn transaction(results: &Results) -> Option<String> {
     rows.extend(of("`pg_recvlogical` without streaming", Peer::PgRecvlogical));
     let table = table(1, &["Reader", "Longest delay of an event, ms", "Spilled by Postgres, MB"], &rows);
     let conditions = format!(
-        "The transaction inserts {} rows while other connections commit {} events per second.",
+        "The transaction inserts {} rows while other connections commit {} events per second. All events are written in \
+         savepoints, and the transaction has one of its own.",
         integer(spec.rows),
         spec.rate
     );
     Some(with_caption(table, &conditions, results, [spec].into_iter()))
 }
 
-fn single_broker_backlog(results: &Results) -> Option<String> {
-    let specs = plan::compared_backlogs();
-    let peers = [&RELAYS[..], &[Peer::PgRecvlogical, Peer::Walsender, Peer::Producer]].concat();
-    let rates =
-        |spec: &Spec| row(&backlog_label(spec), &peers, |peer| cell([results.median(&spec.with(peer), "rate")]));
-    let rates: Vec<Vec<String>> = specs.iter().map(rates).collect::<Option<_>>()?;
-    let costs = |spec: &Spec| {
-        let figures = ["walsender_cpu_us", "relay_cpu_us", "kafka_cpu_us", "peak_rss_mb"];
-        [Some(backlog_label(spec))].into_iter().chain(figures.map(|name| cell([results.median(spec, name)]))).collect()
-    };
-    let costs: Vec<Vec<String>> = specs.iter().chain([&plan::many_topics(1000)]).map(costs).collect::<Option<_>>()?;
-    let header =
-        ["Load", "walpost", "Polling relay", "Debezium", "`pg_recvlogical`", "walsender alone", "librdkafka alone"];
-    let cost_header = ["Load", "walsender, µs", "walpost, µs", "Kafka, µs", "Peak memory of walpost, MB"];
-    let tables = format!("{}\n{}", table(1, &header, &rates), table(1, &cost_header, &costs));
-    Some(with_caption(tables, "", results, specs.iter()))
-}
-
-fn single_broker_rate(results: &Results) -> Option<String> {
-    let [low, high] = [1000, 5000].map(plan::single_broker_rate);
+fn application(results: &Results) -> Option<String> {
+    let [steady, highest] =
+        plan::APPLICATION_RATES.map(|rate| results.latest_spec(&Spec::steady(Peer::Walpost, rate, 0, 0)));
+    let (steady, highest) = (steady?, highest?);
     let of = |label: &str, spec: &Spec, figures: &[&str]| {
-        row(label, &RELAYS, |peer| cell(figures.iter().map(|figure| results.median(&spec.with(peer), figure))))
+        let of_peer = |peer| {
+            cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)))
+                .or((peer == Peer::None).then(String::new))
+        };
+        row(label, &plan::APPLICATION_PEERS, of_peer)
     };
+    let load = format!("{} commits/s", steady.rate);
     let rows = [
-        of("1,000 commits/s: p50 / p99, ms", &low, &PERCENTILES)?,
-        of("5,000 commits/s: p50 / p99, ms", &high, &PERCENTILES)?,
-        of("1,000 commits/s: CPU of the relay, cores", &low, &["relay_cores"])?,
-        of("1,000 commits/s: peak memory, MB", &low, &["peak_rss_mb"])?,
+        of(&format!("{load}: p50 / p99, ms"), steady, &PERCENTILES)?,
+        of(&format!("{load}: CPU of Postgres in {} s, s", steady.seconds), steady, &["postgres_cpu_s"])?,
+        of(&format!("{load}: WAL for each event, bytes"), steady, &["wal_bytes"])?,
+        of("The highest rate of 16 writers, commits/s", highest, &["rate_reached"])?,
     ];
-    let table = table(1, &["Load", "walpost", "Polling relay", "Debezium"], &rows);
-    Some(with_caption(table, "", results, [&low, &high].into_iter()))
+    let table = table(1, &["One broker on loopback", "walpost", NOTIFY, "No relay"], &rows);
+    Some(with_caption(table, "", results, [steady, highest].into_iter()))
 }
 
-fn readme_replicated(results: &Results) -> Option<String> {
+fn comparison(results: &Results) -> Option<String> {
     let steady = |count| results.latest_spec(&Spec::steady(Peer::Walpost, RATES[0], 0, 0).replicated(count));
     let (few, many) = (steady(PARTITIONS[0])?, steady(PARTITIONS[1])?);
     let backlogs = replicated_backlogs(results)?;
@@ -230,32 +217,19 @@ fn readme_replicated(results: &Results) -> Option<String> {
     let mut rows = vec![
         of("p50 / p99, ms", few, &PERCENTILES)?,
         of("p50 / p99, ms", many, &PERCENTILES)?,
-        of("CPU of the relay, cores", many, &["relay_cores"])?,
-        of("CPU of the brokers, cores", many, &["kafka_cores"])?,
+        of("CPU of the relay / the brokers, cores", many, &["relay_cores", "kafka_cores"])?,
+        of("WAL for each event, bytes", many, &["wal_bytes"])?,
         of("peak memory, MB", many, &["peak_rss_mb"])?,
     ];
     for spec in &backlogs {
         let label = format!("Backlog, {}: rows/s", backlog_label(spec));
-        rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(peer))]))?);
+        rows.push(row(&label, &RELAYS, |peer| {
+            cell([backlog_rate(results, &spec.with(peer))])
+                .or((peer == Peer::PollingNotify).then(|| "as polling".to_owned()))
+        })?);
     }
-    let table = table(1, &["Three brokers, replication factor 3", "walpost", "Polling relay", "Debezium"], &rows);
+    let table =
+        table(1, &["Three brokers, replication factor 3", "walpost", "Polling relay", NOTIFY, "Debezium"], &rows);
     let conditions = "Every connection to a broker is delayed by 1 ms in each direction.";
     Some(with_caption(table, conditions, results, backlogs.into_iter().chain([few, many])))
-}
-
-fn readme_single_broker(results: &Results) -> Option<String> {
-    let [one_per_commit, _, thousand_per_commit, ..] = plan::compared_backlogs();
-    let steady = plan::single_broker_rate(1000);
-    let of = |label: &str, spec: &Spec, figures: &[&str]| {
-        row(label, &RELAYS, |peer| cell(figures.iter().map(|figure| results.median(&spec.with(peer), figure))))
-    };
-    let rows = [
-        of("1,000 commits/s: p50 / p99, ms", &steady, &PERCENTILES)?,
-        of("1,000 commits/s: CPU of the relay, cores", &steady, &["relay_cores"])?,
-        of("1,000 commits/s: peak memory, MB", &steady, &["peak_rss_mb"])?,
-        of("Backlog, 1 row per commit: rows/s", &one_per_commit, &["rate"])?,
-        of("Backlog, 1,000 rows per commit: rows/s", &thousand_per_commit, &["rate"])?,
-    ];
-    let table = table(1, &["One broker on loopback", "walpost", "Polling relay", "Debezium"], &rows);
-    Some(with_caption(table, "", results, [&steady, &one_per_commit, &thousand_per_commit].into_iter()))
 }

@@ -31,9 +31,12 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
 
     let start = Reading::take(servers, trial.pid(), table);
     sql.execute(&format!(
-        "insert into unrelated select n, repeat(md5(n::text), 4) from generate_series(1, {}) n",
+        "begin; insert into unrelated select n, repeat(md5(n::text), 4) from generate_series(1, {}) n",
         spec.rows
     ));
+    sql.execute("savepoint orm");
+    load::one_row(servers, spec);
+    sql.execute("release orm; commit");
     let end = sql.value("select pg_current_wal_lsn()");
     wait_for(seconds(120), "the walsender to pass the large transaction", || {
         trial.check();

@@ -1,5 +1,5 @@
 -- name: table
--- Describes the relation of that name, of any kind. $1 schema (null: use the search path), $2 name.
+-- Describes relations of any kind. {selected} stands for a condition such as `table_with_name`.
 --
 -- The statement locks no table, so it neither waits for a migration nor deadlocks with one. pg_partition_tree() would
 -- lock every partition, and so would pg_get_expr() with a table's OID, which only a generated column requires.
@@ -86,9 +86,11 @@ CROSS JOIN LATERAL (
     WITH RECURSIVE part AS (
         SELECT c.oid UNION SELECT i.inhrelid FROM part JOIN pg_inherits i ON i.inhparent = part.oid)
     SELECT array_agg(part.oid) AS oids FROM part) tree
-WHERE c.relname = $2::text
-  AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
-  AND CASE WHEN $1::text IS NULL THEN pg_table_is_visible(c.oid) ELSE n.nspname = $1::text END
+WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
+
+-- name: table_with_name
+-- $1 schema (null: use the search path), $2 name.
+c.relname = $2::text AND (n.nspname = $1::text OR $1::text IS NULL AND pg_table_is_visible(c.oid))
 
 -- name: all_tables
 -- The application's tables with their columns, without partitions.
@@ -203,11 +205,6 @@ WITH RECURSIVE tree AS (SELECT $1::oid AS oid
     UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
 SELECT sum(pg_stat_get_tuples_inserted(oid))::int8, sum(pg_stat_get_tuples_updated(oid))::int8 FROM tree
 
--- name: is_replaced
--- Returns whether another table now has this name. $1 schema, $2 name, $3 the oid of the table that had it.
-SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = $1::text AND c.relname = $2::text AND c.oid <> $3::oid)
-
 -- name: hides_rows
 -- Returns whether row security may hide rows of a table from this role. $1 its oid, $2 the command as in
 -- pg_policy.polcmd. No row is hidden if policies pass every row both for that command and for SELECT.
@@ -224,7 +221,7 @@ SELECT row_security_active($1::oid) AND NOT (
 -- configured one. $1 the table's oid, $2 the oid of its publication, $3 the name of the configured publication.
 SELECT c.oid::regclass::text, p.pubname::text
 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid JOIN pg_class c ON c.oid = r.prrelid
-WHERE r.prrelid = $1::oid AND r.prpubid = $2::text::oid AND p.pubname <> $3::text
+WHERE $1::oid IN (r.prrelid, 0) AND r.prpubid = $2::text::oid AND p.pubname <> $3::text
 
 -- name: schema_table
 -- Returns whether the schema walpost has this table, since some tables are created on demand. $1 its name.

@@ -7,10 +7,19 @@ SELECT inspected.slot_name, c.horizon::text::int8 AS horizon,
             WHEN (c.system_identifier, c.database_oid, c.table_oid) <> (
                      (SELECT system_identifier::text FROM pg_control_system()),
                      (SELECT oid FROM pg_database WHERE datname = current_database()), recorded_oid) THEN 'elsewhere'
-            WHEN c.fingerprint <> inspected.fingerprint THEN 'changed'
+            WHEN has_changed THEN 'changed'
             WHEN pg_snapshot_xmax(pg_current_snapshot())::text::int8 - c.horizon::text::int8
                  NOT BETWEEN 0 AND comparable - 1 THEN 'old' END AS problem
 FROM (VALUES inspected_slots) inspected (slot_name, fingerprint) LEFT JOIN walpost.checkpoint c USING (slot_name)
+
+-- name: entry_has_changed
+-- has_changed for one of several tables, whose evidence must outlast the arrival of others. The horizon passes an entry
+-- of the publication only while the whole fingerprint matches, so that is computed only for a newer entry.
+(c.fingerprint LIKE '% changed' OR coalesce((
+    SELECT CASE WHEN age(r.xmin) BETWEEN -100000000 AND age(c.horizon::xid) THEN c.fingerprint <> whole_fingerprint ELSE false END
+    FROM pg_publication_rel r
+    WHERE r.prrelid = outbox_oid AND r.oid || '/' || r.xmin::text = inspected.fingerprint
+      AND starts_with(c.fingerprint, 'publication=' || r.prpubid || '/')), true))
 
 -- name: horizon_age
 -- An expression: the age of the oldest horizon, or NULL if one of the checkpoints is no evidence.
@@ -116,7 +125,7 @@ SELECT pg_try_advisory_lock(hashtextextended('walpost sweep ' || $1::text, 0))
 -- Returns whether this role has a privilege on the table. $1 the table's oid, $2 UPDATE or DELETE. For UPDATE, a
 -- privilege on one column is enough.
 SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDATE')
-    ELSE has_table_privilege($1::oid, $2::text) END
+    ELSE has_table_privilege($1::oid, $2::text) END IS TRUE
 
 -- name: member_like
 -- An expression for the last field of the JSON object `parent` whose normalized name is one of `names`.

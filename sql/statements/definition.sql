@@ -2,7 +2,7 @@
 -- $1 outbox, $2 the table's name in the settings, $3 its oid (0: it does not exist). A renamed table keeps its oid, and
 -- a table that is restored from a dump keeps its name.
 SELECT table_oid, definition::text FROM walpost.definitions
-WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid)
+WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid) AND table_oid <> 0
 ORDER BY table_oid = $3::oid DESC LIMIT 1
 
 -- name: all
@@ -10,15 +10,17 @@ ORDER BY table_oid = $3::oid DESC LIMIT 1
 SELECT table_name, table_oid, definition::text FROM walpost.definitions WHERE outbox = $1::text ORDER BY table_name
 
 -- name: write
--- The parameters of `read`, and $4 the definition. Only the outbox's current main table keeps the settings.
+-- The parameters of `read`, and $4 the definition. The stored settings stay in the row of postgres.table.
 WITH renamed AS (
     DELETE FROM walpost.definitions WHERE outbox = $1::text AND table_name <> $2::text AND table_oid = $3::oid
-), replaced AS (
-    UPDATE walpost.definitions SET definition = definition - 'settings'
-    WHERE outbox = $1::text AND table_name <> $2::text AND table_oid <> $3::oid
-      AND definition ? 'settings' AND $4::text::jsonb ? 'settings'
+    RETURNING definition
+), kept AS (
+    SELECT jsonb_build_object('settings', definition -> 'settings') AS settings
+    FROM (TABLE renamed UNION ALL SELECT definition FROM walpost.definitions WHERE outbox = $1::text AND table_name = $2::text) earlier
+    WHERE definition ? 'settings' LIMIT 1
 )
-INSERT INTO walpost.definitions AS stored VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb)
+INSERT INTO walpost.definitions AS stored
+VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb || coalesce((TABLE kept), '{}'))
 ON CONFLICT (outbox, table_name) DO UPDATE SET table_oid = excluded.table_oid, definition = excluded.definition
 WHERE (stored.table_oid, stored.definition) IS DISTINCT FROM (excluded.table_oid, excluded.definition)
 
@@ -31,29 +33,28 @@ UPDATE walpost.definitions SET definition = definition || $3::text::jsonb WHERE 
 SELECT count(*) FROM walpost.parked_messages
 WHERE slot_name = $1::text AND length(key) > 0 AND (row IS NULL OR value IS NOT NULL OR headers::text <> '[]')
 
--- name: is_dropped
--- $1 a table's oid.
-SELECT NOT EXISTS (SELECT FROM pg_class WHERE oid = $1::oid)
+-- name: listed
+-- $1 outbox, $2 names and $3 oids of the current tables, $4 how many of the other tables to include.
+SELECT table_name, table_oid, (definition - 'settings')::text
+FROM (SELECT *, row_number() OVER (PARTITION BY is_current ORDER BY table_oid DESC) AS place
+      FROM (SELECT *, table_name = ANY ($2::text[]) OR table_oid = ANY ($3::oid[]) AS is_current
+            FROM walpost.definitions WHERE outbox = $1::text AND table_oid <> 0) own) ranked
+WHERE is_current OR place <= $4::int8
 
--- name: follow_dropped
--- Lets the checkpoint follow a change of the publication that consists only of dropped tables. $1 slot, $2 the recorded
--- fingerprint, $3 the current one, $4 the oids of the recorded tables, $5 the tables' names in the settings, $6
--- publication.
---
--- An entry of the publication that is older than the horizon was already part of the recorded fingerprint.
-WITH entries AS (
-    SELECT r.prrelid, r.xmin AS written_by FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-    WHERE p.pubname = $6::text
-), remaining AS (
-    SELECT oid FROM pg_class WHERE oid = ANY ($4::oid[])
+-- name: read_settings
+-- $1 outbox, $2 the setting postgres.table.
+SELECT coalesce(definition -> 'settings', 'null')::text FROM walpost.definitions WHERE outbox = $1::text AND table_name = $2::text
+
+-- name: write_settings
+-- $1 outbox, $2 the setting postgres.table, $3 the settings. A pattern or a missing table gets a row with the oid 0.
+WITH replaced AS (
+    UPDATE walpost.definitions SET definition = definition - 'settings'
+    WHERE outbox = $1::text AND table_name <> $2::text AND definition ? 'settings'
 )
-UPDATE walpost.checkpoint c SET fingerprint = $3::text, updated_at = clock_timestamp()
-WHERE c.slot_name = $1::text AND c.fingerprint = $2::text AND c.state <> 'recovering' AND c.horizon IS NOT NULL
-  AND (SELECT count(*) FROM remaining) < cardinality($4::oid[])
-  AND ARRAY(SELECT prrelid FROM entries ORDER BY 1) = ARRAY(SELECT oid FROM remaining ORDER BY 1)
-  AND ARRAY(SELECT prrelid FROM entries ORDER BY 1)
-      = ARRAY(SELECT to_regclass(name)::oid FROM unnest($5::text[]) name WHERE to_regclass(name) IS NOT NULL ORDER BY 1)
-  AND NOT EXISTS (SELECT FROM entries WHERE age(written_by) BETWEEN -100000000 AND age(c.horizon::xid))
+INSERT INTO walpost.definitions AS stored
+VALUES ($1::text, $2::text, 0, jsonb_build_object(
+    'mapping', '{"preset": "walpost", "preset_is_set": false, "fields": {}}'::jsonb, 'settings', $3::text::jsonb))
+ON CONFLICT (outbox, table_name) DO UPDATE SET definition = stored.definition || (excluded.definition - 'mapping')
 
 -- name: described_columns
 -- What Debezium reads about each column to build its schema. $1 the table's oid.

@@ -41,7 +41,14 @@ concat_ws(' ',
              SELECT FROM part JOIN pg_class leaf ON leaf.oid = part.id WHERE leaf.relpersistence <> 'p'
          ) THEN 'u' ELSE 'p' END
          FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-         WHERE n.nspname = $2::text AND c.relname = $3::text), 'none'))
+         WHERE n.nspname = $2::text AND c.relname = $3::text),
+        -- A list of tables needs no first table.
+        (WITH RECURSIVE part AS (
+             SELECT r.prrelid AS id FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = $1::text
+             UNION ALL
+             SELECT i.inhrelid FROM part JOIN pg_inherits i ON i.inhparent = part.id)
+         SELECT '0/u' FROM part WHERE (SELECT relpersistence FROM pg_class WHERE oid = part.id) <> 'p' LIMIT 1),
+        'none'))
 
 -- name: schemas
 -- The part of the fingerprint for schemas in the publication, which needs Postgres 15 or later.

@@ -9,21 +9,25 @@ WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS 
 
 -- name: write_last_rows
 -- $1 slot, $2 the OIDs of tables, $3 the last row of each. Neither function locks a table.
-UPDATE walpost.checkpoint
-SET notes = coalesce(notes, '{}') || (
-    SELECT jsonb_object_agg('last_row ' || table_oid, last_row::jsonb || jsonb_build_object(
-        'file', (WITH RECURSIVE tree AS (SELECT given.table_oid AS oid
-                     UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
-                 SELECT max(pg_relation_filenode(oid)::int8) FROM tree),
-        'stored_by', pg_current_xact_id()::text::numeric))
-    FROM unnest($2::oid[], $3::text[]) given (table_oid, last_row))
-WHERE slot_name = $1::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+INSERT INTO walpost.last_rows
+SELECT $1::text, table_oid, last_row::jsonb || jsonb_build_object(
+    'file', (WITH RECURSIVE tree AS (SELECT given.table_oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+             SELECT max(pg_relation_filenode(oid)::int8) FROM tree),
+    'stored_by', pg_current_xact_id()::text::numeric)
+FROM unnest($2::oid[], $3::text[]) given (table_oid, last_row)
+WHERE set_config('synchronous_commit', 'off', true) IS NOT NULL
+ON CONFLICT (slot_name, table_oid) DO UPDATE SET last_row = excluded.last_row
+
+-- name: read_last_row
+-- $1 slot, $2 the table's oid. Format 5 kept the row in the checkpoint's notes.
+SELECT coalesce((SELECT last_row FROM walpost.last_rows WHERE slot_name = $1::text AND table_oid = $2::oid),
+                (SELECT notes -> ('last_row ' || $2::oid) FROM walpost.checkpoint WHERE slot_name = $1::text), 'null')::text
 
 -- name: set_due
--- Stores when cleanup deletes a last row, unless a relay has stored another row. $1 slot, $2 key of the note, $3 the
+-- Stores when cleanup deletes a last row, unless a relay has stored another row. $1 slot, $2 the table's oid, $3 the
 -- row's key, $4 the time.
-UPDATE walpost.checkpoint SET notes = jsonb_set(notes, ARRAY[$2::text, 'due_at'], to_jsonb($4::int8))
-WHERE slot_name = $1::text AND notes -> $2::text ->> 'key' = $3::text
+UPDATE walpost.last_rows SET last_row = jsonb_set(last_row, '{due_at}', to_jsonb($4::int8))
+WHERE slot_name = $1::text AND table_oid = $2::oid AND last_row ->> 'key' = $3::text
   AND set_config('synchronous_commit', 'off', true) IS NOT NULL
 
 -- name: due_at

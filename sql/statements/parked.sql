@@ -1,4 +1,4 @@
--- name: units
+-- name: ordering_scopes
 -- Lists the queues of a slot, as each topic and key with the position of its first message. The position is null if it
 -- belongs to another server's WAL, and therefore precedes every streamed row. $1 slot, $2 system identifier.
 SELECT topic, key,

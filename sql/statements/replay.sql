@@ -5,12 +5,12 @@
 --
 -- A row that the publication would not pass now did pass when it was inserted, if it has a receipt.
 WITH filtered AS MATERIALIZED (
-    SELECT row_id AS filtered_id FROM outbox_messages WHERE NOT (is_passed) AND has_no_receipt
+    SELECT row_id AS filtered_id FROM outbox_messages WHERE is_concerned AND NOT (is_passed) AND has_no_receipt
 ), ours AS (
     SELECT row_id AS id, row_key AS key, (chosen) IS TRUE AS is_chosen, row_number() OVER (ORDER BY ordering) AS place,
            CASE WHEN is_parked THEN 'parked' WHEN is_discarded THEN 'discarded' END AS left_out,
            NOT (is_passed) AS may_be_filtered
-    FROM outbox_messages
+    FROM outbox_messages WHERE is_concerned
 ), wanted AS (
     SELECT id, place, is_chosen OR followed AND bool_or(is_chosen) OVER (PARTITION BY key ORDER BY place) AS is_wanted,
            coalesce(left_out, CASE WHEN may_be_filtered AND filtered_id IS NOT NULL THEN 'filtered' END) AS left_out

@@ -44,3 +44,14 @@ DO $$ BEGIN
         RAISE object_in_use USING MESSAGE = 'the slot is in use';
     END IF;
 END $$
+
+-- name: publication_if_missing
+BEGIN IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = publication_text) THEN creation END IF; END
+
+-- name: entry_if_missing
+-- A framework's reset drops the tables but keeps the publication. The first lock serializes this with a relay's setup.
+BEGIN LOCK TABLE outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;
+IF NOT EXISTS (SELECT FROM pg_publication p WHERE pubname = publication_text AND (puballtables OR EXISTS (
+SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = table_text::regclass))) THEN
+IF EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) THEN LOCK TABLE outbox_messages IN SHARE MODE; END IF;
+ALTER PUBLICATION publication_name ADD TABLE table_entry; END IF; END

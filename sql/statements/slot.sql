@@ -12,7 +12,7 @@ SELECT (to_jsonb(s) || jsonb_build_object(
             'wait_event', a.wait_event)
         FROM (SELECT s.active_pid AS pid) holder LEFT JOIN pg_stat_activity a USING (pid)
         WHERE holder.pid IS NOT NULL),
-    'divisions', EXISTS (
+    'has_shards_table', EXISTS (
         SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = 'walpost' AND c.relname = 'shards' AND has_schema_privilege(n.oid, 'USAGE')),
     'spill_bytes', (SELECT t.spill_bytes FROM pg_stat_replication_slots t WHERE t.slot_name = s.slot_name)

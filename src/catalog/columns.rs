@@ -66,6 +66,7 @@ pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>
     if !moving_columns(&table.moving_columns, &used).is_empty() {
         used.insert(MARK);
     }
+    used.extend(mapping.mark().filter(|_| config.skip_marked_rows).map(|mark| mark.column.as_str()));
     let names = relation.columns.iter().map(|column| &column.name);
     Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
 }
@@ -188,4 +189,22 @@ pub fn unpublished(config: &Config, table: &TableFacts, publication: &Publicatio
     let is_named = Mapping::of_stream(&relation, config).is_ok_and(|mapping| !mapping.lacking().is_empty());
     let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), table.sql());
     (is_named && !missing.is_empty()).then(|| Diagnosis::new(reason, "run `walpost setup`, which adds the columns"))
+}
+
+/// Returns the doubts about the mapping, and warns if `route.topic` can never apply.
+pub fn warnings(config: &Config, table: &TableFacts) -> Vec<Diagnosis> {
+    let relation = table.relation();
+    let unused_template = || {
+        let mapping = mapping(config, table).ok()?;
+        let column = table.columns.get(mapping.column(Field::Topic)?).filter(|column| column.not_null)?;
+        let reason = format!(
+            "route.topic ({}) has no effect, because every row of {} names its topic in the column {}",
+            config.route.topic,
+            table.sql(),
+            quote_ident(&column.name)
+        );
+        let remedy = "put {topic} into the template, as in staging.{topic}, or remove the setting";
+        Router::new(config).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
+    };
+    Mapping::warnings(&relation, config).into_iter().chain(unused_template()).collect()
 }

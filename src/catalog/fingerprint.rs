@@ -7,7 +7,9 @@ use std::ops::Deref;
 use serde::Deserialize;
 
 use super::COLUMN_LISTS;
+use crate::names::quote_literal;
 use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
 
 /// The suffix of a stored fingerprint that must never match again.
 const CHANGED: &str = " changed";
@@ -17,6 +19,15 @@ const CHANGED: &str = " changed";
 pub fn expression(version: u32) -> String {
     let schemas = if version >= COLUMN_LISTS { statement!(fingerprint, schemas) } else { "'none'" };
     statement!(fingerprint, fingerprint).replace("{schemas}", schemas)
+}
+
+/// Returns [`expression`] with literals in place of its parameters.
+pub fn expression_for(version: u32, publication: &str, schema: &str, table: &str) -> String {
+    let [publication, schema, table] = [publication, schema, table].map(quote_literal);
+    fill(
+        &expression(version).replace('$', "given_"),
+        &[("given_1", &publication), ("given_2", &schema), ("given_3", &table)],
+    )
 }
 
 /// Reads the current fingerprint.
@@ -204,15 +215,22 @@ pub fn names(fingerprint: &str, table_oid: u32) -> bool {
     table_oids(fingerprint).is_some_and(|oids| oids.contains(&table_oid))
 }
 
-fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
-    value(fingerprint, "names")?.split_once(':')?.1.split(',').map(|oid| oid.parse().ok()).collect()
+/// Returns the OIDs that a fingerprint lists. One of a pattern with a single table lists none.
+pub(super) fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
+    let oids =
+        value(fingerprint, "names").and_then(|names| Some(names.split_once(':')?.1)).or(oid(fingerprint, "table"));
+    oids?.split(',').map(|oid| oid.parse().ok()).collect()
 }
 
-/// Returns the OIDs of the recorded tables, if there were several and only the list of tables has changed.
-pub fn tables_if_only_they_differ(recorded: &StoredFingerprint, now: &str) -> Option<Vec<u32>> {
-    let is_same = |key| value(recorded, key) == value(now, key);
-    let others_are_same = ["publication", "children", "schemas", "table"].into_iter().all(is_same);
-    table_oids(recorded).filter(|_| others_are_same && !is_same("tables") && !recorded.has_changed)
+/// Returns whether two fingerprints differ at most in the tables that the publication lists.
+pub(super) fn only_tables_differ(recorded: &StoredFingerprint, now: &str) -> bool {
+    let is_unlogged = value(now, "table").is_some_and(|table| table.ends_with("/u"));
+    agree(recorded, now, &["publication", "children", "schemas"]) && !recorded.has_changed && !is_unlogged
+}
+
+/// Returns whether two fingerprints have the same values for these keys.
+pub(super) fn agree(one: &str, other: &str, keys: &[&str]) -> bool {
+    keys.iter().all(|key| value(one, key) == value(other, key))
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ pub struct ResumeFacts<'a> {
     pub relay: &'a str,
     pub slot_name: &'a str,
     pub slot: Option<&'a SlotFacts>,
-    pub record: Option<&'a Checkpoint>,
+    pub checkpoint: Option<&'a Checkpoint>,
     pub identity: &'a DatabaseIdentity,
     /// The progress of this process in earlier sessions, whether or not it was saved in the checkpoint.
     pub memory: Option<&'a StreamProgress>,
@@ -88,15 +88,15 @@ impl StreamProgress {
     /// Returns whether the server's WAL has diverged from the WAL that was read, or ends before it. The confirmed
     /// position is then meaningless on this server. Comparing positions is not sufficient, because a WAL that has lost
     /// its end grows past that point again.
-    fn forked(&self, now: &DatabaseIdentity, record: Option<&Checkpoint>) -> bool {
+    fn forked(&self, now: &DatabaseIdentity, checkpoint: Option<&Checkpoint>) -> bool {
         self.identity.timeline != now.timeline
             || now.flush_lsn < self.received.max(self.confirmed)
-            || self.regressed(record).is_some()
+            || self.regressed(checkpoint).is_some()
     }
 
     /// Returns the checkpoint's position if it is behind a position that was committed to it.
-    fn regressed(&self, record: Option<&Checkpoint>) -> Option<Lsn> {
-        record.map(|record| record.confirmed_lsn).filter(|confirmed| *confirmed < self.recorded)
+    fn regressed(&self, checkpoint: Option<&Checkpoint>) -> Option<Lsn> {
+        checkpoint.map(|checkpoint| checkpoint.confirmed_lsn).filter(|confirmed| *confirmed < self.recorded)
     }
 }
 
@@ -128,7 +128,7 @@ const RECOVER: &str = "`walpost recover` republishes the rows that may be missin
                        (preview it with --dry-run); `walpost setup --accept-gap` reports which rows may be missing \
                        and continues without them";
 /// The remedy for a new table, about which the checkpoint has no information.
-const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a \
+pub const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a \
                            gap (preview it with --dry-run); `walpost setup --accept-gap` continues without its \
                            existing rows";
 /// The remedy if two outboxes were configured with the same slot.
@@ -144,21 +144,24 @@ const RECOVERS_ITSELF: &str = "a running relay completes the recovery unless its
                                recover` also completes it, and `walpost setup --accept-gap` abandons it";
 
 /// Applies the rules in the module's documentation.
-pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
-    let name = seen.slot_name;
-    if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
+pub fn judge(resume_facts: &ResumeFacts<'_>) -> ResumeVerdict {
+    let name = resume_facts.slot_name;
+    if let Some(diagnosis) = foreign_slot(resume_facts).or_else(|| foreign_checkpoint(resume_facts)) {
         return ResumeVerdict::Refused(diagnosis);
     }
-    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == LastHolderState::Recovering) {
+    if let Some(checkpoint) =
+        resume_facts.checkpoint.filter(|checkpoint| checkpoint.state == LastHolderState::Recovering)
+    {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");
         let remedy = if checkpoint.is_held_by(HoldingCommand::Run) { RECOVERS_ITSELF } else { RECOVERING };
         return ResumeVerdict::Recovering(Diagnosis::new(reason, remedy));
     }
-    let confirmed = seen.confirmed(seen.memory);
-    let lost = |reason: String| ResumeVerdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
-    let Some(slot) = seen.slot else {
+    let confirmed = resume_facts.confirmed(resume_facts.memory);
+    let lost =
+        |reason: String| ResumeVerdict::Lost(resume_facts.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
+    let Some(slot) = resume_facts.slot else {
         if confirmed.is_some() {
             return lost(format!(
                 "slot {name} no longer exists: it was dropped, or did not survive a failover or an upgrade"
@@ -175,25 +178,25 @@ pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
         let remedy = "wait until all transactions that were open when its creation began have ended";
         return ResumeVerdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
     };
-    positions(seen, slot_at)
+    positions(resume_facts, slot_at)
 }
 
 impl ResumeFacts<'_> {
     /// Returns the furthest confirmed position in the checkpoint or in `memory`.
     fn confirmed(&self, memory: Option<&StreamProgress>) -> Option<Lsn> {
-        self.record.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
+        self.checkpoint.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
     }
 
     fn missing_rows(&self, reason: String) -> Diagnosis {
-        Diagnosis::new(reason, if self.record.is_some() { RECOVER } else { ACCEPT })
+        Diagnosis::new(reason, if self.checkpoint.is_some() { RECOVER } else { ACCEPT })
     }
 }
 
 /// Applies rule 1 to the slot.
-fn foreign_slot(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
-    let slot = seen.slot?;
-    let name = seen.slot_name;
-    let database = &seen.identity.database;
+fn foreign_slot(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
+    let slot = resume_facts.slot?;
+    let name = resume_facts.slot_name;
+    let database = &resume_facts.identity.database;
     let what = match (slot.plugin.as_deref(), slot.database.as_deref()) {
         (None, _) | (_, None) => "is a physical slot, which is meant for a standby server",
         (Some(plugin), _) if plugin != "pgoutput" => &format!("uses the plugin {plugin} instead of pgoutput"),
@@ -215,17 +218,21 @@ fn foreign_slot(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
 }
 
 /// Applies rule 1 to the checkpoint.
-fn foreign_checkpoint(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
-    let Checkpoint { relay_name, kafka_cluster_id, .. } = seen.record?;
-    let refused = |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", seen.slot_name), remedy));
+fn foreign_checkpoint(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
+    let Checkpoint { relay_name, kafka_cluster_id, .. } = resume_facts.checkpoint?;
+    let refused =
+        |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", resume_facts.slot_name), remedy));
     let adopt = "if the previous relay or cluster is retired, run `walpost setup --adopt`; otherwise use a separate \
                  slot (postgres.slot)";
-    if relay_name != seen.relay {
-        return refused(format!("belongs to relay {relay_name:?}, but this relay is named {:?}", seen.relay), adopt);
+    if relay_name != resume_facts.relay {
+        return refused(
+            format!("belongs to relay {relay_name:?}, but this relay is named {:?}", resume_facts.relay),
+            adopt,
+        );
     }
     let theirs = kafka_cluster_id.as_deref()?;
     let publishes = format!("publishes to Kafka cluster {theirs}");
-    match seen.kafka_cluster_id.filter(|ours| *ours != theirs)? {
+    match resume_facts.kafka_cluster_id.filter(|ours| *ours != theirs)? {
         MOCK_CLUSTER_ID => refused(
             format!("{publishes}, which would never receive the rows that are printed instead"),
             "use --to-stdout only with a separate database, such as a test database",
@@ -235,11 +242,11 @@ fn foreign_checkpoint(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
 }
 
 /// Applies rules 2 and 3 to a usable slot.
-fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
-    let now = seen.identity;
-    let name = seen.slot_name;
+fn positions(resume_facts: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
+    let now = resume_facts.identity;
+    let name = resume_facts.slot_name;
     let gap = |recorded, diagnosis| ResumeVerdict::Gap { recorded, slot_at, diagnosis };
-    if let Some(checkpoint) = seen.record
+    if let Some(checkpoint) = resume_facts.checkpoint
         && let Some(what) = other_database(checkpoint, now)
     {
         let recorded = checkpoint.confirmed_lsn;
@@ -247,20 +254,20 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
             "{what}: its WAL positions cannot be compared with the recorded {recorded}, so slot {name}, at {slot_at}, \
              may have skipped rows"
         );
-        return gap(recorded, seen.missing_rows(reason));
+        return gap(recorded, resume_facts.missing_rows(reason));
     }
     // A position from another cluster is meaningless here, so only the checkpoint applies.
-    let memory = seen.memory.filter(|memory| memory.identity.same_database(now));
+    let memory = resume_facts.memory.filter(|memory| memory.identity.same_database(now));
     // The same holds for a position from a lost history, if the checkpoint describes the surviving history. The
     // exception is a slot that was synchronized from the old primary: it is at a position that this process confirmed,
     // although the checkpoint may be slightly behind.
-    let synced = seen.slot.is_some_and(|slot| slot.flags.synced);
+    let synced = resume_facts.slot.is_some_and(|slot| slot.flags.synced);
     let comparable = memory.filter(|memory| {
         let promoted = memory.identity.timeline != now.timeline && synced;
-        seen.record.is_none() || promoted || !memory.forked(now, seen.record)
+        resume_facts.checkpoint.is_none() || promoted || !memory.forked(now, resume_facts.checkpoint)
     });
-    let Some(confirmed) = seen.confirmed(comparable) else {
-        let Some(memory) = seen.memory else { return ResumeVerdict::FirstUse { streams_from: slot_at } };
+    let Some(confirmed) = resume_facts.confirmed(comparable) else {
+        let Some(memory) = resume_facts.memory else { return ResumeVerdict::FirstUse { streams_from: slot_at } };
         let reason = format!(
             "the connection string now leads to another cluster or database, in which slot {name} is at {slot_at} and \
              has no checkpoint"
@@ -269,7 +276,8 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
         return gap(memory.confirmed, Diagnosis::new(reason, remedy));
     };
 
-    let timelines = [seen.record.map(|stored| Some(stored.timeline)), memory.map(|memory| memory.identity.timeline)];
+    let timelines =
+        [resume_facts.checkpoint.map(|stored| Some(stored.timeline)), memory.map(|memory| memory.identity.timeline)];
     let old_timeline = timelines.into_iter().flatten().find(|timeline| *timeline != now.timeline);
     let text = |timeline: Option<u32>| timeline.map_or("unknown".to_owned(), |number| number.to_string());
     let switch = old_timeline.map(|old| format!("the timeline changed from {} to {}", text(old), text(now.timeline)));
@@ -279,14 +287,17 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
             "slot {name} starts at {slot_at}, after the last confirmed position {confirmed}{failover}: it was advanced \
              or recreated, and rows that were committed in between may be missing"
         );
-        return gap(confirmed, seen.missing_rows(reason));
+        return gap(confirmed, resume_facts.missing_rows(reason));
     }
-    if let Some(diagnosis) = publication_change(seen) {
+    if let Some(diagnosis) = publication_change(resume_facts) {
         return ResumeVerdict::PublicationChanged(diagnosis);
     }
     let end = now.flush_lsn;
     // The checkpoint travels in the WAL, so its position is in the history of a promoted server, however old the slot is.
-    let checkpoint = seen.record.map(|record| record.confirmed_lsn).filter(|_| !injected_bug!(ResumesAtAStaleSlot));
+    let checkpoint = resume_facts
+        .checkpoint
+        .map(|checkpoint| checkpoint.confirmed_lsn)
+        .filter(|_| !injected_bug!(ResumesAtAStaleSlot));
     let start_lsn = checkpoint.filter(|at| switch.is_some() && *at <= end).unwrap_or(Lsn::INVALID);
     let reuses = "and will reuse the same positions for other rows";
     let why = if let Some(switch) = switch {
@@ -295,11 +306,15 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
         format!("the server's WAL ends at {end}, before the confirmed position {confirmed}: the server has lost WAL")
     } else if let Some(read) = memory.map(|memory| memory.received).filter(|read| end < *read) {
         format!("the server's WAL ends at {end}, but was already read up to {read}: the server has lost WAL, {reuses}")
-    } else if let Some((at, was)) = memory.and_then(|memory| Some((memory.regressed(seen.record)?, memory.recorded))) {
+    } else if let Some((at, was)) =
+        memory.and_then(|memory| Some((memory.regressed(resume_facts.checkpoint)?, memory.recorded)))
+    {
         format!(
             "the checkpoint went back from {was} to {at}: the server is running on an older copy of its disk, {reuses}"
         )
-    } else if slot_at < confirmed && seen.record.is_some_and(|record| record.confirmed_lsn < confirmed) {
+    } else if slot_at < confirmed
+        && resume_facts.checkpoint.is_some_and(|checkpoint| checkpoint.confirmed_lsn < confirmed)
+    {
         format!(
             "neither the slot nor the checkpoint has reached the confirmed position {confirmed}, so the server may be \
              running on an older copy of its disk"
@@ -321,14 +336,14 @@ fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<Str
     (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
-fn publication_change(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
-    let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
-    let what = difference(recorded, seen.fingerprint.filter(|now| *now != &**recorded)?);
-    let name = seen.slot_name;
+fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
+    let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = resume_facts.checkpoint?;
+    let what = difference(recorded, resume_facts.fingerprint.filter(|now| *now != &**recorded)?);
+    let name = resume_facts.slot_name;
     let rows = format!("rows that were committed after {confirmed_lsn}");
     if let Some(younger) = recorded.newer_than_slot() {
         let entry = if younger == ObjectNewerThanSlot::Table { "the outbox's entry in " } else { "" };
-        return Some(seen.missing_rows(format!(
+        return Some(resume_facts.missing_rows(format!(
             "slot {name} is older than {entry}its publication, and Postgres does not send rows that were committed \
              before that was created; {rows} may be missing"
         )));
@@ -340,6 +355,7 @@ fn publication_change(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
     };
     // `recover` refuses a publication that does not send the table's rows.
     let first = match what.0[0] {
+        _ if what.0.contains(&PublicationChange::TableReplaced) => "",
         PublicationChange::PublicationDropped | PublicationChange::NoTables => {
             "if you have not yet done so, first fix the publication with `walpost setup`; then "
         }

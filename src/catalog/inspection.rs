@@ -1,5 +1,7 @@
 //! The state of one outbox in its database, and the checks that all commands share.
 
+use std::collections::HashSet;
+
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
 use super::history::{self, ResumeFacts, ResumeVerdict};
 use super::setup_plan::{self, CurrentState, DesiredState};
@@ -7,7 +9,7 @@ use super::slot::{self, SlotFacts};
 use super::{
     DatabaseIdentity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable,
 };
-use crate::catalog::{self, fingerprint, row_filter};
+use crate::catalog::{self, InspectedTable, fingerprint, members, row_filter};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
@@ -22,8 +24,10 @@ pub struct Inspection {
     pub current_schema: String,
     pub table_name: TableName,
     pub lookup: TableLookup,
+    /// See [`catalog::recorded_table`].
+    pub recorded: TableFacts,
     pub publication: Option<PublicationFacts>,
-    /// The current fingerprint. With several tables, it is that of the first table, as in the checkpoint.
+    /// The current fingerprint.
     pub fingerprint: String,
     pub slot: Option<SlotFacts>,
     /// The version of the schema `walpost`, or `None` if it is not set up. A schema that the role cannot read is
@@ -51,24 +55,32 @@ impl Inspection {
         let postgres = &config.postgres;
         let version = catalog::server_version(client).await?;
         let lookup = catalog::table(client, name).await?;
-        let publication = read_publication(client, config, version, lookup.found()).await?;
-        let first = match postgres.first_table.as_deref().map(TableName::parse) {
-            Some(Ok(first)) => &catalog::table(client, &first).await?,
-            _ => &lookup,
+        let publication = catalog::publication_of(client, version, config, lookup.found()).await?;
+        let recorded = match lookup.found() {
+            Some(table) if !config.shares_slot() => table.clone(),
+            _ => catalog::recorded_table(client, config).await?,
         };
-        let first = first.found().map_or_else(|| name.clone(), TableFacts::table_name);
-        let schema = first.schema.unwrap_or_default();
-        let fingerprint = fingerprint::read(client, version, &postgres.publication, &schema, &first.name).await?;
+        let mut fingerprint =
+            fingerprint::read(client, version, &postgres.publication, &recorded.schema, &recorded.name).await?;
         // A running relay advances the checkpoint before the slot. Reading them in the opposite order ensures that the
         // slot never appears to be ahead.
         let slot = slot::facts(client, &postgres.slot).await?;
         let stored = checkpoint::read_with_version(client, &postgres.slot).await;
-        let (schema_version, checkpoint, checkpoint_error) = match stored {
+        let (schema_version, mut checkpoint, checkpoint_error) = match stored {
             Ok((version, checkpoint)) => (Some(version), checkpoint, None),
             Err(error @ QueryError::NotPermitted { .. }) => (Some(SCHEMA_VERSION), None, Some(error)),
             Err(error) => (None, None, Some(error)),
         };
+        // The checkpoint is shown as the next relay will update it.
+        if let Some(checkpoint) = checkpoint.as_mut().filter(|it| config.shares_slot() && it.fingerprint != fingerprint)
+            && let Some(change) = members::harmless_change(client, version, config, &recorded, None).await?
+        {
+            (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
+            fingerprint = change.current;
+        }
         Ok(Inspection {
+            recorded,
+
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
@@ -133,7 +145,7 @@ impl Inspection {
             relay: &config.name,
             slot_name: &config.postgres.slot,
             slot: self.slot.as_ref(),
-            record: self.checkpoint.as_ref(),
+            checkpoint: self.checkpoint.as_ref(),
             identity: &self.identity,
             memory: None,
             fingerprint: Some(&self.fingerprint),
@@ -173,7 +185,7 @@ impl Inspection {
         let params: query::Params<'_> = &[&oid, &fingerprint::publication(&checkpoint.fingerprint), &publication];
         let other =
             query::read(client, "the slot's table").first(statement!(catalog, outbox_elsewhere), params).await?;
-        Ok(other.filter(|_| oid != table.oid).map(|(other, by): (String, String)| Diagnosis {
+        Ok(other.filter(|_| oid != self.recorded.oid).map(|(other, by): (String, String)| Diagnosis {
             reason: format!("slot {slot} belongs to another outbox, {other}, which uses the publication {by}"),
             remedy: format!(
                 "give {sql} its own slot: set postgres.slot to a new name, then run `walpost setup`. If {other} is no \
@@ -189,7 +201,7 @@ impl Inspection {
         client: &Client,
         config: &Config,
     ) -> Result<Option<Diagnosis>, QueryError> {
-        let (None, Some(checkpoint), Some(table)) = (&self.publication, &self.checkpoint, self.table()) else {
+        let (None, Some(checkpoint), Some(_)) = (&self.publication, &self.checkpoint, self.table()) else {
             return Ok(None);
         };
         let oid = fingerprint::publication(&checkpoint.fingerprint);
@@ -197,7 +209,8 @@ impl Inspection {
         let Some(name): Option<String> = lookup.first(statement!(catalog, publication_name), &[&oid]).await? else {
             return Ok(None);
         };
-        let current = fingerprint::read(client, self.version, &name, &table.schema, &table.name).await?;
+        let current =
+            fingerprint::read(client, self.version, &name, &self.recorded.schema, &self.recorded.name).await?;
         let named = &config.postgres.publication;
         let slot = &checkpoint.slot_name;
         Ok((checkpoint.fingerprint == current).then(|| Diagnosis {
@@ -222,26 +235,36 @@ impl Inspection {
         &self,
         client: &Client,
         config: &Config,
-    ) -> Result<Result<Vec<TableFacts>, Diagnosis>, QueryError> {
-        let mut entries = Vec::new();
-        for config in config.tables().iter().skip(1) {
-            let name = TableName::parse(&config.postgres.table);
-            let name = name.map_err(|error| query::read(client, "the table").unreadable(error))?;
-            let lookup = catalog::table(client, &name).await?;
-            entries.push((name, read_publication(client, config, self.version, lookup.found()).await?, lookup));
+    ) -> Result<Result<Vec<InspectedTable>, Diagnosis>, QueryError> {
+        let tables = match self.usable_table() {
+            _ if config.shares_slot() => catalog::inspect_tables(client, self.version, config.tables()).await?,
+            Ok(table) => vec![InspectedTable {
+                config: config.clone(),
+                facts: table.clone(),
+                publication: self.publication.clone(),
+            }],
+            Err(problem) => return Ok(Err(problem.diagnosis)),
+        };
+        if config.list.with_oid(self.recorded.oid).is_some_and(|it| it.entry > 0 && !config.list.is_pattern(it.entry)) {
+            let reason = format!(
+                "the settings name the table {} twice, as postgres.table and under [tables]",
+                self.recorded.sql()
+            );
+            return Ok(Err(Diagnosis::new(reason, "remove one of the two entries")));
         }
-        let first_name = self.table().map_or_else(|| self.table_name.clone(), TableFacts::table_name);
-        entries.insert(0, (first_name, self.publication.clone(), self.lookup.clone()));
-        let tables = check_tables(config, &entries);
-        for ((config, table), (_, publication, _)) in config.tables().iter().zip(tables.iter().flatten()).zip(&entries)
-        {
-            if let Some(publication) = publication
-                && let Some(mismatch) = row_filter::mismatch(client, config, table, publication).await?
+        let mut compared = HashSet::new();
+        for table in &tables {
+            if let Some(problem) = table.problem() {
+                return Ok(Err(problem));
+            }
+            if let Some(publication) = &table.publication
+                && compared.insert((table.config.entry().0, table.row_filter()))
+                && let Some(mismatch) = row_filter::mismatch(client, &table.config, &table.facts, publication).await?
             {
                 return Ok(Err(mismatch));
             }
         }
-        Ok(tables)
+        Ok(self.publication.as_ref().and_then(PublicationFacts::unusable).map_or(Ok(tables), Err))
     }
 }
 
@@ -250,48 +273,8 @@ async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
     Ok(catalog::has_own_table(client, "receipts").await?
         && catalog::has_identity_columns(client).await?
         && catalog::has_own_table(client, "take_overs").await?
+        && catalog::has_current_format(client).await?
         && catalog::has_leader_status(client).await?)
-}
-
-/// A table's name in the settings, together with what the catalog contains for it.
-type TableEntry = (TableName, Option<PublicationFacts>, TableLookup);
-
-fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFacts>, Diagnosis> {
-    let mut tables = Vec::<TableFacts>::new();
-    let ours = &config.postgres.publication;
-    for (config, (name, publication, lookup)) in config.tables().iter().zip(entries) {
-        let table = usable(name, lookup).map_err(|problem| problem.diagnosis)?;
-        let sql = table.sql();
-        if !name.is(&table.schema, &table.name) {
-            // With several tables, each row is assigned to its table by name.
-            let reason = format!("the settings name the table {name}, but its actual name is {sql}");
-            return Err(Diagnosis::new(reason, "quote its name in the settings as you would in SQL"));
-        }
-        if tables.iter().any(|earlier| earlier.oid == table.oid) {
-            let reason = format!("the settings name the table {sql} twice, as postgres.table and under [tables]");
-            return Err(Diagnosis::new(reason, "remove one of the two entries"));
-        }
-        let Some(publication) = publication else {
-            return Err(Diagnosis::new(format!("there is no publication {ours}"), "run `walpost setup`"));
-        };
-        let mut problem = publication.problem(table).or_else(|| columns::unpublished(config, table, publication));
-        if entries.len() > 1 {
-            problem = columns::without_own_ids(config, table).or(problem).or(publication.sharing_problem(table));
-        }
-        problem.map_or(Ok(()), Err)?;
-        tables.push(table.clone());
-    }
-    Ok(tables)
-}
-
-async fn read_publication(
-    client: &Client,
-    config: &Config,
-    version: u32,
-    table: Option<&TableFacts>,
-) -> Result<Option<PublicationFacts>, QueryError> {
-    let publication = catalog::publication(client, version, &config.postgres.publication, table).await?;
-    Ok(publication.map(|publication| publication.knowing(&config.postgres.others)))
 }
 
 #[cfg(test)]
@@ -304,8 +287,9 @@ mod tests {
         let mut table = setup_plan::preset_table(Preset::Walpost);
         let mut publication = PublicationFacts { in_itself: true, ..PublicationFacts::empty("walpost") };
         change(&mut table, &mut publication);
-        let entry = (table.table_name(), Some(publication), TableLookup::Found(Box::new(table)));
-        check_tables(&Config::default(), &[entry]).err().map(|diagnosis| diagnosis.remedy)
+        InspectedTable { config: Config::default(), facts: table, publication: Some(publication) }
+            .problem()
+            .map(|diagnosis| diagnosis.remedy)
     }
 
     #[test]

@@ -60,13 +60,10 @@ pub async fn side_effects(
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
-    let mut effects = Vec::new();
-    if config.postgres.first_table.is_none() {
-        let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
-        effects = of_schema(client, config, is_changing, relay_role).await?;
-    }
-    if let Some(table) = database.table() {
-        effects.extend(of_cleanup(client, config, table).await?);
+    let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
+    let mut effects = of_schema(client, config, is_changing, relay_role).await?;
+    for table in super::inspect_tables(client, database.version, config.sample_tables()).await? {
+        effects.extend(of_cleanup(client, &table.config, &table.facts).await?);
     }
     Ok(effects)
 }

@@ -1,5 +1,5 @@
 //! Detects the hosting provider of a server, and words remedies in that provider's terms. A managed server refuses
-//! `ALTER SYSTEM` and has no superuser. `docs/install.md#managed-postgres` describes each provider.
+//! `ALTER SYSTEM` and has no superuser. `docs/providers.md` describes each provider.
 
 use std::collections::BTreeSet;
 

@@ -10,6 +10,7 @@ use crate::postgres::{Client, QueryError, query};
 
 /// A publication as the catalog describes it, including whether and how it contains the outbox table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct PublicationFacts {
     pub oid: u32,
     pub name: String,
@@ -28,6 +29,8 @@ pub struct PublicationFacts {
     pub in_schema: bool,
     /// Whether the table's entry lists columns, which Postgres then refuses to alter or drop.
     pub has_column_list: bool,
+    /// Identifies this version of the table's entry. It is read only if the slot is shared.
+    pub entry_version: String,
     /// Up to 50 of the tables that it lists.
     pub tables: Vec<RelationName>,
     /// Those of the table and its relatives whose rows are published.
@@ -58,14 +61,6 @@ impl PublicationFacts {
     /// Returns the publication as `setup` creates it, before tables are added.
     pub fn empty(name: &str) -> PublicationFacts {
         PublicationFacts { name: name.to_owned(), owned: true, inserts: true, via_root: true, ..Default::default() }
-    }
-
-    /// Removes the relay's other tables from the lists, because they belong in the publication.
-    pub fn knowing(mut self, others: &[TableName]) -> PublicationFacts {
-        let is_known = |table: &RelationName| others.iter().any(|known| known.is(&table.schema, &table.name));
-        self.other_tables.retain(|table| !is_known(table));
-        self.tables.retain(|table| !is_known(table));
-        self
     }
 
     /// Returns whether it publishes the table directly, through an ancestor or a schema, or as one of all tables.

@@ -47,6 +47,9 @@ pub async fn implied_checkpoint(
     let is_ours = slot.plugin.as_deref() == Some("pgoutput") && slot.database.as_ref() == Some(&identity.database);
     let (Some(confirmed_lsn), None, true) = (slot.confirmed_flush_lsn, slot.lost(), is_ours) else { return Ok(None) };
     let table_oid = inspection.table().map_or(0, |table| table.oid);
+    if table_oid == 0 && config.shares_slot() && inspection.publication.is_some() {
+        return Ok(None);
+    }
     let in_schema = if *version >= COLUMN_LISTS { statement!(publication_age, schemas) } else { "" };
     let statement = statement!(publication_age, publication_age).replace("{in_schema}", in_schema);
     let read = query::read(client, "the age of the publication");
@@ -67,7 +70,7 @@ pub async fn implied_checkpoint(
         system_identifier: identity.system_identifier.clone(),
         timeline: identity.timeline.unwrap_or_default(),
         database_oid: identity.database_oid,
-        table_oid,
+        table_oid: inspection.recorded.oid,
         fingerprint: StoredFingerprint::from(inspection.fingerprint.as_str()).changed(Some(younger)),
         confirmed_lsn,
         // No row that the slot can still send was written by an older transaction.

@@ -2,7 +2,7 @@
 //! and the slot. The slot comes last, because it sees the catalog as it was at each change and must not be older than
 //! its publication. This module does no I/O: `setup` runs the plan, and `setup --print` prints it.
 
-use super::checkpoint::SCHEMA_VERSION;
+use super::checkpoint::{SCHEMA_FORMAT, SCHEMA_VERSION};
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
 use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
@@ -47,6 +47,8 @@ pub struct DesiredState<'a> {
     pub grant_update: Option<String>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
+    /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
+    pub without_table: bool,
 }
 
 impl<'a> DesiredState<'a> {
@@ -67,6 +69,7 @@ impl<'a> DesiredState<'a> {
             add_row_filter: false,
             grant_update: None,
             grant_delete: false,
+            without_table: false,
         }
     }
 }
@@ -177,7 +180,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         (None, Some(_)) => wanted.table.to_string(),
         (None, None) => format!("{}.{}", quote_ident(present.current_schema), quote_ident(&wanted.table.name)),
     };
-    if let Some(preset) = wanted.create_table {
+    if let Some(preset) = wanted.create_table.filter(|_| !wanted.without_table) {
         let title = format!("table {table}");
         let create = |file: &str| {
             let lacks_mark = wanted.grant_update.as_ref().filter(|mark| !preset_table(preset).has_column(mark));
@@ -193,7 +196,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             None => SetupStep::todo(SetupObjectKind::Table, title, create(table_file(preset))),
         });
     }
-    let title = format!("schema walpost, version {SCHEMA_VERSION}");
+    let title = format!("schema walpost, version {SCHEMA_VERSION}, format {SCHEMA_FORMAT}");
     steps.push(match present.schema_version {
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
             SetupStep::done(SetupObjectKind::Schema, title)
@@ -206,7 +209,12 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             SetupStep::todo(SetupObjectKind::Schema, title, format!("{schema}\n{added}"))
         }
     });
-    publication_steps(wanted, present, &table, &mut steps, &mut notes);
+    if !wanted.without_table {
+        publication_steps(wanted, present, &table, &mut steps, &mut notes);
+    } else if present.publication.is_none() {
+        let title = format!("publication {}", quote_ident(wanted.publication));
+        steps.push(SetupStep::todo(SetupObjectKind::Publication, title, empty_publication(wanted.publication)));
+    }
     if let (Some(table), Some(columns)) = (present.table, &wanted.columns) {
         let moves = [unmarked_moves(table, columns), default_partition(table), table.unpublished_partitions()];
         notes.extend(moves.iter().flatten().map(ToString::to_string));
@@ -216,9 +224,16 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let schema = quote_ident(schema.unwrap_or(present.current_schema));
         let role = quote_ident(role);
         let words = [("relay", role.as_str()), ("public", &schema), ("outbox_messages", &table)];
-        let mut sql = fill(include_str!("../../sql/003_grants.sql"), &words);
+        let file = include_str!("../../sql/003_grants.sql");
+        let start = file.find("GRANT USAGE ON SCHEMA walpost").filter(|_| wanted.without_table);
+        let mut sql = fill(&file[start.unwrap_or(0)..], &words);
         let update = wanted.grant_update.as_deref().map(|column| format!("UPDATE ({})", quote_ident(column)));
-        for right in update.as_deref().into_iter().chain(wanted.grant_delete.then_some("DELETE")) {
+        for right in update
+            .as_deref()
+            .into_iter()
+            .chain(wanted.grant_delete.then_some("DELETE"))
+            .filter(|_| !wanted.without_table)
+        {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
         steps.push(SetupStep::todo(SetupObjectKind::Grants, format!("relay privileges for role {role}"), sql));
@@ -259,6 +274,10 @@ fn publication_steps(
         (is_useful && !wanted.all_columns || columns::has_generated(table, mapped)).then_some(mapped)
     });
     let entry = table_entry(table, listed, present.version);
+    if entry != table && present.publication.is_none_or(|publication| !publication.covers()) {
+        notes.push(format!("the publication lists only the columns of {table} that walpost needs, so Postgres will refuse to drop them \
+             or to change their types; `walpost setup --all-columns` removes that list"));
+    }
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
     let lock = lock_briefly(table, "SHARE");
@@ -317,6 +336,12 @@ fn publication_steps(
     }
 }
 
+/// Returns the statement that creates the publication without a table.
+pub fn empty_publication(name: &str) -> String {
+    let statement = include_str!("../../sql/010_publication.sql").replace(" FOR TABLE outbox_messages", "");
+    fill(&statement, &[("walpost", &quote_ident(name))])
+}
+
 /// Returns the WHERE clause that follows a table in a publication.
 pub(crate) fn filter_clause(filter: &str) -> String {
     format!(" WHERE ({filter})")
@@ -331,6 +356,7 @@ fn added_tables() -> String {
         include_str!("../../sql/009_receipts.sql"),
         include_str!("../../sql/013_added_columns.sql"),
         include_str!("../../sql/014_take_overs.sql"),
+        include_str!("../../sql/015_table_lists.sql"),
     ];
     files.map(without_comments).join("\n")
 }

@@ -44,7 +44,7 @@ pub struct SlotFacts {
     /// The bytes that decoding has spilled to disk because transactions exceeded its memory.
     pub spill_bytes: Option<i64>,
     /// Whether this database has sharded outboxes, so that this slot may belong to a shard.
-    pub divisions: bool,
+    pub has_shards_table: bool,
 }
 
 /// The options with which a slot was created.

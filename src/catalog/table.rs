@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 
-use crate::config;
+use crate::config::Config;
 use crate::config::import::CatalogTable;
 use crate::diagnosis::Diagnosis;
-use crate::names::{TableName, quote_ident};
+use crate::names::{TableName, TablePattern, quote_ident};
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, query};
@@ -191,7 +191,8 @@ pub struct SchemaHint {
 /// differs only in letter case, that table is used, because the user probably omitted the quotes.
 pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, QueryError> {
     let read = query::read(client, "the table");
-    if let Some(facts) = read.json(statement!(catalog, table), &[&table.schema, &table.name]).await? {
+    let by_name = statement!(catalog, table).replace("{selected}", statement!(catalog, table_with_name));
+    if let Some(facts) = read.json(&by_name, &[&table.schema, &table.name]).await? {
         return Ok(TableLookup::Found(facts));
     }
     let similar =
@@ -207,7 +208,7 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
         }
     }
     if let [(schema, name)] = in_other_case.as_slice()
-        && let Some(facts) = read.json(statement!(catalog, table), &[schema, name]).await?
+        && let Some(facts) = read.json(&by_name, &[schema, name]).await?
     {
         return Ok(TableLookup::Found(facts));
     }
@@ -218,16 +219,28 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
     Ok(TableLookup::Elsewhere { schemas, search_path })
 }
 
-/// Returns the table that the slot's checkpoint refers to, which is `facts` or the first of several tables.
-pub async fn recorded_table(
-    client: &Client,
-    postgres: &config::Postgres,
-    facts: &TableFacts,
-) -> Result<TableFacts, QueryError> {
-    let Some(first) = postgres.first_table.as_deref().and_then(|first| TableName::parse(first).ok()) else {
-        return Ok(facts.clone());
-    };
-    table(client, &first).await?.found().cloned().ok_or_else(|| QueryError::NoRow { what: format!("table {first}") })
+/// Describes those of these tables that exist, in one statement.
+pub async fn tables_with_oids(client: &Client, oids: &[u32]) -> Result<Vec<TableFacts>, QueryError> {
+    let statement = statement!(catalog, table).replace("{selected}", "c.oid = ANY ($1::oid[])");
+    Ok(query::read(client, "the tables")
+        .all(&statement, &[&oids])
+        .await?
+        .into_iter()
+        .map(|Json(table)| table)
+        .collect())
+}
+
+/// Returns the table that the setting `postgres.table` names, which is part of the stored form of the checkpoint and
+/// its fingerprint. For a pattern or a missing table, the result has only a name.
+pub async fn recorded_table(client: &Client, config: &Config) -> Result<TableFacts, QueryError> {
+    let setting = config.list.entries().first().map_or(&config.postgres.table, |entry| &entry.settings.name);
+    let pattern = TablePattern::parse(setting).map_err(|error| query::read(client, "the table").unreadable(error))?;
+    let Some(name) = pattern.exact() else { return Ok(TableFacts::default()) };
+    if let TableLookup::Found(table) = table(client, name).await? {
+        return Ok(*table);
+    }
+    let schema = if let Some(schema) = &name.schema { schema.clone() } else { current_schema(client).await? };
+    Ok(TableFacts { schema, name: name.name.clone(), ..TableFacts::default() })
 }
 
 /// Returns the application's tables, without partitions, sorted by name.

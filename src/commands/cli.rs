@@ -6,8 +6,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
-    bench, completions, doctor, hand_back, man, parked, phantoms, prune, recover, replay, run, setup, status, tail,
-    take_over, teardown, version,
+    bench, completions, doctor, find, hand_back, man, parked, phantoms, prune, recover, replay, run, setup, status,
+    tail, take_over, teardown, version,
 };
 use crate::config::settings::{self, Kind};
 use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
@@ -76,6 +76,13 @@ pub enum Command {
     /// The command shows the state, the lag, the rates, the topics and recent events, and refreshes them every second.
     /// Press q to quit.
     Top,
+    /// Find out whether an event was published, and if not, why
+    ///
+    /// The command looks for the events in the table, among the parked messages and in Kafka. It reports an event as
+    /// published only if it has read its record, so it also works after the row has been deleted. It changes nothing.
+    ///
+    /// It exits with code 1 if there is no such event, and with code 75 if it found none but could not search everything.
+    Find(find::FindArgs),
     /// Print the records of new rows without publishing them
     ///
     /// The command reads from a temporary slot, which Postgres drops when the command ends. It needs the publication
@@ -241,6 +248,7 @@ impl ParsedArguments {
             | Command::Backfill(_)
             | Command::HandBack(_)
             | Command::Replay(_)
+            | Command::Find(_)
             | Command::Phantoms(_)
             | Command::Bench(_) => RequiredServers { postgres: true, kafka: true },
             Command::Setup(args) => RequiredServers { postgres: !args.print, kafka: false },

@@ -13,7 +13,6 @@ use crate::commands::shards;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
-use crate::message::outbox::Mapping;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
 
@@ -24,6 +23,7 @@ mod failover;
 mod hosts;
 pub mod kafka;
 mod leader;
+mod list;
 mod neighbors;
 mod placement;
 mod promotion;
@@ -76,7 +76,7 @@ async fn all_shards_and_tables(config: &Config) -> ServerCheckResults {
     let mut all: Option<ServerCheckResults> = None;
     let shards = shards::each(config).await;
     let shards = shards.iter().map(|shard| (shard, &shard.postgres.slot, shard.postgres.slot != config.postgres.slot));
-    let tables = Vec::from_iter(config.additional_tables.iter().map(|table| config.for_table(table)));
+    let tables = list::further_tables(config).await;
     let tables = tables.iter().map(|table| (table, &table.postgres.table, false));
     for (one, name, is_shard) in shards.chain(tables) {
         let mut found = postgres(one, is_shard).await;
@@ -124,11 +124,6 @@ async fn inspect(
     replication: &connection::ReplicationResult,
 ) -> Result<ServerCheckResults, QueryError> {
     let config = &definition::apply(session, config).await?;
-    if config.postgres.dropped_oid.is_some() {
-        let why = "the other tables continue without it";
-        let remedy = "remove its section from the settings";
-        return Ok(vec![CheckResult::warn("table.exists", "the table was dropped", why, remedy)].into());
-    }
     let slot = &config.postgres.slot;
     let name = match table::name(&config.postgres.table) {
         Ok(name) => name,
@@ -160,8 +155,11 @@ async fn inspect(
     let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
     checks.extend(server::checks(&input));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
-    checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
-    for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
+    let is_whole = config.list.selected.is_none();
+    if table.is_some() || !config.shares_slot() {
+        checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
+    }
+    for warning in table.iter().flat_map(|table| columns::warnings(config, table)) {
         checks.push(CheckResult::of(
             CheckSeverity::Warn,
             "table.mapping",
@@ -198,7 +196,7 @@ async fn inspect(
         None => checks.extend(publication_checks),
     }
     // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
-    if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
+    if is_whole && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
         let shard_count = match is_shard {
             true => {
                 store::shard_layout::read(session, config.postgres.outbox()).await?.shard_count(&config.postgres.slot)
@@ -212,13 +210,13 @@ async fn inspect(
     }
     let mut history = inspection.slot_history(config, None);
     // As in `run`, a missing table is a configuration error and not a change of the publication.
-    history.fingerprint.take_if(|_| table.is_none() || misnamed.is_some());
+    history.fingerprint.take_if(|_| table.is_none() && !config.shares_slot() || misnamed.is_some());
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     let followers = &catalog::server::followers(session).await?;
     if connector.each_host().len() > 1 || followers.iter().any(catalog::server::PhysicalReplica::may_be_standby) {
         checks.extend(table.and_then(|table| table::reusable_ids(config, table)));
     }
-    if config.postgres.first_table.is_none() && !server.in_recovery {
+    if is_whole && !server.in_recovery {
         let can_stream = checks.iter().all(|check| check.outcome != CheckSeverity::Fail);
         let inspection = &inspection;
         let input = failover::FailoverInput { session, connector, config, server, inspection, followers, can_stream };
@@ -233,8 +231,13 @@ async fn inspect(
     let take_over = store::take_over::read(session, config.postgres.outbox(), &inspection.identity.system_identifier);
     checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, config, table).await);
-    checks.extend(neighbors::checks(session, config, &inspection).await?);
-    checks.extend(after_publish::check(session, config).await);
+    if is_whole {
+        checks.extend(list::checks(session, config).await?);
+        checks.extend(neighbors::checks(session, config, &inspection).await?);
+    }
+    if table.is_some() || !config.shares_slot() {
+        checks.extend(after_publish::check(session, config).await);
+    }
     Ok(ServerCheckResults {
         checks,
         kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id),

@@ -14,6 +14,7 @@ use crate::postgres::error::{StreamError, may_pass};
 use crate::postgres::{ConnectError, ConnectionStringError, ErrorKind, QueryError, SqlError};
 use crate::relay::CatchUpError;
 use crate::relay::table_publisher::PublishError;
+use crate::table::joining::JoinError;
 
 /// The exit codes of the process.
 pub mod exit {
@@ -131,7 +132,15 @@ conversions! { error:
     StreamError => exit_code_for_connection(error.kind()), with_remedy(error.remedy());
     SqlError => exit_code_for_sqlstate(error.code().map(|code| code.code()));
 
-    QueryError => exit_code_for_sqlstate(error.sqlstate());
+    QueryError => match error {
+        QueryError::TooManyTables => exit::CONFIGURATION,
+        _ => exit_code_for_sqlstate(error.sqlstate()),
+    };
+    JoinError => match error {
+        JoinError::NotPermitted(_) => exit::NOT_PERMITTED,
+        JoinError::Unsuitable(_) => exit::CONFIGURATION,
+        JoinError::Temporary(_) => exit::TEMPORARY,
+    };
     crate::catalog::slot::SlotError => exit_code_for_sqlstate(error.sqlstate());
     crate::store::steps::StepError => exit_code_for_sqlstate(error.sqlstate());
 

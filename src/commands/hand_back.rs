@@ -91,9 +91,9 @@ impl HandBackArgs {
         relayed: &Config,
         console: &mut Console<'_>,
     ) -> CommandResult {
-        if !config.additional_tables.is_empty() {
+        if config.shares_slot() {
             let reason =
-                "the slot also serves other tables ([tables] in the settings), which would no longer be published";
+                "the slot also serves other tables ([tables] or a pattern), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
         }
         if config.messages.prefix.is_some() {

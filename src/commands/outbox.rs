@@ -3,7 +3,7 @@
 use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
 use crate::config::{Config, OnPoison};
-use crate::names::TableName;
+use crate::names::TablePattern;
 use crate::postgres::{Client, SqlSession};
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::shard_layout::{self, ShardState};
@@ -12,7 +12,7 @@ use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, 
 
 /// Returns the configured table.
 pub(super) async fn find_table(session: &Client, config: &Config) -> CommandResult<TableFacts> {
-    let name = TableName::parse(&config.postgres.table)?;
+    let name = TablePattern::parse(&config.postgres.table)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
@@ -73,17 +73,22 @@ pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult
     if shards.is_empty() {
         shards.push(config.clone());
     }
-    let recorded = catalog::recorded_table(session, &config.postgres, &table).await?;
     let version = session.server_version();
     let mut publications = Vec::new();
+    let mut shared_fingerprint = None;
     for shard in shards {
         let name = &shard.postgres.publication;
-        let read_fingerprint = || catalog::fingerprint(session, version, name, &recorded.schema, &recorded.name);
-        let fingerprint = read_fingerprint().await?;
-        let facts = catalog::publication(session, version, name, Some(&table)).await?;
-        if read_fingerprint().await? != fingerprint {
+        let read_fingerprint = || catalog::fingerprint(session, version, name, &table.schema, &table.name);
+        let whole = if config.shares_slot() { None } else { Some(read_fingerprint().await?) };
+        let facts = catalog::publication_of(session, version, &shard, Some(&table)).await?;
+        if whole.is_none() {
+            let first = catalog::recorded_table(session, config).await?;
+            shared_fingerprint =
+                Some(catalog::fingerprint::expression_for(version, name, &first.schema, &first.name).into());
+        } else if whole != Some(read_fingerprint().await?) {
             return Err(HorizonUnavailable::PublicationChanged.into());
         }
+        let fingerprint = whole.or_else(|| Some(facts.as_ref()?.entry_version.clone())).unwrap_or_default();
         publications.push(SlotPublication { slot: shard.postgres.slot, fingerprint, facts });
     }
     let filter =
@@ -96,7 +101,7 @@ pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult
         earlier_message_ids: config.columns.stored.message_ids.clone(),
         closing_slots: layout.in_state(ShardState::Closing).map(|shard| shard.slot.clone()).collect(),
         table,
-        recorded_oid: recorded.oid,
+        shared_fingerprint,
         mapping,
         publications,
         scope,

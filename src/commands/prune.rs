@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, exit, outbox, relay_settings};
-use crate::config::Config;
+use crate::config::{Config, TableState};
 use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
@@ -52,18 +52,22 @@ impl PruneArgs {
         let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
         let consequence = "other rows may be due than under the relay's settings";
         let config = &relay_settings::follow(session, config, consequence, self.json, console).await?;
-        for dropped in config.additional_tables.iter().filter(|table| table.dropped_oid.is_some()) {
+        for dropped in
+            config.list.tables().iter().filter(|it| it.state == TableState::Gone && !config.list.is_pattern(it.entry))
+        {
             tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
         }
         let tables: Vec<Config> = match &self.in_table {
             Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
-            // An age on the command line applies to the main table only.
-            None if self.older_than.is_some() => vec![config.clone()],
+            // An age on the command line applies to `postgres.table` only.
+            None if self.older_than.is_some() => {
+                config.tables_where(|table| table.entry == 0 && table.state == TableState::Served)
+            }
             None => config.tables(),
         };
         let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.prune.older_than)?)));
         let ages: Vec<_> = ages.collect();
-        if ages.is_empty() {
+        if ages.is_empty() && !tables.is_empty() {
             return Err(no_age());
         }
         for (config, older_than) in ages {

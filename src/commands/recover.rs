@@ -20,11 +20,14 @@ use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::ParkedStore;
+use crate::table::joining::ExistingRows;
 use crate::table::reader::TableReader;
 
 pub mod automatic;
 mod execute;
+pub mod first_rows;
 mod plan;
+mod replaced;
 mod report;
 mod rows;
 
@@ -67,6 +70,9 @@ pub struct RecoverArgs {
     /// Set by `backfill`, which recreates even a healthy slot as long as no relay has streamed from it.
     #[arg(skip)]
     backfill: bool,
+    /// Set by a relay that backfills the tables that it has seen appear.
+    #[arg(skip)]
+    first_rows: Option<ExistingRows>,
 }
 
 /// The operator's decision about rows that may have matched the row filter when they were inserted.
@@ -107,6 +113,9 @@ impl RecoverArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let (_, session) = connect::postgres(config, RECOVER).await?;
         let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
+        if self.all_rows && !self.backfill && self.join_replacements(&session, config, console).await? {
+            return Ok(());
+        }
         drop(session);
         for config in &shards::each(config).await {
             let (connector, control) = connect::postgres(config, RECOVER).await?;

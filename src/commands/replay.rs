@@ -124,7 +124,13 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let config = &relay_settings::follow(&session, config, NO_EVIDENCE, args.json, out).await?;
     let config = match &args.in_table {
         Some(table) => &config.named(table).ok_or_else(|| CommandError::unknown_table(table))?,
-        None => config,
+        None => &config.named(config.entry().1).ok_or_else(|| {
+            CommandError::new(
+                exit::USAGE,
+                "postgres.table does not name one existing table",
+                "select a table with --in-table",
+            )
+        })?,
     };
     outbox::require_id_header(config)?;
     let outbox = outbox::find(&session, config).await?;
@@ -153,12 +159,12 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
             if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
         })?;
         if is_done {
-            return Ok(writeln!(out, "nothing was published")?);
+            return Ok(writeln!(out, "this command has published nothing; `walpost find` shows what is in Kafka")?);
         }
     }
     let mut lock = None;
     if to_own_topics {
-        let recorded = catalog::recorded_table(&session, &config.postgres, table).await?;
+        let recorded = catalog::recorded_table(&session, config).await?;
         lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
         // No relay can publish from now on, but one may have published more rows since they were counted.
         rows = choose(args, &session, &outbox, scope.as_deref()).await?;

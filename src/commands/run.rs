@@ -1,34 +1,30 @@
 //! `walpost run` starts the admin server, the cleanup thread and the relay, and runs until it receives a signal.
 
-use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::commands::certificates;
-use crate::commands::setup::{self, RelayLacksTableError, SetupArgs};
-use crate::commands::slot_admin::SlotInUseError;
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
-use crate::diagnosis::Diagnosis;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::{InvalidKafkaSettings, KafkaSink};
 use crate::message::router::Router;
-use crate::postgres::{Connector, ErrorKind, SqlSession};
+use crate::postgres::Connector;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::relay::{Relay, RunOptions};
 use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 
 mod fleet;
 mod cleanup;
+mod preparation;
 mod systemd;
 pub mod to_stdout;
 
 use cleanup::CleanupThread;
+use preparation::Preparation;
 
 /// The arguments of `walpost run`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -36,6 +32,12 @@ pub struct RunArgs {
     /// First create any missing objects, as `walpost setup` does
     #[arg(long)]
     pub setup: bool,
+    /// Follow every reset of a development or CI database; implies --setup
+    ///
+    /// Whenever the table, the schema walpost, the slot or the database has been replaced, the relay discards its state,
+    /// including parked messages, and publishes every unmarked row. It refuses a database that an ordinary relay has served.
+    #[arg(long)]
+    pub dev: bool,
     /// Exit once every row that was committed before the start has been published, parked or skipped
     #[arg(long)]
     pub until_caught_up: bool,
@@ -48,13 +50,17 @@ pub struct RunArgs {
 impl RunArgs {
     /// Runs the relay. `events` collects the logged warnings and errors for the status.
     pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> CommandResult {
-        let prepare = self.setup.then(|| setup(config));
-        let options = RunOptions { prepare, until_caught_up: self.until_caught_up, ..RunOptions::default() };
+        let config = Config { is_development: self.dev, ..config.clone() };
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
-            true => to_stdout::run(config.clone(), options, console.out).await,
-            false => run(config.clone(), options, events).await,
+            true => to_stdout::run(config, self, console.out).await,
+            false => run(config.clone(), self.options(config), events).await,
         }
+    }
+
+    fn options(&self, config: Config) -> RunOptions {
+        let prepare = Box::new(Preparation::new(config, self));
+        RunOptions { prepare: Some(prepare), until_caught_up: self.until_caught_up, ..RunOptions::default() }
     }
 }
 
@@ -158,69 +164,4 @@ async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandRe
         .await
         .expect("a panic ends the process")
         .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))
-}
-
-/// Returns the hook with which `run --setup` performs `walpost setup` before it inspects the database.
-pub fn setup(config: &Config) -> Box<dyn SetupHook> {
-    Box::new(StartupSetup { config: config.clone() })
-}
-
-/// Runs `walpost setup` when the relay starts.
-struct StartupSetup {
-    config: Config,
-}
-
-impl SetupHook for StartupSetup {
-    fn prepare<'a>(&'a self, session: &'a SqlSession) -> BoxFuture<'a, Result<(), StartBlocked>> {
-        Box::pin(async move {
-            let mut setup = setup::Setup {
-                client: session,
-                args: &SetupArgs { at_start: true, ..SetupArgs::default() },
-                out: &mut WriteToLogAdapter::default(),
-            };
-            let Err(error) = setup.run(&self.config).await else { return Ok(()) };
-            if let Some(RelayLacksTableError { holder, .. }) = error.cause() {
-                return Err(held(&self.config.postgres.slot, holder));
-            }
-            match error.exit_code() {
-                // The relay's own startup checks report these problems in more detail.
-                code if code == exit::DECISION || error.cause::<SlotInUseError>().is_some() => Ok(()),
-                exit::TEMPORARY => {
-                    let diagnosis = Diagnosis::new(
-                        error.to_string(),
-                        "walpost retries automatically, so no action is needed unless the error persists",
-                    );
-                    Err(StartBlocked::Transient(ErrorKind::Other, diagnosis))
-                }
-                _ if error.diagnosis.remedy.is_empty() => {
-                    Err(StartBlocked::Misconfigured(error.with_remedy("see `walpost doctor`").diagnosis))
-                }
-                _ => Err(StartBlocked::Misconfigured(error.diagnosis)),
-            }
-        })
-    }
-}
-
-/// A writer that logs each line as soon as it is complete, so that a step is visible while it waits.
-#[derive(Default)]
-struct WriteToLogAdapter {
-    partial_line: Vec<u8>,
-}
-
-impl Write for WriteToLogAdapter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.partial_line.extend_from_slice(bytes);
-        while let Some(end) = self.partial_line.iter().position(|&byte| byte == b'\n') {
-            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&line);
-            if !line.trim().is_empty() {
-                tracing::info!("setup: {}", line.trim_end());
-            }
-        }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

@@ -6,7 +6,7 @@ use std::io::Write;
 use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
+use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
 use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
@@ -14,16 +14,18 @@ use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
+use crate::store::interval;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::steps::{self, FingerprintUpdate, StepError};
+use crate::store::table_list::Watches;
 use crate::store::take_over::TakeOver;
-use crate::store::{definition, interval};
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
 mod failover;
 mod gap;
 mod install;
+mod migration;
 mod parked;
 mod print;
 mod reshard;
@@ -32,6 +34,7 @@ mod tables;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
+pub(super) use reshard::row_filter as shard_filter;
 pub use tables::RelayLacksTableError;
 
 /// The name of this command's connections in `pg_stat_activity`.
@@ -56,6 +59,11 @@ pub struct SetupArgs {
     /// Print the SQL for a migration instead of running it
     #[arg(long)]
     pub print: bool,
+    /// With --print, print everything except the slot, as SQL that can run repeatedly and in a transaction
+    ///
+    /// Use this for a framework's migration. `walpost setup` or `walpost run --setup` then creates the slot.
+    #[arg(long, requires = "print")]
+    pub without_slot: bool,
     /// Print only the SQL for the schema walpost, which a logical replica of all tables needs
     #[arg(long, conflicts_with = "print")]
     pub print_schema: bool,
@@ -104,6 +112,9 @@ impl SetupArgs {
         if self.print_schema {
             return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
         }
+        if self.without_slot {
+            return self.print_migration(config, out).await;
+        }
         match connect::postgres(config, APPLICATION_NAME).await {
             Ok((_, session)) => {
                 let mut setup = Setup { client: &session, args: self, out };
@@ -130,6 +141,7 @@ impl SetupArgs {
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
             row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
+            without_table: config.shares_slot() && config.list.selected.is_none(),
             ..DesiredState::new(config, table)
         }
     }
@@ -137,23 +149,36 @@ impl SetupArgs {
     /// Plans the steps for one table. `shard_filter` replaces `route.row_filter`, but only in a publication that the
     /// plan creates.
     fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<SetupPlan> {
-        let mut wanted = self.wanted(config, &database.table_name);
+        self.plan_for(config, &database.table_name, &database.present(), shard_filter)
+    }
+
+    fn plan_for(
+        &self,
+        config: &Config,
+        name: &TableName,
+        present: &CurrentState<'_>,
+        shard_filter: Option<&str>,
+    ) -> CommandResult<SetupPlan> {
+        let mut wanted = self.wanted(config, name);
+        if wanted.without_table {
+            return Ok(setup_plan::plan(&wanted, present));
+        }
         let new_table = wanted.create_table.map(setup_plan::preset_table);
-        let table = database.table().or(new_table.as_ref());
+        let table = present.table.or(new_table.as_ref());
         wanted.columns = table.map(|table| columns::mapped_columns(config, table)).transpose()?;
         wanted.key = table.map(|table| columns::key_columns(config, table)).unwrap_or_default();
         wanted.row_filter = shard_filter.or(wanted.row_filter);
         wanted.add_row_filter = shard_filter.is_none();
-        let Some(table) = database.table() else { return Ok(setup_plan::plan(&wanted, &database.present())) };
+        let Some(table) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
         let mapping = columns::mapping(config, table)?;
         if let (Some(column), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {
             *column = mark.column.to_string();
         }
-        let mut plan = setup_plan::plan(&wanted, &database.present());
+        let mut plan = setup_plan::plan(&wanted, present);
         if mapping.found(Field::AggregateId).is_none() {
             plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
         }
-        plan.notes.extend(Mapping::warnings(&table.relation(), config).iter().map(ToString::to_string));
+        plan.notes.extend(columns::warnings(config, table).iter().map(ToString::to_string));
         plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
         Ok(plan)
     }
@@ -169,7 +194,9 @@ pub struct Setup<'a> {
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
     pub async fn run(&mut self, config: &Config) -> CommandResult {
-        let config = &definition::apply(self.client, config).await?;
+        // A table that appears from now on is new.
+        let watches = Watches::read(self.client, config).await?;
+        let config = &self.find_tables(config).await?;
         self.print_stored_settings(config)?;
         self.warn_about_side_effects(config).await?;
         match self.args.shards {
@@ -183,21 +210,17 @@ impl Setup<'_> {
         }
         if !self.args.print {
             self.inherit_parked(config).await?;
-            for config in &config.tables() {
-                self.finish_table(config).await?;
-            }
+            self.finish_tables(config, &watches).await?;
         }
         Ok(())
     }
 
     async fn warn_about_side_effects(&mut self, config: &Config) -> CommandResult {
-        for config in &config.tables() {
-            // A later step reports why the database cannot be inspected.
-            let Ok(database) = inspect(self.client, config).await else { break };
-            for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
-                let warning = format!("warning: {}, and {}", effect.consequence, effect.diagnosis);
-                if self.args.print { print::comment(self.out, &warning)? } else { writeln!(self.out, "{warning}")? }
-            }
+        // A later step reports why the database cannot be inspected.
+        let Ok(database) = inspect(self.client, config).await else { return Ok(()) };
+        for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
+            let warning = format!("warning: {}, and {}", effect.consequence, effect.diagnosis);
+            if self.args.print { print::comment(self.out, &warning)? } else { writeln!(self.out, "{warning}")? }
         }
         Ok(())
     }
@@ -228,15 +251,14 @@ impl Setup<'_> {
         // If no schema was named, a table of this name in another schema is probably the intended one.
         let is_ambiguous =
             matches!(database.lookup, TableLookup::Elsewhere { .. }) && database.table_name.schema.is_none();
-        if !self.args.create_table || database.table().is_some() || is_ambiguous {
+        if !config.shares_slot() && (!self.args.create_table || database.table().is_some() || is_ambiguous) {
             database.usable_table()?;
         }
         if self.args.print {
             return self.print(config, &server, self.args.plan(config, &database, shard_filter)?).await;
         }
         self.check_server(&server, &database).await?;
-        self.check_tables(config, &server).await?;
-        definition::follow_inspection(self.client, config, &mut database).await?;
+        self.check_tables(config, &server, &database).await?;
         if self.args.adopt {
             self.adopt(config, &mut database).await?;
         }
@@ -247,7 +269,9 @@ impl Setup<'_> {
         let gap = self.find_gap(config, &mut database).await?;
         let created = self.create_objects(config, &mut database, shard_filter, gap == GapDecision::None).await;
         if let GapDecision::Undecided(mut diagnosis) = gap {
-            if let Err(error) = created {
+            let repaired =
+                if let Err(error) = created { Err(error) } else { self.add_tables(config, &database, false).await };
+            if let Err(error) = repaired {
                 writeln!(self.out, "warning: not all missing objects could be created: {error}")?;
             } else if inspect(self.client, config).await?.fingerprint != database.fingerprint {
                 let repaired = "the publication was repaired, and the next step is `walpost recover`";
@@ -261,7 +285,7 @@ impl Setup<'_> {
             let saved = take_over.save(self.client, &config.postgres.slot).await;
             saved.map_err(|error| CommandError::from(error).with_remedy(remedy))?;
         }
-        self.add_tables(config, &database).await?;
+        self.add_tables(config, &database, gap == GapDecision::None).await?;
         let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
             backlog = SlotCreationSnapshot::of_existing_slot(self.client, &config.postgres.slot).await?;
@@ -348,7 +372,8 @@ impl Setup<'_> {
         shard_filter: Option<&str>,
         is_gapless: bool,
     ) -> CommandResult<bool> {
-        let table = self.ensure_table(config, database).await?;
+        let table =
+            if config.shares_slot() { database.recorded.clone() } else { self.ensure_table(config, database).await? };
         let mut plan = self.args.plan(config, database, shard_filter)?;
         if let Some(role) = &self.args.grants
             && server::role_replicates(self.client, role).await?
@@ -404,21 +429,18 @@ impl Setup<'_> {
             slot,
             relay,
             identity: &database.identity,
-            table_oid: database.usable_table()?.oid,
+            table_oid: database.recorded.oid,
             kafka_cluster_id: None,
             fingerprint: &database.fingerprint,
             state: LastHolderState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         };
         let beginning = checkpoint::begin(self.client, new);
-        let checkpoint::NewEpochValues { epoch, confirmed_lsn: lsn, .. } = match self.is_successor(config).await? {
+        let checkpoint::NewEpochValues { confirmed_lsn: lsn, .. } = match self.is_successor(config).await? {
             true => beginning.await?,
             false => interval::end_with(self.client, config.postgres.outbox(), beginning).await?,
         };
-        writeln!(
-            self.out,
-            "checkpoint of slot {slot}: created for relay {relay:?}, epoch {epoch}, confirmed up to {lsn}"
-        )?;
+        writeln!(self.out, "checkpoint of slot {slot}: created for relay {relay:?}, confirmed up to {lsn}")?;
         Ok(())
     }
 }

@@ -53,7 +53,7 @@ pub async fn count_parked(client: &Client, config: &Config) -> Result<u64, Query
 pub async fn follow_earlier_slots(client: &Client, config: &Config) -> CommandResult {
     let outbox = config.postgres.outbox();
     let layout = shard_layout::read(client, outbox).await?;
-    if let shard_layout::ShardRelayNextStep::Wait { former } = layout.duty(&config.postgres.slot) {
+    if let shard_layout::ShardRelayNextStep::Wait { former } = layout.next_step(&config.postgres.slot) {
         for slot in &former {
             if !matches!(closing::close_if_drained(client, config, outbox, slot).await?, CloseOutcome::Closed) {
                 let reason = format!("the outbox was resharded, and the old slot {slot} must send its rows first");

@@ -10,7 +10,7 @@ use crate::catalog::Inspection;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::names::TableName;
+use crate::names::TablePattern;
 use crate::postgres::Client;
 use crate::relay::continuity;
 use crate::store::definition::{self, ProgressWhenCheckFailed};
@@ -46,7 +46,8 @@ pub fn refuse_if(problem: Option<Diagnosis>) -> CommandResult {
 }
 
 pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspection> {
-    let mut database = Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?;
+    let mut database =
+        Inspection::read(client, config, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
         let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
         checkpoint.was_refused = refusal == Some(ProgressWhenCheckFailed::BeforeAnyRecord);

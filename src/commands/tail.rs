@@ -9,10 +9,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
-use crate::commands::{CommandError, CommandResult, connect, exit, outbox};
+use crate::commands::{CommandError, CommandResult, connect, exit};
 use crate::config::Config;
 use crate::kafka::sample;
-use crate::names::TableName;
+use crate::names::TablePattern;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::replication::connection::Connection;
@@ -89,15 +89,12 @@ impl TailArgs {
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &definition::apply(&control, config).await?;
-        let name = TableName::parse(&config.postgres.table)?;
+        let name = TablePattern::parse(&config.postgres.table)?.literal();
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
-        let mut tables = vec![table.clone()];
-        for other in config.tables().iter().skip(1) {
-            tables.push(outbox::find_table(&control, other).await?);
-        }
-        let tables = KnownTables::of(config, &tables);
+        let tables = catalog::inspect_tables(&control, control.server_version(), config.tables()).await?;
+        let tables = KnownTables::of(config, tables.iter().map(|table| &table.facts));
         let for_kafka = config.clone();
         let has_brokers = config.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {
@@ -134,6 +131,7 @@ impl TailArgs {
             records: self.records.then(|| RecordComparer::new(config)),
             printer: Printer::start()?,
         };
+        tracing::info!("listening for up to {} s; rows that are committed from now on are shown", self.seconds);
         let end = tail.follow(&control, &slot, self, &mut shutdown).await?;
         let equal = tail.compare(&control, self).await?;
         // The count is logged only now, because a comparison reads more messages.

@@ -62,7 +62,7 @@ impl TakeOverArgs {
         let own = &config.postgres.slot;
         let database = inspect(client, config).await?;
         let mut tables = Vec::new();
-        for config in &config.tables() {
+        for config in &config.existing_tables() {
             tables.push(inspect(client, config).await?.usable_table()?.clone());
         }
         let mut connectors = self.check(client, config, &database, &tables, out).await?;
@@ -87,7 +87,7 @@ impl TakeOverArgs {
         };
         // A table that was added to an existing slot is published only from then on.
         let oids: BTreeSet<u32> = tables.iter().map(|table| table.oid).collect();
-        if database.slot.is_some() && !config.additional_tables.is_empty() && !oids.is_subset(&progress.tables) {
+        if database.slot.is_some() && config.shares_slot() && !oids.is_subset(&progress.tables) {
             progress.start = catalog::identity(client).await?.flush_lsn;
         }
         progress.start = progress.start.max(recorded.confirmed_lsn);
@@ -175,7 +175,9 @@ impl TakeOverArgs {
         }
         // Several connectors can divide a table among themselves with row filters.
         if let [connector] = &connectors[..] {
-            for (_, table) in config.tables().iter().zip(tables).filter(|(it, _)| it.route.row_filter.is_empty()) {
+            for (_, table) in
+                config.existing_tables().iter().zip(tables).filter(|(it, _)| it.route.row_filter.is_empty())
+            {
                 check_row_filters(connector, table, out)?;
             }
         }
@@ -277,10 +279,10 @@ async fn finish(
         backlog::forget(client, own).await?;
     }
     transaction.batch("COMMIT").await?;
-    for (config, table) in config.tables().iter().zip(tables) {
+    for (config, table) in config.existing_tables().iter().zip(tables) {
         let Ok(mapping) = columns::mapping(config, table) else { continue };
         if let Err(error) = interval::begin(client, config, table, &mapping).await {
-            tracing::warn!("cleanup of {} will rely only on receipts: {}", table.sql(), error.text());
+            tracing::warn!("walpost will record each published row of {} for cleanup: {}", table.sql(), error.text());
         }
     }
     match slot::advance(client, own, position).await {

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
-use crate::store::{backlog, checkpoint, interval, receipts, shard_layout, steps, take_over};
+use crate::store::{backlog, checkpoint, definition, interval, receipts, shard_layout, steps, take_over};
 use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
@@ -37,6 +37,7 @@ impl TeardownArgs {
     /// Tears down the outbox, with all its shards.
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
+        let config = &definition::apply(client, config).await?;
         let outbox = &config.postgres.slot;
         let layout = shard_layout::read(client, outbox).await?;
         // Without the table, nothing is parked.

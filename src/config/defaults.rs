@@ -8,7 +8,7 @@ use super::settings::{SETTINGS, Setting};
 use super::{
     AfterPublish, AutoRecover, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log,
     Messages, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres,
-    Prune, RecordSettingsState, Route, Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
+    Prune, RecordSettingsState, Route, Shutdown, TableList, Topics, TopicsCreate, Traces, WindowLimits,
 };
 
 /// Applies a `headers.profile`.
@@ -81,7 +81,9 @@ fn blank() -> Config {
         http: Http::default(),
         traces: Traces::default(),
         log: Log { level: String::new(), format: None },
-        additional_tables: Vec::new(),
-        record_settings: RecordSettingsState::default(),
+        list: TableList::default(),
+        skip_marked_rows: false,
+        is_development: false,
+        record_settings: RecordSettingsState::default().into(),
     }
 }

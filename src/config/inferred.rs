@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Preset;
+use crate::names::TableName;
 
 /// The columns that were chosen for one table. A setting for a field takes precedence over its entry here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +31,8 @@ pub struct InferredColumn {
 /// What the database adds to the settings of a table's columns, apart from the [`InferredMapping`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredColumnFacts {
+    /// The name in the catalog, which the rows of a partition and parked rows do not carry.
+    pub table: Option<TableName>,
     /// The attribute number of the column that identifies a row, if the table has no primary key.
     pub identity_column: Option<i16>,
     /// The columns and expressions that have served as the message id.

@@ -66,8 +66,8 @@ pub fn load(
     }
     sources.extend(apply_properties(&entries, &mut config, &mut problems));
     login::apply_tokens(&mut config, &sources, &mut problems);
-    tables::add(&mut config, tables, &mut sources, &mut problems);
-    tables::complete(&mut config, environment, &mut problems);
+    let sections = tables::load(&config, tables, &mut sources, &mut problems);
+    tables::complete(&mut config, sections, environment, &mut problems);
     if file_is_known {
         missing(&config, environment, needs, &mut problems);
     }
@@ -81,7 +81,7 @@ pub fn load(
     if !problems.is_empty() {
         return Err(ConfigErrors { problems });
     }
-    config.record_settings = RecordSettingsState::of(&config, &sources);
+    config.record_settings = RecordSettingsState::of(&config, &sources).into();
     let warnings = warnings(given, &config);
     Ok(LoadedConfig { config, warnings, sources })
 }

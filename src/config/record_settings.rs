@@ -5,19 +5,21 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::accept::RawValue;
 use super::settings::{self, SETTINGS, Setting};
-use super::{Config, EffectiveSetting, SettingSource, TableConfig, defaults, tables};
-use crate::names::TableName;
+use super::{Config, EffectiveSetting, SettingSource, TableConfig, TableList, defaults, tables};
+use crate::names::TablePattern;
 
 /// The settings that decide a record or its destination, as keys or prefixes of keys.
 const DECIDING: [&str; 6] = ["preset", "route.topic", "route.partitioner", "columns.", "headers.", "connect."];
 /// These are stored too, but a command that is given another value still produces the relay's records.
-const ACCOMPANYING: [&str; 5] = ["name", "postgres.publication", "on_null_", "after_publish", "topics."];
+const ACCOMPANYING: [&str; 6] =
+    ["name", "skip_marked_rows", "postgres.publication", "on_null_", "after_publish", "topics."];
 
 fn is_among(keys: &[&str], key: &str) -> bool {
     keys.iter().any(|own| key == *own || own.ends_with(['.', '_']) && key.starts_with(own))
@@ -29,7 +31,7 @@ type ValuesByKey = BTreeMap<String, Value>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordSettings {
     values: ValuesByKey,
-    /// The additional tables, each with the values in its own section.
+    /// The entries of `[tables]`, each with the values in its own section.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<(String, ValuesByKey)>,
 }
@@ -71,7 +73,7 @@ pub struct SettingsComparison {
 /// A given value with which the relay's records would be different.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingDifference {
-    /// The additional table to which the value applies.
+    /// The entry of `[tables]` to which the value applies.
     pub table: Option<String>,
     pub key: String,
     pub given: Value,
@@ -92,7 +94,7 @@ fn full_key(table: Option<&str>, key: &str) -> String {
 }
 
 fn is_same_table(one: &str, other: &str) -> bool {
-    TableName::parse(one).ok() == TableName::parse(other).ok()
+    one == other || TablePattern::parse(one).ok() == TablePattern::parse(other).ok()
 }
 
 impl RecordSettingsState {
@@ -114,7 +116,7 @@ impl RecordSettingsState {
             own.retain(|key, _| key != "route.topic" || table.topic != config.route.topic);
             (table.name.clone(), own)
         };
-        let tables = config.additional_tables.iter().map(of_table).collect();
+        let tables = config.list.entries().iter().skip(1).map(|entry| of_table(&entry.settings)).collect();
         RecordSettingsState {
             own: RecordSettings { values: values("", &config.route.topic), tables },
             names_table: given().any(|setting| setting.key == "postgres.table"),
@@ -134,7 +136,7 @@ impl RecordSettings {
         self.values.remove(key);
     }
 
-    fn of_table(&self, name: &str) -> Option<&ValuesByKey> {
+    pub fn of_table(&self, name: &str) -> Option<&ValuesByKey> {
         self.tables.iter().find(|(own, _)| is_same_table(own, name)).map(|(_, values)| values)
     }
 }
@@ -187,7 +189,6 @@ impl Config {
         let mut config = self.clone();
         let Config { columns, headers, connect, .. } = Config::default();
         (config.columns, config.headers, config.connect) = (columns, headers, connect);
-        config.additional_tables.clear();
         apply(&merged.values, &mut config)?;
 
         let mut tables = Vec::new();
@@ -198,8 +199,8 @@ impl Config {
             table.postgres.table.clone_from(name);
             apply(&values, &mut table)?;
             table.connect.complete();
-            // These two settings are not stored, and those of the main table must not spread to another one.
-            let given = self.additional_tables.iter().find(|table| table.name == *name);
+            // These two settings are not stored, and those of `postgres.table` must not spread to another one.
+            let given = self.list.entries().iter().map(|entry| &entry.settings).find(|table| table.name == *name);
             table.route.row_filter = given.map(|table| table.row_filter.clone()).unwrap_or_default();
             table.prune.older_than = given.and_then(|table| table.prune.older_than);
             tables.push(TableConfig::from(table));
@@ -207,10 +208,9 @@ impl Config {
         }
         comparison.taken.extend(only_stored.map(|(name, _)| tables::section(name)));
         config.connect.complete();
-        config.postgres.others = tables.iter().filter_map(|table| TableName::parse(&table.name).ok()).collect();
-        config.additional_tables = tables;
-        config.record_settings.own = merged;
-        config.record_settings.comparison = Some(comparison);
+        config.list = TableList::new(&config, tables);
+        let state = Arc::make_mut(&mut config.record_settings);
+        (state.own, state.comparison) = (merged, Some(comparison));
         Ok(config)
     }
 

@@ -36,7 +36,7 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - A setting that is marked with 🔑 is a [secret](security.md#secrets). walpost never prints it. To read the secret from
   a file, append `_file` to the key, as in `postgres.password_file`. In the environment, append `_FILE` to the
   `WALPOST_` variable instead. You can [replace the secret's file](security.md#rotation) while the relay is running.
-- A setting that is marked with † can be overridden for [each additional table](operations.md#several-outboxes), in the
+- A setting that is marked with † can be overridden for [each table or pattern](guides/several-tables.md), in the
   section `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
   row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if

@@ -102,6 +102,12 @@ pub static SETTINGS: &[Setting] = &[
     .default("true"),
     failover::AUTO_RECOVER,
     Setting::new(
+        "skip_marked_rows",
+        Kind::Switch(|c, on| c.skip_marked_rows = on),
+        "Whether rows that are inserted with the published mark already set, as by a data-only restore, are skipped",
+    )
+    .default("false"),
+    Setting::new(
         "on_poison",
         choice!(c => c.on_poison, OnPoison {
             "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
@@ -193,7 +199,7 @@ pub static SETTINGS: &[Setting] = &[
             Ok(c.postgres.table.clone())
         }),
         "The name of the outbox table, optionally with its schema. Write it as in SQL, with double quotes around a \
-         mixed-case name",
+         mixed-case name. An unquoted `*` matches any text, so `tenant_*.outbox` serves a schema per tenant",
     )
     .flag("table")
     .variable_is("WALPOST_TABLE")

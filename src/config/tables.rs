@@ -1,4 +1,4 @@
-//! Loads the additional tables of a relay from sections such as `[tables."billing.outbox_messages"]`, and completes the
+//! Loads the tables of a relay from sections such as `[tables."billing.outbox_messages"]`, and completes the
 //! settings of each table.
 
 use std::collections::HashMap;
@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, SettingSource};
 use super::settings::{self, Setting};
-use super::{Config, ConnectFormat, Environment, TableConfig};
-use crate::names::TableName;
+use super::{Config, ConnectFormat, Environment, TABLES_MAX, TableConfig, TableList};
+use crate::names::TablePattern;
 
 /// The section of the file that holds one section for each table.
 pub const TABLES: &str = "tables";
@@ -26,13 +26,10 @@ const PER_TABLE: [&str; 10] = [
     "prune.older_than",
 ];
 
-/// The number of tables is limited, because each takes memory and is inspected at every start.
-const TABLES_MAX: usize = 64;
-
 /// The start of a reference to an environment variable in `route.topic`.
 const VARIABLE: &str = "{env:";
 
-/// The section of one additional table in the file.
+/// The section of one table or pattern in the file.
 pub(super) struct TableSection {
     pub name: String,
     pub source: SettingSource,
@@ -50,30 +47,30 @@ pub(super) fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 
-/// Adds the file's additional tables to a configuration that is otherwise complete.
-pub(super) fn add(
-    config: &mut Config,
+/// Returns the settings of each section. `config` must otherwise be complete.
+pub(super) fn load(
+    config: &Config,
     tables: Vec<TableSection>,
     sources: &mut Vec<EffectiveSetting>,
     problems: &mut Vec<Problem>,
-) {
-    let mut known: HashMap<TableName, String> = HashMap::new();
-    if let Ok(first) = TableName::parse(&config.postgres.table) {
+) -> Vec<TableConfig> {
+    let mut known: HashMap<TablePattern, String> = HashMap::new();
+    if let Ok(first) = TablePattern::parse(&config.postgres.table) {
         known.insert(first, "postgres.table".to_owned());
     }
-    if let Some(surplus) = tables.get(TABLES_MAX) {
-        let text = format!("exceeds the limit of {TABLES_MAX} additional tables for one relay");
+    if let Some(surplus) = tables.get(TABLES_MAX - 1) {
+        let text = format!("exceeds the limit of {TABLES_MAX} tables for one relay");
         problems.push(Problem::at(&surplus.source, section(&surplus.name), text));
-        return;
+        return Vec::new();
     }
-    let mut additional_tables: Vec<TableConfig> = Vec::new();
+    let mut sections: Vec<TableConfig> = Vec::new();
     for TableSection { name, source, entries } in tables {
         let section = section(&name);
         let mut problem = |text: String| problems.push(Problem::at(&source, &section, text));
-        let table = match TableName::parse(&name) {
-            Ok(table @ TableName { schema: Some(_), .. }) => table,
-            Ok(table) => {
-                problem(format!("must include the table's schema, as in [{TABLES}.\"public.{table}\"]"));
+        let table = match TablePattern::parse(&name) {
+            Ok(table) if table.literal().schema.is_some() => table,
+            Ok(_) => {
+                problem(format!("must include the table's schema, as in [{TABLES}.\"public.{name}\"]"));
                 continue;
             }
             Err(error) => {
@@ -104,14 +101,18 @@ pub(super) fn add(
             let value = Some(toml::Value::String(own.route.topic.clone()));
             sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
         }
-        additional_tables.push(TableConfig::from(own));
+        sections.push(TableConfig::from(own));
     }
-    config.postgres.others = additional_tables.iter().filter_map(|table| TableName::parse(&table.name).ok()).collect();
-    config.additional_tables = additional_tables;
+    sections
 }
 
 /// Applies the defaults that depend on other settings, and resolves the variables in the topic of each table.
-pub(super) fn complete(config: &mut Config, environment: &Environment, problems: &mut Vec<Problem>) {
+pub(super) fn complete(
+    config: &mut Config,
+    mut sections: Vec<TableConfig>,
+    environment: &Environment,
+    problems: &mut Vec<Problem>,
+) {
     let mut complete = |connect: &mut ConnectFormat, template: &mut String| {
         connect.complete();
         match with_variables(template, environment) {
@@ -122,9 +123,10 @@ pub(super) fn complete(config: &mut Config, environment: &Environment, problems:
         }
     };
     complete(&mut config.connect, &mut config.route.topic);
-    for table in &mut config.additional_tables {
+    for table in &mut sections {
         complete(&mut table.connect, &mut table.topic);
     }
+    config.list = TableList::new(config, sections);
 }
 
 /// Replaces each `{env:NAME}` of a topic template with the value of the variable.
@@ -163,7 +165,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_additional_table_inherits_the_settings_that_it_does_not_override() {
+    fn a_section_inherits_the_settings_that_it_does_not_override() {
         let config = loaded(
             "on_null_key = \"allow\"\n[route]\ntopic = \"all\"\n[tables.\"Billing.Outbox\"]\nroute.topic = \"bills\"\n\
              after_publish = \"delete\"\n[tables.public.odd.columns]\npayload = \"body\"\n",
@@ -177,9 +179,6 @@ pub(super) mod tests {
         assert!(config.columns.payload.is_empty());
         assert_eq!(config.of_table("billing", "outbox").route.topic, "bills");
         assert_eq!(config.of_table("public", "outbox_messages").postgres.table, "outbox_messages");
-        let others: Vec<String> = odd.postgres.others.iter().map(TableName::to_string).collect();
-        assert_eq!(others, ["outbox_messages", "billing.outbox"]);
-        assert_eq!(odd.postgres.first_table.as_deref(), Some("outbox_messages"));
     }
 
     /// A setting that `PER_TABLE` allows but `TableConfig` does not store would be silently ignored.

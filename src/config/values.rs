@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::normalize::{self, fold};
 use super::problem::{alternatives, nearest};
 use super::{TopicsCreate, amounts, redact};
-use crate::names::TableName;
+use crate::names::{TableName, TablePattern};
 
 /// Returns the entry of `names` that matches `text`, or an error that lists them.
 pub fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> Result<&'a str, String> {
@@ -115,6 +115,9 @@ pub fn sql_name(text: &str) -> Result<(), String> {
 /// removed.
 pub fn table_name(text: &str) -> Result<String, String> {
     let text = if text.starts_with('"') { text } else { normalize::clean(text) };
+    if TablePattern::parse(text).map_err(|error| error.to_string())?.exact().is_none() {
+        return Ok(text.to_owned());
+    }
     match TableName::parse(text) {
         Err(error) => Err(error.to_string()),
         Ok(TableName { schema: None, name }) if name.contains('.') => Err(format!(

@@ -28,6 +28,7 @@ mod identity;
 mod offsets;
 pub mod phantoms;
 mod scan;
+pub mod search;
 #[cfg(test)]
 mod scripted_tests;
 mod tail;

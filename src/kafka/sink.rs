@@ -27,7 +27,6 @@ use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWait
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
-mod batching;
 mod broker_watch;
 mod burst;
 mod connection_load;
@@ -51,7 +50,6 @@ mod proof_tests;
 #[cfg(test)]
 mod scripted_tests;
 
-use batching::BacklogBatching;
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
 use held::HoldQueueId;
@@ -76,7 +74,6 @@ pub struct KafkaSink {
     lost: u64,
     brokers: BrokerWatch,
     advice: ConnectionDiagnoser,
-    batching: BacklogBatching,
     /// The number of retries since the last delivery.
     attempts: u32,
     rebuilds: Vec<&'static str>,
@@ -131,7 +128,6 @@ impl KafkaSink {
             lost: 0,
             brokers: BrokerWatch::new(Instant::now()),
             advice: ConnectionDiagnoser::new(config),
-            batching: BacklogBatching::new(config, Instant::now()),
             attempts: 0,
             rebuilds: Vec::new(),
             throttled: Duration::ZERO,
@@ -217,7 +213,7 @@ impl KafkaSink {
     }
 
     /// Returns a partition that was below `min.insync.replicas` at the last probe.
-    pub fn short(&self) -> Option<&UnderMinIsr> {
+    pub fn under_min_isr(&self) -> Option<&UnderMinIsr> {
         self.brokers.under_min_isr.as_ref()
     }
 
@@ -225,22 +221,6 @@ impl KafkaSink {
     /// `clock_ahead_ms` ahead of the local one.
     pub fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
         self.deduplication.begin(in_doubt, clock_ahead_ms);
-    }
-
-    /// Notes that the server sent the latest row this long after its commit.
-    pub fn on_lag(&mut self, lag: Duration) {
-        self.batching.on_lag(lag);
-    }
-
-    /// Notes that a row occupies this many bytes of the window.
-    pub fn on_row(&mut self, bytes: usize, now: Instant) {
-        self.batching.on_row(bytes, now);
-    }
-
-    /// Batches every backlog, regardless of the number of topics.
-    #[cfg(feature = "simulation")]
-    pub fn batch_every_backlog(&mut self) {
-        self.batching.topics_min = 0;
     }
 
     /// Lets `size` decide the size of the pool, because a simulated history is too short for measurements.

@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner, TableConfig};
+use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
     Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW,
     column_names, nearest_name, table_name,
 };
-use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, oid};
 
@@ -22,6 +21,7 @@ mod connect;
 mod event_time;
 mod headers;
 pub(crate) mod intern;
+mod entries;
 mod ordering_scope;
 mod own_headers;
 pub mod partition;
@@ -34,13 +34,14 @@ mod tests;
 mod token;
 mod topic;
 
-use binding::{RelationRouting, ResolvedTemplatePart, bound, topic_name};
+use binding::{RelationRouting, ResolvedTemplatePart, bound, names_row_topic, topic_name};
 use connect::ConnectBinding;
+use entries::EntryRouters;
 use intern::InternedNames;
 use own_headers::OwnHeaders;
 use template::{Template, TemplatePart};
 
-pub use connect::plain_key;
+pub use connect::{plain_id, plain_key};
 pub use record::{Header, Record};
 pub use template::TemplateError;
 pub use token::{ParsePositionTokenError, PositionToken};
@@ -116,18 +117,13 @@ pub struct Router {
     header_names: InternedNames,
     /// A reusable buffer in which topic names are built.
     scratch: Vec<u8>,
-    /// The routers of the additional tables.
-    additional_tables: Vec<(TableName, Router)>,
+    /// If the slot is shared, these routers build the records.
+    entries: Option<Box<EntryRouters>>,
 }
 
 impl Router {
     /// Creates a router, and parses its topic templates.
     pub fn new(config: &Config) -> Result<Router, TemplateError> {
-        let of_table = |table: &TableConfig| {
-            // Loading the settings has already validated the name.
-            let name = TableName::parse(&table.name).ok()?;
-            Some(Router::new(&config.for_table(table)).map(|router| (name, router)))
-        };
         Ok(Router {
             template: Template::parse(&config.route.topic)?,
             template_is_default: config.route.topic == Config::default().route.topic,
@@ -140,15 +136,14 @@ impl Router {
             topics: InternedNames::default(),
             header_names: InternedNames::default(),
             scratch: Vec::new(),
-            additional_tables: config.additional_tables.iter().filter_map(of_table).collect::<Result<_, _>>()?,
+            entries: EntryRouters::new(config)?,
         })
     }
 
     /// Returns the router that is responsible for this relation.
     fn of(&mut self, relation: &Relation) -> &mut Router {
-        let index = self.additional_tables.iter().position(|(name, _)| name.is(&relation.schema, &relation.name));
-        match index {
-            Some(index) => &mut self.additional_tables[index].1,
+        match self.entries {
+            Some(ref mut entries) => entries.of(relation),
             None => self,
         }
     }
@@ -156,6 +151,9 @@ impl Router {
     /// Resolves the columns that the topic template and `headers.columns` name. Call it for every Relation message. The
     /// bindings of other relations are not affected.
     pub fn bind(&mut self, relation: &Relation, mapping: &Mapping) -> Result<(), MappingError> {
+        if let Some(entries) = &mut self.entries {
+            entries.assign(relation);
+        }
         self.of(relation).bind_own(relation, mapping)
     }
 
@@ -177,10 +175,11 @@ impl Router {
         };
         let source = |part: &TemplatePart| match part {
             TemplatePart::Literal(text) => Ok(ResolvedTemplatePart::Literal(text.clone())),
-            TemplatePart::Column(name) => match place("route.topic", name)? {
-                Some(reader) => Ok(ResolvedTemplatePart::Field(reader)),
-                None if may_lack(name) => Ok(ResolvedTemplatePart::Absent(name.clone())),
-                None => Err(MappingError::Template {
+            TemplatePart::Column(name) => match (place("route.topic", name)?, mapping.name_part(relation, name)) {
+                (Some(reader), _) => Ok(ResolvedTemplatePart::Field(reader)),
+                (_, Some(part)) => Ok(ResolvedTemplatePart::Literal(part)),
+                _ if may_lack(name) => Ok(ResolvedTemplatePart::Absent(name.clone())),
+                _ => Err(MappingError::Template {
                     template: self.template.to_string(),
                     table: table_name(relation),
                     column: name.clone(),
@@ -211,8 +210,8 @@ impl Router {
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
         let mut binding = RelationRouting {
             connect: None,
+            uses_row_topic: (infers_topic || !mapping.is_by_name(Field::Topic)) && !names_row_topic(&topic, mapping),
             topic,
-            uses_row_topic: infers_topic || !mapping.is_by_name(Field::Topic),
             columns: columns.collect::<Result<_, _>>()?,
             key_column: name_of(Field::AggregateId),
             payload_column: name_of(Field::Payload),

@@ -15,6 +15,7 @@ use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_c
 use tokio_postgres::{Client, Row};
 
 use super::{ErrorKind, SqlError, kind_of};
+use crate::config::TABLES_MAX;
 use crate::units::Lsn;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,6 +48,11 @@ pub enum QueryError {
     NoSlot { slot: String },
     #[error("{0} messages can no longer be parked: another relay has taken over the slot, or a new epoch has begun")]
     Superseded(i64),
+    #[error(
+        "the settings select more than {TABLES_MAX} tables, which is the limit for one relay; divide them among several \
+         relays with narrower patterns, each with its own slot and publication"
+    )]
+    TooManyTables,
 }
 
 impl QueryError {

@@ -28,7 +28,7 @@ pub struct SessionFacts<'a> {
     /// The record that has waited longest for the broker.
     pub oldest: Option<OldestRecord>,
     /// A partition that refuses all records.
-    pub short: Option<UnderMinIsr>,
+    pub under_min_isr: Option<UnderMinIsr>,
     /// The current Kafka error, which includes a remedy only if its cause is known.
     pub kafka_error: Option<Diagnosis>,
     /// Whether a broker is delaying records because of a quota.
@@ -141,8 +141,10 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let error = facts.kafka_error.as_ref().map(|error| error.reason.as_str());
     let explained = facts.kafka_error.as_ref().filter(|error| !error.remedy.is_empty());
     let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
-    let Diagnosis { reason, remedy } = match (&facts.short, error) {
-        (Some(short @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => {
+    let Diagnosis { reason, remedy } = match (&facts.under_min_isr, error) {
+        (Some(under_min_isr @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _)
+            if under_min_isr.is_certain() =>
+        {
             Diagnosis::new(
                 format!(
                     "partition {partition} of the topic {topic:?} does not accept records: it has {} in sync, and \
@@ -213,7 +215,7 @@ mod tests {
             rows_wait: false,
             since_delivery: Duration::from_secs(3600),
             oldest: None,
-            short: None,
+            under_min_isr: None,
             kafka_error: None,
             kafka_throttled: false,
             kafka_connected: false,
@@ -247,13 +249,14 @@ mod tests {
     fn an_under_replicated_partition_is_reported_with_the_time_and_a_remedy() {
         let oldest = OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3 };
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-        let short = || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
+        let under_min_isr =
+            || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
         // Other records are still being delivered.
         let waits = |lasts| SessionFacts {
             rows_wait: true,
             since_delivery: Duration::ZERO,
             oldest: Some(OldestRecord { record: oldest.clone(), lasts: Duration::from_secs(lasts), since }),
-            short: short(),
+            under_min_isr: under_min_isr(),
             ..calm()
         };
         assert_eq!(of(&waits(9)).0, State::Streaming);
@@ -267,10 +270,11 @@ mod tests {
 
     #[test]
     fn a_low_replication_factor_is_the_cause_only_if_no_other_is_known() {
-        let short = Some(UnderMinIsr { topic: "orders".into(), partition: 0, in_sync: 1, wanted: 2, replicas: 1 });
+        let under_min_isr =
+            Some(UnderMinIsr { topic: "orders".into(), partition: 0, in_sync: 1, wanted: 2, replicas: 1 });
         let facts = |kafka_error: Option<&str>| SessionFacts {
             rows_wait: true,
-            short: short.clone(),
+            under_min_isr: under_min_isr.clone(),
             kafka_error: kafka_error.map(|error| Diagnosis::new(error, "")),
             ..calm()
         };

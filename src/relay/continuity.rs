@@ -87,7 +87,7 @@ pub async fn check_topic(config: &Arc<Config>, record: Record) -> Vec<TopicFindi
 /// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
 pub async fn check_tables(client: &Client, config: &Config) -> Vec<TopicFinding> {
     let mut records = BTreeMap::new();
-    for table in config.tables().iter().filter(|_| config.kafka.brokers.is_some()) {
+    for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
     }
     let config = Arc::new(config.clone());

@@ -25,6 +25,7 @@ use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod connector_watch;
+mod list_watch;
 mod recovery_notes;
 mod status_writer;
 mod table_watch;
@@ -32,6 +33,7 @@ mod transactions;
 mod worker;
 
 pub use connector_watch::ConnectorWatch;
+pub use list_watch::{ListChange, ListWatch, TableNews};
 pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
@@ -78,6 +80,8 @@ pub enum ControlConnectionEvent {
     PublicationChanged(Diagnosis),
     /// The response to [`ControlConnectionRequest::CheckPublication`] if nothing has changed.
     PublicationUnchanged,
+    /// The state of the tables of a shared slot. It precedes each [`ControlConnectionEvent::PublicationUnchanged`].
+    Tables(TableNews),
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
     /// The server is shutting down, and the relay must not delay it.
@@ -138,6 +142,8 @@ pub struct ControlContext {
     /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.
     pub receipts: Option<ReceiptStore>,
     pub tables: TableWatch,
+    /// None unless the slot is shared and has a checkpoint.
+    pub list: Option<ListWatch>,
     pub connectors: ConnectorWatch,
     pub status: StatusWriter,
     pub notes: RecoveryNoteWriter,

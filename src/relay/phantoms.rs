@@ -25,7 +25,7 @@ use crate::units::{counted, utc};
 mod query;
 mod topics;
 
-pub use query::{FailoverError, query};
+pub use query::{FailoverError, pattern as topic_pattern, query};
 pub use topics::TopicNoteWriter;
 
 pub const APPLICATION_NAME: &str = "walpost phantoms";

@@ -19,7 +19,7 @@ use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::receipts::ReceiptIssuer;
+use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::parked_queues::reference::{KEPT_BYTES_MAX, LargeRowReference};
 use crate::store::parked_queues::{ParkingCause, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
@@ -136,6 +136,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         Publisher { receipts, ..self }
     }
 
+    pub fn update_receipts(&mut self, config: &Config, policies: Vec<Arc<ReceiptPolicy>>) {
+        self.receipts.update(config, policies);
+    }
+
     pub fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
         Publisher { topic_gate, ..self }
     }
@@ -234,7 +238,6 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
                 let ticket = self.ticket(row, position);
                 self.remember_row(ticket, row, mapping);
                 self.observer.sent(ticket, &record);
-                self.sink.on_row(weight(row), now);
                 self.send(ticket, record, now);
             }
             Ok(PublishOrSkip::Skip(reason)) => {
@@ -318,9 +321,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     /// Handles the sink's delivery reports.
     pub fn run_iteration(&mut self, now: Instant) {
         let mut deliveries = std::mem::take(&mut self.deliveries);
-        if !self.window_has_room() {
-            self.sink.on_window_full();
-        }
+
         self.sink.run_iteration(now, &mut deliveries);
         for delivery in deliveries.drain(..) {
             match delivery {

@@ -1,10 +1,12 @@
 //! Decides which rows get a receipt, and holds the key and the receipt of each row in flight until its outcome is known.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::catalog::{TableFacts, columns};
+use futures_util::future::try_join_all;
+
+use crate::catalog::{InspectedTable, TableFacts, columns};
 use crate::config::{AfterPublish, Config};
 use crate::kafka::Ticket;
 use crate::message::identity::{IdentityColumns, IdentityReader, RowIdentity, RowKey};
@@ -82,7 +84,7 @@ impl ReceiptPolicy {
         let HorizonScope { not_plain, first_id, .. } =
             HorizonScope::read(client, config, table, &mapping, row_filter).await?;
         if let Some(why) = not_plain {
-            tracing::info!("the published rows of {} are recorded in walpost.receipts, because {why}", table.sql());
+            tracing::debug!("the published rows of {} are recorded in walpost.receipts, because {why}", table.sql());
         }
         let limit = if CleanupMode::asked_for(config).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
         let early_rows = first_id.filter(|(_, first_row)| *first_row > 0).map(|(id_column, first_row)| {
@@ -94,6 +96,18 @@ impl ReceiptPolicy {
             early_rows,
             ..without_receipts
         })
+    }
+
+    /// Reads the policies of many tables without waiting for a round trip for each.
+    pub async fn read_all(client: &Client, tables: &[InspectedTable]) -> Result<Vec<Arc<ReceiptPolicy>>, QueryError> {
+        let mut policies = Vec::new();
+        for tables in tables.chunks(30) {
+            let reads = Vec::from_iter(
+                tables.iter().map(|it| ReceiptPolicy::read(client, &it.config, &it.facts, it.row_filter())),
+            );
+            policies.extend(try_join_all(reads).await?.into_iter().map(Arc::new));
+        }
+        Ok(policies)
     }
 
     pub fn table_oid(&self) -> u32 {
@@ -117,11 +131,12 @@ impl ReceiptPolicy {
 #[derive(Debug, Default)]
 pub struct ReceiptIssuer {
     queue: Option<ReceiptQueue>,
-    policies: Vec<Arc<ReceiptPolicy>>,
+    policies: BTreeMap<u32, Arc<ReceiptPolicy>>,
     /// Whether there is only one table. If so, rows with other OIDs belong to its partitions or child tables.
     has_one_table: bool,
-    /// The plans of the relations seen so far. The last entry belongs to the most recent row.
-    readers: Vec<RelationReceiptPlan>,
+    /// The plan for the most recent row, and those of the other relations by OID.
+    current: Option<RelationReceiptPlan>,
+    others: BTreeMap<u32, RelationReceiptPlan>,
     /// The rows in flight, ordered by their tickets. A settled row stays until it is the oldest.
     in_flight: VecDeque<(Ticket, RowInFlight)>,
 }
@@ -148,18 +163,26 @@ struct RelationReceiptPlan {
 impl ReceiptIssuer {
     pub fn new(config: &Config, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         policies.retain(|_| store.access == ReceiptAccess::Writable);
-        let has_one_table = config.postgres.others.is_empty();
+        let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
+        let has_one_table = !config.shares_slot();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
+    }
+
+    /// Replaces the policies of the tables that have changed, and forgets the tables that `config` no longer lists.
+    pub(super) fn update(&mut self, config: &Config, changed: Vec<Arc<ReceiptPolicy>>) {
+        self.policies.retain(|oid, _| config.list.with_oid(*oid).is_some());
+        self.policies.extend(changed.into_iter().map(|policy| (policy.table_oid(), policy)));
+        (self.current, self.others) = Default::default();
     }
 
     fn plan_of(&mut self, row: &Row) -> Option<&RelationReceiptPlan> {
         if self.policies.is_empty() {
             return None;
         }
-        if !self.readers.last().is_some_and(|last| Arc::ptr_eq(&last.relation, &row.relation)) {
+        if !self.current.as_ref().is_some_and(|last| Arc::ptr_eq(&last.relation, &row.relation)) {
             self.switch_to(&row.relation);
         }
-        self.readers.last()
+        self.current.as_ref()
     }
 
     fn read(&mut self, row: &Row) -> RowInFlight {
@@ -175,10 +198,11 @@ impl ReceiptIssuer {
 
     fn switch_to(&mut self, relation: &Arc<Relation>) {
         // The reader for an earlier form of the same table is replaced.
-        let known = self.readers.iter().position(|it| it.relation.oid == relation.oid);
-        let known = known.map(|index| self.readers.swap_remove(index)).filter(|it| Arc::ptr_eq(&it.relation, relation));
+        self.others.extend(self.current.take().map(|plan| (plan.relation.oid, plan)));
+        let known = self.others.remove(&relation.oid).filter(|it| Arc::ptr_eq(&it.relation, relation));
         let plan = known.unwrap_or_else(|| {
-            let policy = self.policies.iter().find(|policy| policy.table_oid() == relation.oid || self.has_one_table);
+            let policy =
+                if self.has_one_table { self.policies.values().next() } else { self.policies.get(&relation.oid) };
             let policy = policy.filter(|_| relation.oid != MESSAGES_OID);
             let identity = policy.and_then(|policy| IdentityReader::new(&policy.identity, relation));
             let receipts = policy.and_then(|policy| {
@@ -188,7 +212,7 @@ impl ReceiptIssuer {
             let id = early_rows.and_then(|rows| relation.columns.iter().position(|it| it.name == rows.id_column));
             RelationReceiptPlan { relation: relation.clone(), identity, receipts, id }
         });
-        self.readers.push(plan);
+        self.current = Some(plan);
     }
 
     /// Returns the positions of the columns that identify this row.

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::protocol::{self, PgoutputMode};
 use crate::relay::session::SessionCarryover;
-use crate::store::checkpoint::{Checkpoint, LastHolderState as RecordState};
+use crate::store::checkpoint::{Checkpoint, LastHolderState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.
@@ -37,9 +37,9 @@ pub struct ResumeState {
 pub struct AcquiredSlot<'a> {
     pub identity: &'a DatabaseIdentity,
     /// The checkpoint, if one exists.
-    pub record: Option<&'a Checkpoint>,
+    pub checkpoint: Option<&'a Checkpoint>,
     /// Whether the checkpoint table is available.
-    pub kept: bool,
+    pub has_checkpoint_table: bool,
     /// Whether the session continues the history of the previous one.
     pub same_history: bool,
     pub epoch: i64,
@@ -63,12 +63,12 @@ impl ResumeState {
     }
 
     /// Decides how to resume. See [`HistoryMemory::judge`].
-    pub fn judge(&mut self, seen: ResumeFacts<'_>) -> ResumeVerdict {
-        let verdict = self.history.judge(seen);
+    pub fn judge(&mut self, resume_facts: ResumeFacts<'_>) -> ResumeVerdict {
+        let verdict = self.history.judge(resume_facts);
         // An LSN from another history of the WAL has no meaning in this one.
         let is_other_history = matches!(verdict, ResumeVerdict::NewEpoch { .. })
-            || seen.record.is_some_and(|record| Some(record.epoch) != self.epoch());
-        self.fallback_until.take_if(|until| is_other_history || protocol::is_past(seen.slot, *until));
+            || resume_facts.checkpoint.is_some_and(|checkpoint| Some(checkpoint.epoch) != self.epoch());
+        self.fallback_until.take_if(|until| is_other_history || protocol::is_past(resume_facts.slot, *until));
         verdict
     }
 
@@ -118,32 +118,33 @@ impl ResumeState {
     }
 
     /// Notes that the slot was acquired and that a session is about to begin.
-    pub fn begin(&mut self, taken: &AcquiredSlot<'_>) {
-        if self.epoch() != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
+    pub fn begin(&mut self, acquired: &AcquiredSlot<'_>) {
+        if self.epoch() != Some(acquired.epoch) && !injected_bug!(RemembersAnotherHistory) {
             self.remembered = DeliveredRows::default();
         }
-        let quiet = match taken.record {
+        let quiet = match acquired.checkpoint {
             // A new checkpoint has no previous holder. Without a checkpoint table, a previous holder cannot have signed
             // off.
-            None => !taken.kept && self.memory().is_none(),
-            Some(record) if record.state == RecordState::SignedOff => false,
-            Some(record) => record.holder.as_ref().is_none_or(|holder| holder.as_str() != self.holder),
+            None => !acquired.has_checkpoint_table && self.memory().is_none(),
+            Some(checkpoint) if checkpoint.state == LastHolderState::SignedOff => false,
+            Some(checkpoint) => checkpoint.holder.as_ref().is_none_or(|holder| holder.as_str() != self.holder),
         };
         // This must be decided before signing on, which replaces the previous holder in the checkpoint.
         if quiet && !injected_bug!(TakesOverAtOnce) {
-            self.quiet_until = Some(taken.now + TAKEOVER_DELAY);
+            self.quiet_until = Some(acquired.now + TAKEOVER_DELAY);
         } else if injected_bug!(ForgetsTheWaitOnReconnect) {
             self.quiet_until = None;
         }
-        let before = self.memory().filter(|_| taken.same_history);
-        let received = before.map_or(taken.confirmed, |memory| memory.received);
-        let recorded = match taken.record {
-            Some(record) if taken.same_history => record.confirmed_lsn,
-            _ if taken.kept => taken.confirmed,
+        let before = self.memory().filter(|_| acquired.same_history);
+        let received = before.map_or(acquired.confirmed, |memory| memory.received);
+        let recorded = match acquired.checkpoint {
+            Some(checkpoint) if acquired.same_history => checkpoint.confirmed_lsn,
+            _ if acquired.has_checkpoint_table => acquired.confirmed,
             _ => Lsn::INVALID,
         };
-        let identity = taken.identity.clone();
-        self.history.enter(taken.epoch, StreamProgress { confirmed: taken.confirmed, received, recorded, identity });
+        let identity = acquired.identity.clone();
+        self.history
+            .enter(acquired.epoch, StreamProgress { confirmed: acquired.confirmed, received, recorded, identity });
     }
 
     /// Returns the protocol for the next replication connection.
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    fn record(epoch: i64, confirmed: u64) -> Checkpoint {
+    fn checkpoint(epoch: i64, confirmed: u64) -> Checkpoint {
         Checkpoint {
             was_refused: false,
             slot_name: "walpost".into(),
@@ -213,18 +214,18 @@ mod tests {
             confirmed_lsn: Lsn(confirmed),
             horizon: None,
             pending: None,
-            state: RecordState::Streaming,
+            state: LastHolderState::Streaming,
             holder: Some("us".to_owned().into()),
             age_seconds: 1.0,
         }
     }
 
-    fn judge(resume_state: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> ResumeVerdict {
+    fn judge(resume_state: &mut ResumeState, flush_lsn: u64, slot_at: u64, checkpoint: &Checkpoint) -> ResumeVerdict {
         resume_state.judge(ResumeFacts {
             relay: "orders",
             slot_name: "walpost",
             slot: Some(&slot(slot_at)),
-            record: Some(record),
+            checkpoint: Some(checkpoint),
             identity: &identity(flush_lsn),
             memory: None,
             fingerprint: Some("same"),
@@ -236,15 +237,15 @@ mod tests {
     fn streamed() -> ResumeState {
         let mut resume_state = ResumeState::new("us".into());
         let identity = identity(0x900);
-        let record = record(7, 0x100);
+        let checkpoint = checkpoint(7, 0x100);
         let confirmed = Lsn(0x100);
         let now = Instant::now();
         let same_history = true;
-        let kept = true;
+        let has_checkpoint_table = true;
         resume_state.begin(&AcquiredSlot {
             identity: &identity,
-            record: Some(&record),
-            kept,
+            checkpoint: Some(&checkpoint),
+            has_checkpoint_table,
             same_history,
             epoch: 7,
             confirmed,
@@ -274,31 +275,37 @@ mod tests {
 
     #[test]
     fn a_confirmed_position_without_a_checkpoint_is_remembered() {
-        let verdict = judge(&mut streamed(), 0x1000, 0x500, &record(7, 0x100));
+        let verdict = judge(&mut streamed(), 0x1000, 0x500, &checkpoint(7, 0x100));
         assert_eq!(verdict, ResumeVerdict::Resume { start_lsn: Lsn(0x500) });
     }
 
     #[test]
     fn a_position_of_another_epoch_is_forgotten() {
         // Another relay has begun an epoch on a server that lost WAL and has written more since.
-        let verdict = judge(&mut streamed(), 0x2000, 0x200, &record(8, 0x300));
+        let verdict = judge(&mut streamed(), 0x2000, 0x200, &checkpoint(8, 0x300));
         assert_eq!(verdict, ResumeVerdict::Resume { start_lsn: Lsn(0x300) });
-        let moved = judge(&mut streamed(), 0x2000, 0x400, &record(8, 0x300));
+        let moved = judge(&mut streamed(), 0x2000, 0x400, &checkpoint(8, 0x300));
         assert!(matches!(moved, ResumeVerdict::Gap { .. }), "it does not hide that the slot was moved: {moved:?}");
     }
 
     #[test]
     fn a_checkpoint_of_an_older_epoch_indicates_an_older_copy_of_the_disk() {
-        assert!(matches!(judge(&mut streamed(), 0x2000, 0x200, &record(6, 0x300)), ResumeVerdict::NewEpoch { .. }));
+        assert!(matches!(judge(&mut streamed(), 0x2000, 0x200, &checkpoint(6, 0x300)), ResumeVerdict::NewEpoch { .. }));
     }
 
     #[test]
     fn lost_wal_is_remembered_after_the_wal_has_grown_again() {
         let mut resume_state = streamed();
-        assert!(matches!(judge(&mut resume_state, 0x600, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
+        assert!(matches!(
+            judge(&mut resume_state, 0x600, 0x500, &checkpoint(7, 0x500)),
+            ResumeVerdict::NewEpoch { .. }
+        ));
         // Another process took the slot or the connection failed, and other clients have written WAL in the meantime.
-        assert!(matches!(judge(&mut resume_state, 0x2000, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
-        let begun = judge(&mut resume_state, 0x2000, 0x500, &record(8, 0x500));
+        assert!(matches!(
+            judge(&mut resume_state, 0x2000, 0x500, &checkpoint(7, 0x500)),
+            ResumeVerdict::NewEpoch { .. }
+        ));
+        let begun = judge(&mut resume_state, 0x2000, 0x500, &checkpoint(8, 0x500));
         assert_eq!(begun, ResumeVerdict::Resume { start_lsn: Lsn(0x500) }, "in the new epoch it is whole");
     }
 }

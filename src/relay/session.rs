@@ -15,13 +15,15 @@ use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpoint_tracker::CheckpointTracker;
-use crate::relay::control::{ControlConnection, ControlConnectionEvent, ControlConnectionRequest, TransactionQuestion};
+use crate::relay::control::{
+    ControlConnection, ControlConnectionEvent, ControlConnectionRequest, ListChange, TableNews, TransactionQuestion,
+};
 use crate::relay::ending::Ending;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::protocol::PgoutputMode;
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
-use crate::relay::read_gate::ReadPauseReasons;
+use crate::relay::read_state::ReadState;
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
@@ -60,7 +62,7 @@ pub struct Session<'a, S = Socket> {
     stream: Stream<S>,
     protocol: PgoutputMode,
     control: ControlConnection,
-    gate: ReadPauseReasons,
+    read_state: ReadState,
     history: HistoryCheck,
     coalescer: ReadCoalescer,
     decoder: Decoder,
@@ -71,6 +73,8 @@ pub struct Session<'a, S = Socket> {
     reporter: StateReporter,
     /// See [`SessionCarryover::fallback_until`].
     fallback_until: Option<Lsn>,
+    /// The time at which a row of a backlog last arrived.
+    late_at: Option<Instant>,
 }
 
 impl<'a, S: Transport> Session<'a, S> {
@@ -89,9 +93,8 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
-        let mut gate =
-            ReadPauseReasons { read_to: confirmed, remembered, quiet_until, goal, ..ReadPauseReasons::default() };
-        gate.visibility.configure(config.postgres.wait_until_visible, start.has_synchronous_standbys);
+        let mut read_state = ReadState { read_to: confirmed, remembered, quiet_until, goal, ..ReadState::default() };
+        read_state.visibility.configure(config.postgres.wait_until_visible, start.has_synchronous_standbys);
         Session {
             telemetry,
             shutdown,
@@ -99,7 +102,7 @@ impl<'a, S: Transport> Session<'a, S> {
             stream: start.stream,
             protocol: start.protocol,
             control: start.control,
-            gate,
+            read_state,
             history: start.history,
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
@@ -108,6 +111,7 @@ impl<'a, S: Transport> Session<'a, S> {
             server: ServerWatch::default(),
             reporter,
             fallback_until: None,
+            late_at: None,
         }
     }
 
@@ -115,16 +119,17 @@ impl<'a, S: Transport> Session<'a, S> {
     pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
-        let Session { telemetry, stream, control, mut gate, mut history, publisher, checkpoint_tracker, .. } = self;
-        history.advance(gate.read_to);
+        let Session { telemetry, stream, control, mut read_state, mut history, publisher, checkpoint_tracker, .. } =
+            self;
+        history.advance(read_state.read_to);
         let confirmed = checkpoint_tracker.confirmed;
         let recorded = checkpoint_tracker.committed;
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking().flushed);
-        gate.remembered.parked_until = gate.remembered.parked_until.max(publisher.parking().flushed);
+        read_state.remembered.parked_until = read_state.remembered.parked_until.max(publisher.parking().flushed);
         // A server that went away may return from a snapshot that lacks the messages that were parked since the last
         // checkpoint. The next session must then park them again instead of skipping them.
-        let may_lose_parked = gate.remembered.parked_until > recorded
+        let may_lose_parked = read_state.remembered.parked_until > recorded
             && matches!(
                 end,
                 SessionEnd::ServerStopping(_)
@@ -133,7 +138,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight from both this relay and the previous holder.
-            let waited = gate.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
+            let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
             let sign_off = publisher.sink().nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
         } else if matches!(end, SessionEnd::SwitchesProtocol(_)) {
@@ -149,10 +154,10 @@ impl<'a, S: Transport> Session<'a, S> {
             .await;
         telemetry.in_flight(0, 0);
         telemetry.oldest_unconfirmed(None);
-        gate.remembered.merge(delivered);
-        gate.remembered.forget_below(confirmed);
+        read_state.remembered.merge(delivered);
+        read_state.remembered.forget_below(confirmed);
         let is_in_doubt = may_lose_parked || matches!(end, SessionEnd::Failed(SessionError::Sink(_)));
-        let remembered = (!is_in_doubt).then_some(gate.remembered);
+        let remembered = (!is_in_doubt).then_some(read_state.remembered);
         let result = SessionCarryover {
             confirmed,
             received,
@@ -188,7 +193,7 @@ impl<'a, S: Transport> Session<'a, S> {
             // Delivery reports may be deferred only if no record is waiting for one.
             let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
             let reports_at = self.coalescer.reports_wait_until.filter(|_| only_waits_for_rows);
-            let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.gate.next_deadline()];
+            let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.read_state.next_deadline()];
             let wake_at = timers.into_iter().flatten().min();
             // Rows that will not be read must not wake the loop either.
             let reads = activity == Activity::WaitingForPostgres && self.coalescer.paused_until.is_none();
@@ -199,7 +204,7 @@ impl<'a, S: Transport> Session<'a, S> {
             tokio::select! {
                 biased;
                 // A graceful stop has a deadline, so the request is handled as early as possible.
-                () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "asked to stop"),
+                () = self.shutdown.asked(), if !self.read_state.is_draining() => self.begin_draining(now, "asked to stop"),
                 // Status updates keep the session alive even if Kafka is unavailable.
                 due = feedback.tick() => self.send_feedback(due).await?,
                 // Deliveries open the window and move the watermark, so they come before new rows.
@@ -219,7 +224,7 @@ impl<'a, S: Transport> Session<'a, S> {
     /// Performs all work that needs no waiting, and returns what the loop does next.
     fn run_iteration(&mut self, now: Instant) -> Result<Activity, SessionError> {
         let was_running = self.publisher.stopped().is_none();
-        self.gate.expire(now);
+        self.read_state.expire(now);
         self.coalescer.expire(now);
         self.publisher.run_iteration(now);
         self.publisher.observer_mut().flush(SystemTime::now);
@@ -228,11 +233,11 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let (messages, bytes) = self.publisher.tracker().in_flight();
         self.telemetry.in_flight(messages as u64, bytes as u64);
-        if let Some(request) = self.publisher.retry_parked(&self.gate, now) {
+        if let Some(request) = self.publisher.retry_parked(&self.read_state, now) {
             self.control.request(request);
         }
         let activity = self.read_frames(now)?;
-        if let Some(pause) = self.gate.visibility.next_request(now) {
+        if let Some(pause) = self.read_state.visibility.next_request(now) {
             self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause)));
         }
         if was_running && self.publisher.stopped().is_some() {
@@ -265,8 +270,8 @@ impl<'a, S: Transport> Session<'a, S> {
         if !self.server.counts_us_as_standby {
             self.checkpoint_tracker.confirm_if_overdue(confirmable, now);
         }
-        let ending =
-            self.gate.is_ending() || self.gate.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
+        let ending = self.read_state.is_ending()
+            || self.read_state.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
         if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
@@ -286,7 +291,14 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::PublicationChanged(diagnosis) => {
                 return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
             }
-            ControlConnectionEvent::PublicationUnchanged => self.gate.checking_until = None,
+            ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_until = None,
+            ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
+                (self.read_state.checked_to, self.reporter.tables) = (checked_to, problem);
+                if let Some(ListChange { config, tables, policies }) = change {
+                    publisher.update_receipts(&config, policies);
+                    self.mapper.mappings.update(config, &tables);
+                }
+            }
             ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
             ControlConnectionEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
             ControlConnectionEvent::Parked { added, flushed } => {
@@ -295,13 +307,13 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::ParkedSize(size) => {
                 // Deletions whose response was lost have freed space, and a poll may find nothing.
                 if publisher.on_parked_size(size) {
-                    self.gate.end(Ending::ParkedFirst);
+                    self.read_state.end(Ending::ParkedFirst);
                 }
             }
             // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
             // begins with these messages.
             ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
-                self.gate.end(Ending::ParkedFirst)
+                self.read_state.end(Ending::ParkedFirst)
             }
             ControlConnectionEvent::Resolved(messages) => {
                 publisher.on_resolved(messages, &self.mapper.mappings.known, now)
@@ -309,7 +321,7 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::Settled { gone, empty } => {
                 // The relay can reach the parking limits during a round.
                 if publisher.parking().full && gone.messages > 0 {
-                    self.gate.end(Ending::ParkedFirst);
+                    self.read_state.end(Ending::ParkedFirst);
                 }
                 publisher.on_retries_settled(gone, &empty, now);
             }
@@ -323,15 +335,15 @@ impl<'a, S: Transport> Session<'a, S> {
                     return Err(SessionError::WalsenderGone);
                 }
             }
-            ControlConnectionEvent::Closes(at) => self.gate.goal.closes_at = Some(at),
+            ControlConnectionEvent::Closes(at) => self.read_state.goal.closes_at = Some(at),
             ControlConnectionEvent::Snapshot(snapshot) => {
-                self.gate.visibility.on_snapshot(snapshot, now);
+                self.read_state.visibility.on_snapshot(snapshot, now);
                 return Ok(None);
             }
             ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
             ControlConnectionEvent::Synchronous(standbys) => {
                 let setting = publisher.config().postgres.wait_until_visible;
-                self.gate.visibility.configure(setting, standbys.are_configured());
+                self.read_state.visibility.configure(setting, standbys.are_configured());
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;
                 }
@@ -365,7 +377,7 @@ impl<'a, S: Transport> Session<'a, S> {
         if now - due >= SUSPENDED_AFTER {
             self.on_suspended(now - due, now);
         }
-        self.gate.expire(now);
+        self.read_state.expire(now);
         // The reply lets an idle slot advance, because it reports the position up to which the server had nothing to
         // send. It is not requested while reading is paused, because it would not be read.
         let reply_requested = self.publisher.tracker().is_idle() && self.may_read();
@@ -394,7 +406,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let sink = self.publisher.sink_mut();
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
         self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
-        self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
+        self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server);
         if self.publisher.tracker().is_idle() {
             self.publisher.reset_stall_timer(now);
         }

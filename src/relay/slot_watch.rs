@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::start::SetupHook;
 use super::{control, session};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::config::Config;
-use crate::postgres::Connector;
+use crate::postgres::{Connector, ErrorKind};
 use crate::status::{ConnectionStatus, Target, Telemetry};
 use crate::store::shard_layout;
 
 /// The pause before each query. Kafka normally responds sooner, so a normal start runs no query.
 const PAUSE: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the slot's status and metrics until the future is dropped.
@@ -41,4 +43,19 @@ async fn read(connector: &Connector, config: &Config) -> Option<SlotFacts> {
         slots.extend(slot::facts(&client, &shard.slot).await.ok()?);
     }
     slots.into_iter().max_by_key(|slot| (slot.lost().is_some(), slot.retained_bytes()))
+}
+
+/// Lets the hook look at the database as soon as it responds, because a migration may finish before Kafka has started.
+pub(super) async fn look_for_tables(connector: &Connector, mut hook: Option<&mut Box<dyn SetupHook>>) -> Infallible {
+    while let Some(hook) = &mut hook {
+        sleep(LOOK_EVERY).await;
+        match connector.sql(control::APPLICATION_NAME).await.map_err(|error| error.kind()) {
+            Ok(session) => hook.look(Some(&session)).await,
+            Err(ErrorKind::NoDatabase) => hook.look(None).await,
+            Err(ErrorKind::Unreachable | ErrorKind::ShuttingDown) => continue,
+            Err(_) => {}
+        }
+        break;
+    }
+    std::future::pending().await
 }

@@ -6,47 +6,45 @@ use std::ffi::CStr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
 
 use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age, synchronous};
+use crate::catalog::{self, InspectedTable, Inspection, PublicationFacts, publication_age};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
-use crate::names::TableName;
+use crate::names::TablePattern;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
-use crate::postgres::replication::stream::Stream;
-use crate::postgres::{ConnectError, Connector, QueryError, SqlSession};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
-use crate::relay::control::{
-    self, ConnectorWatch, ControlConnection, ControlContext, OptionalCheckpointWriter, RecoveryNoteWriter,
-    StatusWriter, TableWatch,
-};
+use crate::relay::control::{self, ControlConnection};
 use crate::relay::ending::SessionGoal;
-use crate::relay::phantoms::{PhantomWatch, TopicNoteWriter};
+use crate::relay::joiner::{Joiner, TableProblem};
+use crate::relay::phantoms::PhantomWatch;
 use crate::relay::protocol::PgoutputMode;
-use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
-use crate::relay::session::{KnownTables, SessionCarryover, SessionStart};
+use crate::relay::session::{SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, State, Telemetry};
-use crate::store::checkpoint::{self, Checkpoint, CheckpointWriter};
+use crate::store::checkpoint::{self};
 use crate::store::leader;
-use crate::store::parked::{ParkedStore, TopicCorrection, left_behind};
+use crate::store::parked::{TopicCorrection, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
-use crate::store::{backlog, definition, shard_layout};
+use crate::store::{definition, shard_layout};
 use crate::units::Lsn;
 
+mod begin;
 mod blocked;
 mod checks;
 mod queues;
 mod resume;
 mod shard;
+mod standby;
 mod tables;
 
 use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
@@ -58,12 +56,18 @@ pub(super) const APPLICATION_NAME: &str = "walpost";
 /// The time limit for taking over the checkpoint. The stream gets no status updates until then, so the limit is below
 /// the server's timeout. It also keeps a wait for a lock from looking like a slow start.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
-/// The time that each additional table adds to that limit.
-const TAKE_OVER_PER_TABLE: Duration = Duration::from_millis(300);
+/// The time that each table adds to that limit.
+const TAKE_OVER_PER_TABLE: Duration = Duration::from_millis(20);
 
-/// Creates what is missing in Postgres before the first inspection: `run --setup`.
-pub trait SetupHook: Send + Sync {
-    fn prepare<'a>(&'a self, session: &'a SqlSession) -> BoxFuture<'a, Result<(), StartBlocked>>;
+/// The steps that the command `run` adds before each inspection, such as `--setup`.
+pub trait SetupHook: Send {
+    /// Notes whether the outbox exists yet, while the relay cannot start. `None` means that its database does not.
+    fn look<'a>(&'a mut self, session: Option<&'a SqlSession>) -> LocalBoxFuture<'a, ()>;
+    fn prepare<'a>(
+        &'a mut self,
+        session: &'a SqlSession,
+        kafka_cluster: Option<&'a str>,
+    ) -> LocalBoxFuture<'a, Result<(), StartBlocked>>;
 }
 
 /// Starts the sessions of one relay, and keeps the state that outlives each of them.
@@ -77,8 +81,7 @@ pub struct SessionStarter {
     /// The slot that the settings name, even if the outbox is sharded.
     outbox: String,
     resume_state: ResumeState,
-    /// The setup step that runs once, before the first inspection.
-    prepare: Option<Box<dyn SetupHook>>,
+    pub(super) prepare: Option<Box<dyn SetupHook>>,
     warned: HashSet<StartWarning>,
     /// Whether the stream has shown that the slot is older than its publication.
     predates_publication: bool,
@@ -89,9 +92,9 @@ pub struct SessionStarter {
     /// The server version that was last seen, such as `170005`.
     version: Option<u32>,
     /// The slot at the last inspection. The outer value is None if there was no inspection since it was taken.
-    seen_slot: Option<Option<SlotFacts>>,
+    slot_facts: Option<Option<SlotFacts>>,
     /// The relay that held the slot at the last attempt.
-    seen_leader: Option<LeaderStatus>,
+    leader_status: Option<LeaderStatus>,
     telemetry: Arc<Telemetry>,
     goal: SessionGoal,
     /// The checks of existing topics, if this is the first run of the slot.
@@ -99,6 +102,12 @@ pub struct SessionStarter {
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
     phantoms: PhantomWatch,
+    /// This exists only while the relay is the leader of a shared slot.
+    joiner: Option<Joiner>,
+    /// The tables whose rows a run that ends by itself could not publish.
+    pub(super) table_problem: TableProblem,
+    /// The time of the last full inspection, if it found another relay streaming.
+    standby_since: Option<Instant>,
 }
 
 /// A warning that is logged only once per process.
@@ -108,6 +117,7 @@ enum StartWarning {
     NoParking,
     RowFilter,
     NoReceipts,
+    LeftRows,
     /// A warning about the columns of the table with this OID.
     Columns(u32),
 }
@@ -117,8 +127,7 @@ struct StartPlan {
     inspection: Inspection,
     verdict: ResumeVerdict,
     from: Lsn,
-    /// The outbox tables. There is at least one, and the checkpoint refers to the first.
-    tables: Vec<TableFacts>,
+    tables: Vec<InspectedTable>,
     /// The position at which the slot ends, if new shards have taken over.
     closes_at: Option<Lsn>,
     take_over: TakeOver,
@@ -147,10 +156,13 @@ impl SessionStarter {
             placed: 0,
             corrected: TopicCorrection::default(),
             version: None,
-            seen_slot: None,
+            slot_facts: None,
             topic_gate: None,
             reservation: None,
-            seen_leader: None,
+            joiner: None,
+            table_problem: None,
+            standby_since: None,
+            leader_status: None,
             telemetry,
             goal: SessionGoal { until: ends_before, ends_before, closes_at: None },
         }
@@ -166,13 +178,13 @@ impl SessionStarter {
     }
 
     /// Returns the slot as the last inspection found it, or None if there was no inspection since the previous call.
-    pub fn take_seen_slot(&mut self) -> Option<Option<SlotFacts>> {
-        self.seen_slot.take()
+    pub fn take_slot_facts(&mut self) -> Option<Option<SlotFacts>> {
+        self.slot_facts.take()
     }
 
     /// The other relay that held the slot at the last attempt to start, if one did.
-    pub fn take_seen_leader(&mut self) -> Option<LeaderStatus> {
-        self.seen_leader.take()
+    pub fn take_leader_status(&mut self) -> Option<LeaderStatus> {
+        self.leader_status.take()
     }
 
     /// Returns the server version that was last seen, such as `17.5`, or an empty string.
@@ -195,8 +207,16 @@ impl SessionStarter {
     pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<SessionStart, StartBlocked> {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
         let reservation = self.reservation.take();
-        let control = self.connector.sql(control::APPLICATION_NAME).await?;
-        self.prepare(&control).await?;
+        let joiner = self.joiner.take();
+        let control = self.connector.sql(control::APPLICATION_NAME).await;
+        if let (Err(error), Some(hook)) = (&control, &mut self.prepare)
+            && error.kind() == ErrorKind::NoDatabase
+        {
+            hook.look(None).await;
+        }
+        let control = control?;
+        self.remain_standby(&control).await?;
+        self.prepare(&control, kafka_cluster).await?;
         if reservation.is_some() {
             wait_until_released(&control, &self.config.postgres.slot).await?;
         }
@@ -206,7 +226,8 @@ impl SessionStarter {
             // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
             if inspection.checkpoint_error.is_none() {
-                self.seen_leader = leader::read(&control, &postgres.slot).await?;
+                self.leader_status = leader::read(&control, &postgres.slot).await?;
+                self.standby_since = Some(Instant::now());
             }
             return Err(held(&postgres.slot, &holder));
         }
@@ -215,17 +236,11 @@ impl SessionStarter {
         if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
             return Err(held(&postgres.slot, "a relay that is reconnecting"));
         }
-        // The rows that a polling relay has left unpublished do not appear in the stream.
-        if inspection.checkpoint_error.is_none()
-            && inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
-            && let Some(rows) = backlog::of_slot(&control, &self.config, &tables[0]).await?
-        {
-            tracing::warn!("{rows}; {}", backlog::REMEDY);
-        }
-
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
-            self.prepare_topic_gate(&control, &inspection, &tables[0]).await?;
+            self.warn_about_earlier_rows(&control, &inspection).await?;
+            self.prepare_topic_gate(&control, &inspection).await?;
+            self.join_before_catching_up(&control, &inspection).await?;
             left_behind::inherit(&control, &self.config, &self.outbox).await?;
         }
 
@@ -249,13 +264,15 @@ impl SessionStarter {
             stream => stream?,
         };
 
-        let limit = TAKE_OVER_WITHIN + TAKE_OVER_PER_TABLE * (tables.len() as u32 - 1);
+        let limit = TAKE_OVER_WITHIN + TAKE_OVER_PER_TABLE * tables.len() as u32;
+        drop(tables);
         let taking_over = async {
             // This relay now holds the slot, but another relay may have held it since the inspection.
             let plan = self.plan(&control, kafka_cluster).await?;
             if plan.from != from {
                 return Err(transient(ErrorKind::SlotInUse, "the slot was moved during the takeover", RETRIES));
             }
+            self.joiner = joiner;
             self.begin(control, stream, protocol, plan, kafka_cluster).await
         };
         match timeout(limit, taking_over).await {
@@ -264,8 +281,8 @@ impl SessionStarter {
         }
     }
 
-    /// Requires a primary, and runs `--setup` on it until that has succeeded once.
-    async fn prepare(&mut self, client: &SqlSession) -> Result<(), StartBlocked> {
+    /// Requires a primary, and runs the [`SetupHook`] on it.
+    async fn prepare(&mut self, client: &SqlSession, kafka_cluster: Option<&str>) -> Result<(), StartBlocked> {
         self.version = Some(client.server_version());
         if catalog::identity(client).await?.timeline.is_none() {
             let reason = format!("{} is a standby in recovery", self.connector.describe());
@@ -273,9 +290,8 @@ impl SessionStarter {
                           failover walpost retries automatically";
             return Err(transient(ErrorKind::ReadOnly, reason, remedy));
         }
-        if let Some(prepare) = &self.prepare {
-            prepare.prepare(client).await?;
-            self.prepare = None;
+        if let Some(prepare) = &mut self.prepare {
+            prepare.prepare(client, kafka_cluster).await?;
         }
         Ok(())
     }
@@ -283,12 +299,12 @@ impl SessionStarter {
     async fn plan(&mut self, client: &SqlSession, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
         self.config = Arc::new(definition::apply(client, &self.config).await?);
         let config = &self.config.clone();
-        let division = shard_layout::read(client, &self.outbox).await?;
-        let closes_at = shard::closes_at(client, config, &self.outbox, &division).await?;
-        let name = TableName::parse(&config.postgres.table);
+        let layout = shard_layout::read(client, &self.outbox).await?;
+        let closes_at = shard::closes_at(client, config, &self.outbox, &layout).await?;
+        let name = TablePattern::parse(&config.postgres.table).map(|name| name.literal());
         let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
         let mut inspection = Inspection::read(client, config, &name).await?;
-        self.seen_slot = Some(inspection.slot.clone());
+        self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         if let Some(problem) = inspection.misnamed_publication(client, config).await? {
             return Err(StartBlocked::Misconfigured(problem));
@@ -298,7 +314,6 @@ impl SessionStarter {
             return Err(StartBlocked::DecisionRequired(State::Recovering, why));
         }
         self.complete_checkpoint(client, &mut inspection).await?;
-        definition::follow_inspection(client, config, &mut inspection).await?;
         let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
@@ -312,10 +327,10 @@ impl SessionStarter {
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
         // be omitted.
         let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
-        self.warn_about_tables(&tables, inspection.publication.as_ref());
+        self.warn_about_tables(&tables);
         if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
             && config.route.row_filter.is_empty()
-            && !division.is_divided()
+            && !layout.is_divided()
             && reopened(filter) == filter
             && self.warned.insert(StartWarning::RowFilter)
         {
@@ -369,92 +384,6 @@ impl SessionStarter {
             (Some(_), _) => {}
         }
         Ok(())
-    }
-
-    async fn begin(
-        &mut self,
-        control: SqlSession,
-        stream: Stream,
-        protocol: PgoutputMode,
-        plan: StartPlan,
-        kafka_cluster: Option<&str>,
-    ) -> Result<SessionStart, StartBlocked> {
-        let unpublished_from = plan.inspection.identity.flush_lsn;
-        let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
-        let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
-        let slot = self.config.postgres.slot.clone();
-        let publication = self.config.postgres.publication.clone();
-        let TableFacts { oid, schema, name: table, .. } = plan.tables[0].clone();
-        let tables = KnownTables::of(&self.config, &plan.tables).after(&plan.take_over);
-        let (checkpointing, parking) = if checkpoint_error.is_none() {
-            let holder = self.resume_state.holder().to_owned();
-            let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
-            let found = plan.inspection.checkpoint.as_ref();
-            self.phantoms.signed_on(&control, &self.config, &identity, found, epoch).await;
-            // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
-            checkpoint::make_durable(&control).await?;
-            if !recorder.sign_on(&control, Some(&fingerprint)).await? {
-                return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
-            }
-            let system_identifier = identity.system_identifier.clone();
-            let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
-            let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
-            (OptionalCheckpointWriter::Enabled(recorder), Some(store).zip(queues))
-        } else {
-            (OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version }, None)
-        };
-        let (parked, queues) = parking.unzip();
-        let (receipts, policies) = match checkpoint_error {
-            None => {
-                self.receipts(&control, version, &plan.tables).await.map(|(store, policies)| (Some(store), policies))?
-            }
-            Some(_) => (None, Vec::new()),
-        };
-        let watch = TableWatch::new(&plan.tables, &policies);
-        let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
-        let config = self.config.clone();
-        let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
-        let address = self.connector.address_digest().map_err(ConnectError::from)?;
-        let topics = TopicNoteWriter::new(&config, self.telemetry.clone());
-        let context = ControlContext {
-            config,
-            server: identity,
-            table_oid: oid,
-            checkpointing,
-            parked,
-            receipts,
-            tables: watch,
-            connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
-            status,
-            notes: RecoveryNoteWriter::new(&self.config, &plan.tables, address, topics),
-        };
-        // These rows may belong to a history that this server does not have.
-        self.receipts.take_last_rows();
-        if self.until_caught_up && self.goal.until.is_none() {
-            // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
-            self.goal.until = Some(catalog::identity(&control).await?.flush_lsn);
-        }
-        let clock_ahead_ms = catalog::clock_ahead_ms(&control).await?;
-        Ok(SessionStart {
-            stream,
-            protocol,
-            has_synchronous_standbys: synchronous::standbys(&control).await?.are_configured(),
-            control: ControlConnection::start(self.connector.clone(), control, context),
-            epoch: epoch.unsigned_abs(),
-            clock_ahead_ms,
-            confirmed,
-            unpublished_from,
-            remembered: self.resume_state.remembered().clone(),
-            history: self.resume_state.history(),
-            quiet_until: self.resume_state.quiet_until(Instant::now()),
-            goal: SessionGoal { closes_at: plan.closes_at, ..self.goal },
-            tables,
-            queues,
-            // A run that ends by itself must first carry out the stored requests to retry or discard.
-            parked_first: self.resume_state.parked_first() || self.until_caught_up,
-            receipts: issuer.unwrap_or_default(),
-            topic_gate: self.topic_gate.clone(),
-        })
     }
 }
 

@@ -148,7 +148,7 @@ impl<'a> ValidatedTable<'a> {
         // The publication does not send the mark.
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
-        let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
+        let scope = config.shares_slot().then(|| OrderingScope::table(relation.oid));
         let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope };
         Ok(ValidatedTable { config, router, layout, is_new: true })
@@ -212,7 +212,7 @@ impl<'a> TablePublisher<'a> {
             if let Some((config, Ok(mut router))) = settings.map(|config| (config, Router::new(config))) {
                 let name =
                     |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-                store.place(client, &mut 0, |row| reroute::unit(row, config, &mut router, name)).await?;
+                store.place(client, &mut 0, |row| reroute::ordering_scope(row, config, &mut router, name)).await?;
                 store
                     .correct_topics(client, &mut parked::TopicCorrection::default(), config, &mut router, name)
                     .await?;

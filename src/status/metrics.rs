@@ -88,6 +88,7 @@ pub struct Metrics {
     pub messages_skipped: IntCounter,
     /// Messages whose `available_at` is more than a minute in the future. They are published regardless.
     pub messages_early: IntCounter,
+    pub marked_rows: IntCounter,
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
     pub kafka_records_lost: IntCounter,
@@ -221,6 +222,10 @@ impl Metrics {
                 "walpost_messages_early_total",
                 "Rows that were published more than a minute before their available_at. walpost publishes every row \
                  when it commits.",
+            ),
+            marked_rows: counter(
+                "walpost_rows_inserted_marked_total",
+                "Rows that were inserted with the published mark already set, as by a restore. See skip_marked_rows.",
             ),
             receipts_dropped: counter(
                 "walpost_receipts_dropped_total",

@@ -89,7 +89,7 @@ impl SlotCreationSnapshot {
 
     /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
     /// warnings.
-    fn condition(&self) -> String {
+    pub fn condition(&self) -> String {
         statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
     }
 
@@ -105,7 +105,7 @@ impl SlotCreationSnapshot {
 }
 
 /// Reads the backlog that was recorded when the slot was created.
-async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<SlotCreationSnapshot>, QueryError> {
+pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<SlotCreationSnapshot>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }

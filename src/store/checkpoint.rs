@@ -40,8 +40,8 @@ pub enum ReplaceableCheckpoint {
 }
 
 impl ReplaceableCheckpoint {
-    pub fn seen(record: Option<&Checkpoint>) -> ReplaceableCheckpoint {
-        record.map_or(ReplaceableCheckpoint::Nothing, |record| ReplaceableCheckpoint::Epoch(record.epoch))
+    pub fn only(checkpoint: Option<&Checkpoint>) -> ReplaceableCheckpoint {
+        checkpoint.map_or(ReplaceableCheckpoint::Nothing, |checkpoint| ReplaceableCheckpoint::Epoch(checkpoint.epoch))
     }
 
     /// Returns whether the current checkpoint may be replaced. `epoch` is `None` if there is no checkpoint.
@@ -194,9 +194,9 @@ impl CheckpointWriter {
     }
 
     /// Records that this holder has started streaming. Returns false if the checkpoint is missing, superseded or being
-    /// recovered, or if its fingerprint differs from `seen`.
-    pub async fn sign_on(&self, client: &Client, seen: Option<&str>) -> Result<bool, QueryError> {
-        execute(client, statement!(checkpoint, sign_on), &[&self.slot, &self.epoch, &self.holder, &seen]).await
+    /// recovered, or if its fingerprint differs from `inspected`.
+    pub async fn sign_on(&self, client: &Client, inspected: Option<&str>) -> Result<bool, QueryError> {
+        execute(client, statement!(checkpoint, sign_on), &[&self.slot, &self.epoch, &self.holder, &inspected]).await
     }
 
     /// Records that this session has ended with nothing in flight, so that the next holder need not wait. Call it only
@@ -238,6 +238,9 @@ pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, Que
 
 /// Deletes the checkpoint during a teardown. Returns false if there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    if crate::catalog::has_current_format(client).await? {
+        execute(client, statement!(table_list, forget), &[&slot]).await?;
+    }
     execute(client, statement!(checkpoint, end), &[&slot]).await
 }
 

@@ -11,7 +11,7 @@ use super::interval;
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
 use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::{self, Inspection, TableFacts, checkpoint, columns, fingerprint};
+use crate::catalog::{self, TableFacts, checkpoint, columns};
 use crate::config::{
     ColumnDescription, Columns, Config, Converter, InferredMapping, StoredColumnFacts, TableDescription,
 };
@@ -21,11 +21,13 @@ use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, Params, QueryError};
 
+mod list;
 mod settings;
 mod sweep;
 
+pub use list::{refresh, store_all};
 use settings::StoredSettings;
-pub use settings::complete;
+pub use settings::{complete, store_settings};
 use sweep::FinishedSweep;
 pub use sweep::{set_swept_to, swept_to};
 
@@ -38,6 +40,8 @@ const IS_JSON: u32 = 160_000;
 pub enum DefinitionWriter {
     Setup,
     Relay,
+    /// The table has just been created, and later steps of its migration may still add columns.
+    Join,
 }
 
 /// The stored definition of one table.
@@ -65,12 +69,47 @@ struct StoredTableDefinition {
     /// See [`swept_to`]. It is removed when a relay starts with another `after_publish`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sweep: Option<FinishedSweep>,
-    /// Only the main table has settings. An earlier release removes them when it stores its own definition.
+    /// Only `postgres.table` has settings. An earlier release removes them when it stores its own definition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     settings: Option<StoredSettings>,
 }
 
 impl StoredTableDefinition {
+    fn new(
+        config: &Config,
+        table: &TableFacts,
+        mapping: &Mapping,
+        writer: DefinitionWriter,
+        stored: Option<&(u32, StoredTableDefinition)>,
+    ) -> StoredTableDefinition {
+        let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
+        let key_converter = config.connect.key;
+        let key_column = config
+            .columns
+            .described
+            .columns
+            .iter()
+            .find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
+        let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.found(field));
+        let ids = ids.flat_map(FieldReader::alternatives).map(|id| id.name().to_string());
+        let message_ids: BTreeSet<String> = ids.chain(config.columns.stored.message_ids.clone()).collect();
+        let identity = columns::identity(config, table).columns;
+        let sweep = stored.filter(|(oid, _)| *oid == table.oid).and_then(|(_, stored)| stored.sweep.clone());
+        let mut inferred = mapping.inferred(&table.relation(), &config.columns);
+        inferred.fields.retain(|_, column| column.is_some() || writer != DefinitionWriter::Join);
+        StoredTableDefinition {
+            sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(config)),
+            identity_column: identity.first().map(|column| column.number).filter(|_| !table.has_primary_key),
+            message_ids: message_ids.into_iter().collect(),
+            settings: None,
+            refusals: stored.map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
+            mapping: inferred,
+            key_column: key_column.cloned(),
+            key,
+            key_converter,
+        }
+    }
+
     fn column_facts(&self, config: &Config, is_same_table: bool) -> StoredColumnFacts {
         let inferred = |field: Field| self.mapping.fields.get(field.name()).map(|it| it.as_ref().map(|it| &it.column));
         let mut message_ids = self.message_ids.clone();
@@ -83,7 +122,7 @@ impl StoredTableDefinition {
                 (Some(Some(inferred)), Some(named)) => inferred != named,
                 (inferred, named) => inferred.is_none() && named.is_none(),
             },
-            validates_json: false,
+            ..StoredColumnFacts::default()
         }
     }
 }
@@ -100,12 +139,10 @@ pub enum ProgressWhenCheckFailed {
 /// Returns the settings, completed with the stored definition of each table.
 pub async fn apply(client: &Client, config: &Config) -> Result<Config, QueryError> {
     let mut config = complete(client, config).await?;
-    apply_to_table(client, &mut config).await?;
-    for index in 0..config.additional_tables.len() {
-        let mut table = config.for_table(&config.additional_tables[index]);
-        apply_to_table(client, &mut table).await?;
-        config.additional_tables[index] = table.into();
+    if config.shares_slot() && config.list.selected.is_none() {
+        return list::resolve(client, &config).await;
     }
+    apply_to_table(client, &mut config).await?;
     Ok(config)
 }
 
@@ -113,23 +150,24 @@ async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), Quer
     let Ok(name) = TableName::parse(&config.postgres.table) else { return Ok(()) };
     let lookup = catalog::table(client, &name).await?;
     let stored = read(client, config, lookup.found()).await?;
-    config.postgres.dropped_oid = None;
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table| table.oid == *oid);
     let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(config, is_same_table(oid)));
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    config.columns.stored = StoredColumnFacts { validates_json, ..facts.unwrap_or_default() };
+    config.columns.stored = StoredColumnFacts {
+        validates_json,
+        table: lookup.found().map(TableFacts::table_name),
+        ..facts.unwrap_or_default()
+    };
     if config.connect.is_used() {
         let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
         config.columns.described = describe(client, lookup.found(), key_column).await?;
     }
     config.columns.inferred = match (lookup.found(), stored) {
+        // In development mode, the relay may see a table between two steps of its migration.
+        _ if config.is_development => None,
         (Some(_), Some((_, stored))) => Some(stored.mapping),
         (Some(table), None) => streamed_so_far(client, config, table).await?,
-        (None, Some((oid, stored))) if config.postgres.first_table.is_some() => {
-            let is_dropped: bool = query::read(client, WHAT).one(statement!(definition, is_dropped), &[&oid]).await?;
-            config.postgres.dropped_oid = is_dropped.then_some(oid);
-            Some(stored.mapping)
-        }
+        (None, Some((_, stored))) if config.shares_slot() => Some(stored.mapping),
         (None, _) => None,
     };
     Ok(())
@@ -189,12 +227,12 @@ async fn streamed_so_far(
         layout => layout?,
     };
     let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.config(config));
-    let postgres = &shard.as_ref().unwrap_or(config).postgres;
-    if !matches!(checkpoint::read(client, &postgres.slot).await, Ok(Some(_))) {
+    let slot = shard.as_ref().unwrap_or(config);
+    if !matches!(checkpoint::read(client, &slot.postgres.slot).await, Ok(Some(_))) {
         return Ok(None);
     }
     let version = catalog::server_version(client).await?;
-    let Some(publication) = catalog::publication(client, version, &postgres.publication, Some(table)).await? else {
+    let Some(publication) = catalog::publication_of(client, version, slot, Some(table)).await? else {
         return Ok(None);
     };
     let mut relation = table.relation();
@@ -223,27 +261,8 @@ pub async fn store(
     if receipts::access(client).await? != ReceiptAccess::Writable {
         return Ok(None);
     }
-    let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
-    let key_converter = config.connect.key;
-    let key_column =
-        config.columns.described.columns.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
     let stored = read(client, config, Some(table)).await?;
-    let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.found(field));
-    let ids = ids.flat_map(FieldReader::alternatives).map(|id| id.name().to_string());
-    let message_ids: BTreeSet<String> = ids.chain(config.columns.stored.message_ids.clone()).collect();
-    let identity = columns::identity(config, table).columns;
-    let sweep = stored.as_ref().filter(|(oid, _)| *oid == table.oid).and_then(|(_, stored)| stored.sweep.clone());
-    let definition = StoredTableDefinition {
-        sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(config)),
-        identity_column: identity.first().map(|column| column.number).filter(|_| !table.has_primary_key),
-        message_ids: message_ids.into_iter().collect(),
-        settings: settings::to_store(config, writer, stored.as_ref().and_then(|(_, stored)| stored.settings.clone())),
-        refusals: stored.as_ref().map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
-        mapping: mapping.inferred(&relation, &config.columns),
-        key_column: key_column.cloned(),
-        key,
-        key_converter,
-    };
+    let definition = StoredTableDefinition::new(config, table, &mapping, writer, stored.as_ref());
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(config, table, &stored, &definition)) {
         let name = table.sql();
         let parked = query::read(client, "walpost.parked_messages");
@@ -315,47 +334,4 @@ fn key_change(
     }
     let [old, new] = [stored, current].map(|it| it.key_converter.map_or("its default", Converter::as_str));
     (old != new).then(|| ("connect.key", old.to_owned(), new.to_owned()))
-}
-
-/// Updates the checkpoint's fingerprint if the only change is that some of several tables were dropped. No row of the
-/// other tables can be missing in that case. Returns whether the checkpoint was updated.
-pub async fn follow_dropped_tables(
-    client: &Client,
-    config: &Config,
-    recorded: &fingerprint::StoredFingerprint,
-    current: &str,
-) -> Result<bool, QueryError> {
-    let Some(oids) = fingerprint::tables_if_only_they_differ(recorded, current) else { return Ok(false) };
-    let tables =
-        std::iter::once(&config.postgres.table).chain(config.additional_tables.iter().map(|table| &table.name));
-    let names: Vec<String> = tables.filter_map(|table| Some(TableName::parse(table).ok()?.to_string())).collect();
-    let postgres = &config.postgres;
-    let params: Params<'_> = &[&postgres.slot, &&**recorded, &current, &oids, &names, &postgres.publication];
-    let followed =
-        match query::checkpoint(client, "write").execute(statement!(definition, follow_dropped), params).await {
-            // Names cannot be resolved without USAGE on their schemas.
-            Err(QueryError::NotPermitted { .. }) => false,
-            changed => changed? > 0,
-        };
-    if followed {
-        tracing::warn!(
-            "one of the outbox tables was dropped, and the others continue; remove its section from the settings, or \
-             run `walpost setup` after recreating it"
-        );
-    }
-    Ok(followed)
-}
-
-/// Calls [`follow_dropped_tables`] for an inspection, and updates the inspection accordingly.
-pub async fn follow_inspection(
-    client: &Client,
-    config: &Config,
-    inspection: &mut Inspection,
-) -> Result<(), QueryError> {
-    if let Some(checkpoint) = &mut inspection.checkpoint
-        && follow_dropped_tables(client, config, &checkpoint.fingerprint, &inspection.fingerprint).await?
-    {
-        checkpoint.fingerprint = inspection.fingerprint.as_str().into();
-    }
-    Ok(())
 }

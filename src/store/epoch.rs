@@ -16,7 +16,7 @@ pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> R
     let write = query::checkpoint(client, "write");
     let advanced: Option<i64> = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await?;
     if let Some(epoch) = advanced {
-        tracing::info!(epoch, "Postgres was restarted since epoch {old} began: new tokens have epoch {epoch}");
+        tracing::debug!(epoch, "Postgres was restarted since epoch {old} began: new tokens have epoch {epoch}");
     }
     Ok(advanced.unwrap_or(old))
 }

@@ -98,9 +98,36 @@ pub async fn begin(client: &Client, config: &Config, table: &TableFacts, mapping
         return Ok(());
     }
     let name = table.sql();
-    let next = format!("SELECT coalesce(max({})::int8 + 1, 0) FROM {name}", quote_ident(&column.name));
+    let next = next_id(table, column);
     // A row that a policy hides must not be mistaken for a later one.
     let first: i64 = query::read(client, &name).one_with("SET LOCAL row_security = off", &next, &[]).await?;
+    set(client, config, table, column, first).await
+}
+
+/// Replaces the interval with one after the existing rows, in a transaction that has turned row security off.
+pub async fn restart(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<(), QueryError> {
+    end(client, config.postgres.outbox(), Some(table.oid)).await?;
+    let Some(column) = id_column(table, mapping) else { return Ok(()) };
+    let first = query::read(client, &table.sql()).one(&next_id(table, column), &[]).await?;
+    set(client, config, table, column, first).await
+}
+
+fn next_id(table: &TableFacts, column: &ColumnFacts) -> String {
+    format!("SELECT coalesce(max({})::int8 + 1, 0) FROM {}", quote_ident(&column.name), table.sql())
+}
+
+async fn set(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+    column: &ColumnFacts,
+    first: i64,
+) -> Result<(), QueryError> {
     let outbox = config.postgres.outbox();
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];

@@ -10,9 +10,9 @@ use serde::de::DeserializeOwned;
 use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
 
-/// Returns whether the column exists. After an upgrade, the owner of the schema must add it.
+/// Returns whether notes can be stored. After an upgrade, the owner of the schema must complete it first.
 pub async fn is_available(client: &Client) -> Result<bool, QueryError> {
-    catalog::has_own_column(client, "checkpoint", "notes").await
+    catalog::has_current_format(client).await
 }
 
 /// Returns one note of a slot.

@@ -116,7 +116,7 @@ impl ParkedStore {
     pub async fn load(&self, client: &Client) -> Result<ParkedQueues, QueryError> {
         let heads = read(client)
             .all::<(String, Vec<u8>, Option<Lsn>, Option<i64>)>(
-                statement!(parked, units),
+                statement!(parked, ordering_scopes),
                 &[&self.slot, &self.system_identifier],
             )
             .await?;

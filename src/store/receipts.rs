@@ -3,6 +3,7 @@
 //! The publisher adds to a [`ReceiptQueue`], and an SQL session writes the queue before each checkpoint. The queue
 //! outlives a replication session, because the next session skips the rows that this one has delivered.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,7 +54,7 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
 pub async fn create_if_missing(client: &Client, config: &Config) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing
-        && (catalog::has_identity_columns(client).await?
+        && (catalog::has_current_format(client).await?
             || !query::read(client, WHAT).one::<bool>(statement!(receipts, may_alter), &[]).await?)
     {
         return Ok(found);
@@ -135,7 +136,7 @@ struct QueuedReceipts {
     dropped: u64,
     unsent: Vec<UnsentMessage>,
     /// For each table, the newest row that is settled together with all earlier rows.
-    last_rows: Vec<RowKey>,
+    last_rows: BTreeMap<u32, RowKey>,
     is_failing: bool,
 }
 
@@ -194,14 +195,12 @@ impl ReceiptQueue {
     }
 
     pub fn set_last_row(&self, key: RowKey) {
-        let last_rows = &mut self.lock().last_rows;
-        last_rows.retain(|last| last.columns().table_oid != key.columns().table_oid);
-        last_rows.push(key);
+        self.lock().last_rows.insert(key.columns().table_oid, key);
     }
 
     /// Returns the last rows that were set since the previous call.
     pub fn take_last_rows(&self) -> Vec<RowKey> {
-        take(&mut self.lock().last_rows)
+        take(&mut self.lock().last_rows).into_values().collect()
     }
 
     /// Waits until a full batch is ready to be written. This is cancel safe.

@@ -101,7 +101,7 @@ impl ShardLayout {
     }
 
     /// Returns the task of the relay that reads `slot`.
-    pub fn duty(&self, slot: &str) -> ShardRelayNextStep {
+    pub fn next_step(&self, slot: &str) -> ShardRelayNextStep {
         if !self.is_divided() {
             return ShardRelayNextStep::Stream;
         }
@@ -220,18 +220,21 @@ mod tests {
     #[test]
     fn the_shard_layout_determines_the_task_of_each_relay() {
         use ShardState::*;
-        assert_eq!(ShardLayout::default().duty("w"), ShardRelayNextStep::Stream);
+        assert_eq!(ShardLayout::default().next_step("w"), ShardRelayNextStep::Stream);
         let preparing = vec![place("w_1_0", 1, (0, 1), Prepared)];
-        assert_eq!(ShardLayout { places: preparing }.duty("w"), ShardRelayNextStep::Stream);
+        assert_eq!(ShardLayout { places: preparing }.next_step("w"), ShardRelayNextStep::Stream);
 
         let mut places = vec![place("w", 0, (0, 1), Closing)];
         places.extend((0..2).map(|index| place(&format!("w_1_{index}"), 1, (index, 2), Open)));
-        let mut division = ShardLayout { places };
-        assert_eq!(division.duty("w"), ShardRelayNextStep::Close);
-        assert_eq!(division.duty("w_1_1"), ShardRelayNextStep::Wait { former: vec!["w".into()] });
-        division.places[0].state = Closed;
-        assert_eq!(division.duty("w_1_1"), ShardRelayNextStep::Stream);
-        assert_eq!((division.duty("w"), division.duty("w_1_2")), (ShardRelayNextStep::Gone, ShardRelayNextStep::Gone));
+        let mut layout = ShardLayout { places };
+        assert_eq!(layout.next_step("w"), ShardRelayNextStep::Close);
+        assert_eq!(layout.next_step("w_1_1"), ShardRelayNextStep::Wait { former: vec!["w".into()] });
+        layout.places[0].state = Closed;
+        assert_eq!(layout.next_step("w_1_1"), ShardRelayNextStep::Stream);
+        assert_eq!(
+            (layout.next_step("w"), layout.next_step("w_1_2")),
+            (ShardRelayNextStep::Gone, ShardRelayNextStep::Gone)
+        );
     }
 
     #[test]
@@ -242,14 +245,14 @@ mod tests {
             places.extend((0..before).map(|index| place(&format!("a{index}"), 1, (index, before), Closing)));
             places.extend((0..now).map(|index| place(&format!("b{index}"), 2, (index, now), Open)));
             places.push(place("old", 0, (0, 1), Closed));
-            let division = ShardLayout { places };
-            let mut all = slots(division.served_by(None));
+            let layout = ShardLayout { places };
+            let mut all = slots(layout.served_by(None));
             assert_eq!(all.len() as u32, before + now);
-            let mut shared: Vec<&str> = (0..now).flat_map(|shard| slots(division.served_by(Some(shard)))).collect();
+            let mut shared: Vec<&str> = (0..now).flat_map(|shard| slots(layout.served_by(Some(shard)))).collect();
             shared.sort_unstable();
             all.sort_unstable();
             assert_eq!(shared, all, "{before} to {now}");
-            assert!(division.served_by(Some(now)).is_empty());
+            assert!(layout.served_by(Some(now)).is_empty());
         }
     }
 }

@@ -8,6 +8,8 @@
 //! The horizon and the start of its interval appear here only as SQL that reads them, so the statement that marks or
 //! deletes a row sees both in one snapshot, however long ago the table was inspected.
 
+use std::sync::Arc;
+
 use tokio_postgres::Client;
 
 use super::recovery::{self, COMPARABLE};
@@ -131,8 +133,8 @@ pub struct InspectedOutbox {
     /// The setting `postgres.slot`, even if the outbox has shards.
     pub name: String,
     pub table: TableFacts,
-    /// The table that the checkpoint refers to, which is this table or the first of several.
-    pub recorded_oid: u32,
+    /// If the slot is shared, this is the SQL expression for its current fingerprint.
+    pub shared_fingerprint: Option<Arc<str>>,
     pub mapping: Mapping,
     /// The publication of each open shard. Together, they pass every row that should be published.
     pub publications: Vec<SlotPublication>,
@@ -149,7 +151,7 @@ pub struct InspectedOutbox {
 #[derive(Clone, Debug)]
 pub struct SlotPublication {
     pub slot: String,
-    /// The fingerprint at the time when `facts` was read.
+    /// The fingerprint at the time when `facts` was read. If the slot is shared, it covers only the table's own entry.
     pub fingerprint: String,
     /// `None` if the publication does not exist.
     pub facts: Option<PublicationFacts>,
@@ -276,9 +278,18 @@ impl InspectedOutbox {
         let open = self.publications.iter().map(|it| (&it.slot, quote_literal(&it.fingerprint)));
         let closing = self.closing_slots.iter().map(|slot| (slot, "NULL".to_owned()));
         let slots = open.chain(closing).map(|(slot, fingerprint)| format!("({}, {fingerprint})", quote_literal(slot)));
+        let oid = format!("{}::oid", self.table.oid);
+        let (recorded_oid, has_changed) = match &self.shared_fingerprint {
+            Some(whole) => (
+                "c.table_oid",
+                fill(statement!(cleanup, entry_has_changed), &[("whole_fingerprint", whole), ("outbox_oid", &oid)]),
+            ),
+            None => (&*oid, "c.fingerprint <> inspected.fingerprint".to_owned()),
+        };
         let words = [
             ("inspected_slots", &*slots.collect::<Vec<_>>().join(", ")),
-            ("recorded_oid", &format!("{}::oid", self.recorded_oid)),
+            ("recorded_oid", recorded_oid),
+            ("has_changed", &has_changed),
             ("comparable", &COMPARABLE.to_string()),
         ];
         fill(statement!(cleanup, checkpoints), &words)

@@ -1,6 +1,6 @@
 //! Tells whether a table can be trusted to have its unpublished rows, which an automatic recovery requires.
 //!
-//! The checkpoint's notes hold the key of the last settled row of each table. An application that deletes each row after
+//! `walpost.last_rows` holds the key of the last settled row of each table. An application that deletes each row after
 //! inserting it, a job that deletes old rows, and `TRUNCATE` all remove that row before or with any later one. walpost's
 //! own cleanup removes it too, but never a later one. If cleanup deletes rows, walpost therefore looks the row up while
 //! it should still exist, and stores the time from which its absence is expected.
@@ -43,7 +43,7 @@ struct LastRow {
 /// Stores and checks the last row of one table and slot.
 pub struct LastRowWatch {
     pub slot: String,
-    table: TableFacts,
+    pub table: TableFacts,
     identity: IdentityColumns,
     created_at: Option<String>,
     /// The age at which walpost deletes published rows.
@@ -65,12 +65,13 @@ impl LastRowWatch {
         }
     }
 
-    fn note_key(&self) -> String {
-        format!("last_row {}", self.table.oid)
-    }
-
     async fn stored(&self, client: &Client) -> Result<Option<LastRow>, QueryError> {
-        let row: Option<LastRow> = notes::read(client, &self.slot, &self.note_key()).await?;
+        if !notes::is_available(client).await? {
+            return Ok(None);
+        }
+        let row: Option<LastRow> = query::checkpoint(client, "read")
+            .json(statement!(notes, read_last_row), &[&self.slot, &self.table.oid])
+            .await?;
         Ok(row.filter(|row| row.key_columns == self.identity.signature()))
     }
 
@@ -114,8 +115,11 @@ impl LastRowWatch {
         }
         let Some(row) = self.stored(client).await? else { return Ok(()) };
         self.previous_due_at = row.due_at;
+        if row.due_at == Some(0) {
+            return Ok(());
+        }
         if let Some(due_at) = self.look_up(client, &row).await?.filter(|at| row.due_at.is_none_or(|old| *at < old)) {
-            let params: Params<'_> = &[&self.slot, &self.note_key(), &row.key, &due_at];
+            let params: Params<'_> = &[&self.slot, &self.table.oid, &row.key, &due_at];
             query::checkpoint(client, "write").execute(statement!(notes, set_due), params).await?;
         }
         Ok(())
@@ -143,7 +147,12 @@ impl LastRowWatch {
 pub async fn store(client: &Client, tables: &mut [LastRowWatch], keys: &[RowKey]) -> Result<(), QueryError> {
     let (mut oids, mut rows) = (Vec::new(), Vec::new());
     for key in keys {
-        let Some(watch) = tables.iter_mut().find(|watch| watch.identity == *key.columns()) else { continue };
+        let Some(watch) = tables
+            .iter_mut()
+            .find(|watch| watch.table.oid == key.columns().table_oid && watch.identity == *key.columns())
+        else {
+            continue;
+        };
         let row =
             LastRow { key_columns: watch.identity.signature(), key: hex::encode(key.values()), ..LastRow::default() };
         // A single lookup can miss a row that cleanup has just deleted, or whose commit is not visible yet.

@@ -74,17 +74,21 @@ pub async fn unlock(client: &Client, slot: &str) -> Result<(), QueryError> {
 }
 
 /// Commits the state `recovering`. Returns false if the checkpoint has changed since it was inspected.
-pub async fn begin(client: &Client, record: &Checkpoint, command: HoldingCommand) -> Result<bool, QueryError> {
+pub async fn begin(client: &Client, checkpoint: &Checkpoint, command: HoldingCommand) -> Result<bool, QueryError> {
     let holder = command.holder().to_string();
-    execute(client, statement!(recovery, begin), &[&record.slot_name, &record.epoch, &record.confirmed_lsn, &holder])
-        .await
+    execute(
+        client,
+        statement!(recovery, begin),
+        &[&checkpoint.slot_name, &checkpoint.epoch, &checkpoint.confirmed_lsn, &holder],
+    )
+    .await
 }
 
 /// The contents of the checkpoint after a recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveredCheckpoint<'a> {
     /// The checkpoint as it was inspected.
-    pub record: &'a Checkpoint,
+    pub checkpoint: &'a Checkpoint,
     pub command: HoldingCommand,
     /// The new slot's consistent point. Every row that was committed before it is in Kafka.
     pub consistent_point: Lsn,
@@ -99,8 +103,8 @@ pub struct RecoveredCheckpoint<'a> {
 /// slot was replaced or lost.
 pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Option<NewEpochValues>, QueryError> {
     let params: Params<'_> = &[
-        &new.record.slot_name,
-        &new.record.epoch,
+        &new.checkpoint.slot_name,
+        &new.checkpoint.epoch,
         &new.consistent_point,
         &new.identity.system_identifier,
         &i64::from(new.identity.timeline.unwrap_or(0)),
@@ -221,23 +225,23 @@ pub enum RowsAtRiskError {
 /// Determines which rows may be unpublished. `upgraded` is the user's statement that pg_upgrade created this cluster
 /// from the recorded one, which preserves the ids of transactions and tables.
 pub fn at_risk(
-    record: &Checkpoint,
+    checkpoint: &Checkpoint,
     identity: &DatabaseIdentity,
     table_oid: u32,
     next: u64,
     upgraded: bool,
 ) -> Result<RowsAtRisk, RowsAtRiskError> {
-    if record.database_oid != identity.database_oid {
-        return Err(RowsAtRiskError::Database { recorded: record.database_oid, now: identity.database_oid });
+    if checkpoint.database_oid != identity.database_oid {
+        return Err(RowsAtRiskError::Database { recorded: checkpoint.database_oid, now: identity.database_oid });
     }
-    if record.system_identifier != identity.system_identifier && !upgraded {
+    if checkpoint.system_identifier != identity.system_identifier && !upgraded {
         let now = identity.system_identifier.clone();
-        return Err(RowsAtRiskError::Cluster { recorded: record.system_identifier.clone(), now });
+        return Err(RowsAtRiskError::Cluster { recorded: checkpoint.system_identifier.clone(), now });
     }
-    if record.table_oid != table_oid {
-        return Err(RowsAtRiskError::Table { recorded: record.table_oid, now: table_oid });
+    if checkpoint.table_oid != table_oid {
+        return Err(RowsAtRiskError::Table { recorded: checkpoint.table_oid, now: table_oid });
     }
-    let horizon = record.horizon.ok_or(RowsAtRiskError::NoHorizon)?;
+    let horizon = checkpoint.horizon.ok_or(RowsAtRiskError::NoHorizon)?;
     match next.checked_sub(horizon) {
         None => Err(RowsAtRiskError::Ahead { horizon, next }),
         Some(age) if age >= COMPARABLE => Err(RowsAtRiskError::TooOld { horizon, next }),
@@ -283,8 +287,8 @@ impl RowSelection<'_> {
 }
 
 /// Returns whether the checkpoint shows a recovery that is running or was interrupted.
-pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
-    record.is_some_and(|record| record.state == LastHolderState::Recovering)
+pub fn is_under_way(checkpoint: Option<&Checkpoint>) -> bool {
+    checkpoint.is_some_and(|checkpoint| checkpoint.state == LastHolderState::Recovering)
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 use tokio_postgres::Client;
 
 use super::evidence::InspectedOutbox;
-use super::order;
 use super::recovery::{self, RowSelection};
 use super::unsent::UnsentKind;
+use super::{find, order};
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -125,10 +125,25 @@ pub async fn rows(
         _ => mapping.found(field)?.first_value_sql(sql_type),
     };
     let chosen = choice.sql(value).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
+    // These forms can use an index.
+    let among = |field, texts: &[String]| find::is_among(table, mapping, field, texts).filter(|_| !texts.is_empty());
+    let keys = among(Field::AggregateId, &choice.aggregate_ids).unwrap_or_else(|| "true".to_owned());
+    let selected = format!(
+        "{chosen} AND {keys} AND {}",
+        among(Field::MessageId, &choice.message_ids).as_deref().unwrap_or("true")
+    );
     let columns = recovery::columns(client, table.oid).await?;
-    let order_by = order::of_old_rows(client, table, mapping, &columns, "true").await?;
+    let order_by = order::of_old_rows(client, table, mapping, &columns, &keys).await?;
     let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
+    let is_concerned = match ordering_scope {
+        None => selected,
+        Some(_) if choice.aggregate_ids.is_empty() && order_by == row_id => format!(
+            "{row_id} >= (SELECT min({row_id}) FROM {name} WHERE {selected}) AND {row_id} <= (SELECT max({row_id}) FROM {name})"
+        ),
+        Some(_) => keys,
+    };
     let words = [
+        ("is_concerned", &*is_concerned),
         ("outbox_messages", &*name),
         ("row_id", &row_id),
         ("row_key", ordering_scope.unwrap_or("0")),

@@ -1,6 +1,7 @@
 //! Commands other than `run`, `setup` and `recover`, and what all commands have in common.
 
 mod bench;
+mod find;
 mod output;
 mod released_interface;
 mod tail;

@@ -187,7 +187,7 @@ impl ControlWorker {
 
     async fn is_same_server(&self) -> Result<bool, ControlConnectionEnd> {
         let look = |state: &mut WorldState| {
-            (state.identity(), state.postgres.record.as_ref().map(|record| record.confirmed_lsn))
+            (state.identity(), state.postgres.checkpoint.as_ref().map(|checkpoint| checkpoint.confirmed_lsn))
         };
         let (now, found) = self.commit(look).await?;
         Ok(history::is_streamed_wal(&self.streamed, &now, self.received_lsn, self.recorded, found))

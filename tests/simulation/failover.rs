@@ -52,7 +52,8 @@ impl WorldState {
     pub fn expectation(&self) -> Expectation {
         let WorldState { incidents, postgres, .. } = self;
         let mode = self.plan.failover.auto_recover;
-        let is_changed = postgres.record.as_ref().is_some_and(|record| record.fingerprint != postgres.fingerprint());
+        let is_changed =
+            postgres.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.fingerprint != postgres.fingerprint());
         let obstacles = [
             (mode == AutoRecover::Never, "auto_recover is never"),
             (mode == AutoRecover::Safe && !incidents.has_accident, "it was dropped or moved on purpose"),
@@ -81,8 +82,10 @@ impl WorldState {
     pub fn write_streaming_note(&mut self, epoch: i64) {
         self.write_note(RecoveryNote { address: self.address().to_owned(), attempts: None });
         self.incidents.recoveries_in_a_row = 0;
-        let record = self.postgres.record.as_ref();
-        if record.is_some_and(|record| record.epoch == epoch && record.state != LastHolderState::Recovering) {
+        let checkpoint = self.postgres.checkpoint.as_ref();
+        if checkpoint
+            .is_some_and(|checkpoint| checkpoint.epoch == epoch && checkpoint.state != LastHolderState::Recovering)
+        {
             self.incidents.has_accident &= self.postgres.slot != SlotCondition::Usable;
         }
     }
@@ -94,7 +97,7 @@ impl WorldState {
         let sent = if slot == PromotedSlot::Synchronized { self.postgres.highest_sent.max(slot_at) } else { end };
         self.lose_log(end.max(sent).max(self.replicated_lsn()), true);
         self.note(|| format!("Postgres: a standby is promoted, and its slot is {slot:?}"));
-        if self.postgres.record.is_none() || self.postgres.slot != SlotCondition::Usable {
+        if self.postgres.checkpoint.is_none() || self.postgres.slot != SlotCondition::Usable {
             return;
         }
         match slot {
@@ -117,7 +120,7 @@ impl WorldState {
     /// Replaces the server with a backup that ends at `end`. A backup has no slots.
     pub fn restore(&mut self, end: Lsn) {
         self.lose_log(end, true);
-        if self.postgres.record.is_some() {
+        if self.postgres.checkpoint.is_some() {
             let copy = *self.rng.pick(&[RestoredCopy::PointInTime, RestoredCopy::OtherAddress]);
             self.note(|| format!("Postgres: is a restored copy: {copy:?}"));
             self.incidents.copy = Some(copy);
@@ -128,7 +131,7 @@ impl WorldState {
     /// Invalidates or drops the slot, and ends its walsender. A slot without a checkpoint is spared, because only
     /// `walpost setup` could replace it.
     pub fn lose_slot(&mut self, condition: SlotCondition) {
-        if self.postgres.record.is_none() || self.postgres.slot == SlotCondition::Missing {
+        if self.postgres.checkpoint.is_none() || self.postgres.slot == SlotCondition::Missing {
             return;
         }
         self.note(|| format!("Postgres: the slot is {condition:?}"));

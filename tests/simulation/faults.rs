@@ -225,7 +225,7 @@ impl WorldState {
             }
             Fault::MoveSlot => {
                 // Without a checkpoint, a relay accepts the slot's position and cannot detect the move.
-                if self.postgres.holder.is_none() && self.postgres.record.is_some() {
+                if self.postgres.holder.is_none() && self.postgres.checkpoint.is_some() {
                     let to = self.log.end;
                     self.note(|| format!("an operator moves the slot to {to}"));
                     self.postgres.place_slot(to);

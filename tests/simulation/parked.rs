@@ -93,8 +93,10 @@ impl ParkedTable {
     pub fn queues(&mut self, config: &Config) -> ParkedQueues {
         let mut router = Router::new(config).expect("the template is valid");
         for message in self.messages.iter_mut().map(|entry| &mut entry.message) {
-            let scope =
-                message.row.as_ref().and_then(|row| reroute::unit(row.columns()?, config, &mut router, |_| None));
+            let scope = message
+                .row
+                .as_ref()
+                .and_then(|row| reroute::ordering_scope(row.columns()?, config, &mut router, |_| None));
             if let Some(OrderingScope { topic, key }) = scope {
                 let message = Arc::make_mut(message);
                 message.topic = Some(topic);
@@ -158,10 +160,10 @@ impl WorldState {
     /// Parks messages, except those that are already parked or confirmed. Returns `None` if the checkpoint has a
     /// different epoch or holder.
     pub fn park(&mut self, new_messages: &[Arc<ParkedMessage>], epoch: i64, holder: &str) -> Option<(ParkedSize, Lsn)> {
-        let record = self.postgres.record.as_ref();
-        let record =
-            record.filter(|record| record.epoch == epoch && record.holder == Some(holder.to_owned().into()))?;
-        let confirmed = record.confirmed_lsn;
+        let checkpoint = self.postgres.checkpoint.as_ref();
+        let checkpoint = checkpoint
+            .filter(|checkpoint| checkpoint.epoch == epoch && checkpoint.holder == Some(holder.to_owned().into()))?;
+        let confirmed = checkpoint.confirmed_lsn;
         let parked = &mut self.parked;
         parked.change(self.log.end);
         let before = parked.messages.len();

@@ -49,7 +49,7 @@ pub struct SimulatedPostgres {
     /// The connection that holds the slot.
     pub holder: Option<u64>,
     pub connections: u64,
-    pub record: Option<Checkpoint>,
+    pub checkpoint: Option<Checkpoint>,
     pub note: Option<RecoveryNote>,
     /// The checkpoint and its note before each change, with the end of the WAL at that time.
     past: Vec<(Lsn, Option<Checkpoint>, Option<RecoveryNote>)>,
@@ -84,7 +84,7 @@ impl SimulatedPostgres {
             on_disk: BEGINNING,
             holder: None,
             connections: 0,
-            record: None,
+            checkpoint: None,
             note: None,
             past: Vec::new(),
             fingerprint: 1,
@@ -104,7 +104,7 @@ impl SimulatedPostgres {
     }
 
     pub fn epoch(&self) -> u64 {
-        self.record.as_ref().map_or(0, |record| record.epoch.unsigned_abs())
+        self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.epoch.unsigned_abs())
     }
 
     /// Returns whether the slot can legitimately be at `slot_at`, ahead of the checkpoint.
@@ -132,7 +132,7 @@ impl SimulatedPostgres {
 pub struct FactsReadAtSessionStart {
     pub identity: DatabaseIdentity,
     pub slot: Option<SlotFacts>,
-    pub record: Option<Checkpoint>,
+    pub checkpoint: Option<Checkpoint>,
     pub fingerprint: String,
 }
 
@@ -146,7 +146,7 @@ impl FactsReadAtSessionStart {
             relay: NAME,
             slot_name: SLOT,
             slot: self.slot.as_ref(),
-            record: self.record.as_ref(),
+            checkpoint: self.checkpoint.as_ref(),
             identity: &self.identity,
             memory: None,
             fingerprint: Some(&self.fingerprint),
@@ -177,7 +177,7 @@ impl WorldState {
         FactsReadAtSessionStart {
             identity: self.identity(),
             slot: (postgres.slot != SlotCondition::Missing).then(|| self.slot()),
-            record: postgres.record.clone(),
+            checkpoint: postgres.checkpoint.clone(),
             fingerprint: postgres.fingerprint(),
         }
     }
@@ -201,14 +201,14 @@ impl WorldState {
     /// Begins a new epoch at the slot's position or at `from`, whichever is later. Returns `None` if the checkpoint
     /// cannot be replaced.
     pub fn begin_epoch(&mut self, from: Lsn, replaces: ReplaceableCheckpoint) -> Option<Checkpoint> {
-        let before = self.postgres.record.as_ref();
+        let before = self.postgres.checkpoint.as_ref();
         if !replaces.allows(before.map(|before| before.epoch))
             || before.is_some_and(|before| before.state == LastHolderState::Recovering)
             || self.postgres.slot == SlotCondition::Missing
         {
             return None;
         }
-        let record = Checkpoint {
+        let checkpoint = Checkpoint {
             slot_name: SLOT.to_owned(),
             relay_name: NAME.to_owned(),
             system_identifier: SYSTEM.to_owned(),
@@ -226,18 +226,19 @@ impl WorldState {
             was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
         };
-        if let Some(survivor) = before.filter(|before| before.timeline != record.timeline) {
-            self.ledger.close(&self.log, survivor.confirmed_lsn, record.epoch.unsigned_abs());
+        if let Some(survivor) = before.filter(|before| before.timeline != checkpoint.timeline) {
+            self.ledger.close(&self.log, survivor.confirmed_lsn, checkpoint.epoch.unsigned_abs());
         }
-        self.note(|| format!("checkpoint: epoch {} begins at {}", record.epoch, record.confirmed_lsn));
-        self.write_checkpoint(record.clone());
-        Some(record)
+        self.note(|| format!("checkpoint: epoch {} begins at {}", checkpoint.epoch, checkpoint.confirmed_lsn));
+        self.write_checkpoint(checkpoint.clone());
+        Some(checkpoint)
     }
 
     /// Registers a relay as the checkpoint's holder, or removes it. Returns `None` if nothing was changed.
     pub fn sign(&mut self, epoch: i64, holder: &str, on: bool) -> Option<()> {
-        let record = self.postgres.record.clone().filter(|record| record.epoch == epoch)?;
-        if record.state == LastHolderState::Recovering || !on && record.holder != Some(holder.to_owned().into()) {
+        let checkpoint = self.postgres.checkpoint.clone().filter(|checkpoint| checkpoint.epoch == epoch)?;
+        if checkpoint.state == LastHolderState::Recovering || !on && checkpoint.holder != Some(holder.to_owned().into())
+        {
             return None;
         }
         self.note(|| format!("checkpoint: {holder} signs {}", if on { "on" } else { "off" }));
@@ -253,41 +254,44 @@ impl WorldState {
             true => (LastHolderState::Streaming, Some(holder.to_owned().into())),
             false => (LastHolderState::SignedOff, None),
         };
-        self.write_checkpoint(Checkpoint { state, holder, ..record });
+        self.write_checkpoint(Checkpoint { state, holder, ..checkpoint });
         Some(())
     }
 
     /// Writes a position to the checkpoint, as the real statement does.
     pub fn record(&mut self, lsn: Lsn, epoch: i64) -> CheckpointOutcome {
-        let Some(record) = self.postgres.record.clone() else { return CheckpointOutcome::Gone };
+        let Some(checkpoint) = self.postgres.checkpoint.clone() else { return CheckpointOutcome::Gone };
         let now = self.postgres.fingerprint();
-        if record.epoch != epoch || record.state == LastHolderState::Recovering {
-            return CheckpointOutcome::Superseded { epoch: record.epoch, state: record.state.as_str().to_owned() };
+        if checkpoint.epoch != epoch || checkpoint.state == LastHolderState::Recovering {
+            return CheckpointOutcome::Superseded {
+                epoch: checkpoint.epoch,
+                state: checkpoint.state.as_str().to_owned(),
+            };
         }
-        if record.fingerprint != now {
-            return CheckpointOutcome::FingerprintChanged { recorded: record.fingerprint, now };
+        if checkpoint.fingerprint != now {
+            return CheckpointOutcome::FingerprintChanged { recorded: checkpoint.fingerprint, now };
         }
-        if record.confirmed_lsn > lsn {
-            return CheckpointOutcome::Behind { recorded: record.confirmed_lsn };
+        if checkpoint.confirmed_lsn > lsn {
+            return CheckpointOutcome::Behind { recorded: checkpoint.confirmed_lsn };
         }
         self.note(|| format!("checkpoint: {lsn}"));
         self.check_confirmed(lsn, "recorded");
         self.postgres.asked_at = None;
-        self.write_checkpoint(Checkpoint { confirmed_lsn: lsn, ..record });
+        self.write_checkpoint(Checkpoint { confirmed_lsn: lsn, ..checkpoint });
         CheckpointOutcome::Done
     }
 
     pub fn write_note(&mut self, note: RecoveryNote) {
-        let Some(record) = self.postgres.record.clone() else { return };
+        let Some(checkpoint) = self.postgres.checkpoint.clone() else { return };
         self.note(|| format!("checkpoint: {note:?}"));
-        self.write_checkpoint(record);
+        self.write_checkpoint(checkpoint);
         self.postgres.note = Some(note);
     }
 
     /// Replaces the checkpoint and keeps its previous version.
-    pub fn write_checkpoint(&mut self, record: Checkpoint) {
+    pub fn write_checkpoint(&mut self, checkpoint: Checkpoint) {
         let postgres = &mut self.postgres;
-        postgres.past.push((self.log.end, postgres.record.replace(record), postgres.note.clone()));
+        postgres.past.push((self.log.end, postgres.checkpoint.replace(checkpoint), postgres.note.clone()));
         if !self.is_log_held() {
             self.log.grow(CHECKPOINT_BYTES);
         }
@@ -309,7 +313,7 @@ impl WorldState {
             self.incidents.looks_deliberate = true;
             self.postgres.unrecorded = self.postgres.unrecorded.max(flush);
         }
-        let recorded = self.postgres.record.as_ref().map_or(Lsn::INVALID, |record| record.confirmed_lsn);
+        let recorded = self.postgres.checkpoint.as_ref().map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);
         if flush > recorded.max(self.postgres.unrecorded) {
             self.violated(format!("{flush} is confirmed, but the checkpoint is only at {recorded}"));
         }
@@ -351,19 +355,19 @@ impl WorldState {
         self.incidents.recoveries_in_a_row = 0;
         let postgres = &mut self.postgres;
         postgres.timeline += u32::from(new_timeline);
-        let was_recorded = postgres.record.as_ref().map_or(Lsn::INVALID, |record| record.confirmed_lsn);
+        let was_recorded = postgres.checkpoint.as_ref().map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);
         let mut most = postgres.on_disk.min(end);
         while let Some((_, before, note)) = postgres.past.pop_if(|(written_at, ..)| *written_at >= end) {
-            if let (Some(first), None) = (&postgres.record, &before) {
+            if let (Some(first), None) = (&postgres.checkpoint, &before) {
                 // Nothing was confirmed before the first checkpoint, so the slot is where that began.
                 most = most.min(first.confirmed_lsn);
                 postgres.slot = SlotCondition::Usable;
                 self.incidents.copy = None;
             }
-            postgres.record = before;
+            postgres.checkpoint = before;
             postgres.note = note;
         }
-        let recorded = postgres.record.as_ref().map_or(most, |record| record.confirmed_lsn);
+        let recorded = postgres.checkpoint.as_ref().map_or(most, |checkpoint| checkpoint.confirmed_lsn);
         postgres.place_slot(most.min(recorded));
         postgres.highest_sent = postgres.highest_sent.min(end);
         // A surviving relay remembers a checkpoint that the server has lost.

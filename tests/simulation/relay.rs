@@ -115,7 +115,6 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
     let mailbox = Arc::default();
     let sink = KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &mailbox)), &config, mailbox);
     let mut sink = sink.expect("a sink for the simulated client");
-    sink.batch_every_backlog();
     let sizes = world.lock().plan.pool_sizes.clone();
     if !sizes.is_empty() {
         let started = Instant::now();
@@ -367,10 +366,10 @@ impl RelayProcess {
             return Err(StartBlocked::Transient);
         }
         let same_history = matches!(verdict, ResumeVerdict::Resume { .. });
-        let (epoch, confirmed) = match (&again.record, same_history) {
-            (Some(record), true) => (record.epoch, self.resume_state.confirmed(record.confirmed_lsn)),
+        let (epoch, confirmed) = match (&again.checkpoint, same_history) {
+            (Some(checkpoint), true) => (checkpoint.epoch, self.resume_state.confirmed(checkpoint.confirmed_lsn)),
             _ => {
-                let replaces = ReplaceableCheckpoint::seen(again.record.as_ref());
+                let replaces = ReplaceableCheckpoint::only(again.checkpoint.as_ref());
                 let begun = sql.run(move |state| state.begin_epoch(from, replaces)).await;
                 let begun = begun.flatten().ok_or(StartBlocked::Transient)?;
                 self.maybe_fail()?;
@@ -378,12 +377,20 @@ impl RelayProcess {
             }
         };
         let identity = &again.identity;
-        let record = again.record.as_ref();
+        let checkpoint = again.checkpoint.as_ref();
         let now = Instant::now();
-        self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
+        self.resume_state.begin(&AcquiredSlot {
+            identity,
+            checkpoint,
+            has_checkpoint_table: true,
+            same_history,
+            epoch,
+            confirmed,
+            now,
+        });
         let holder = self.resume_state.holder().to_owned();
-        if record.is_some_and(|record| {
-            record.state == LastHolderState::Streaming && record.holder != Some(holder.clone().into())
+        if checkpoint.is_some_and(|checkpoint| {
+            checkpoint.state == LastHolderState::Streaming && checkpoint.holder != Some(holder.clone().into())
         }) {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
@@ -421,7 +428,7 @@ impl RelayProcess {
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             goal: Default::default(),
-            tables: KnownTables { tables: Vec::new(), any_name: true, taken_over: Vec::new() },
+            tables: KnownTables::default(),
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),
             receipts: Default::default(),

@@ -30,6 +30,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
         let published = catalog::publication(&database.client, database.version, publication, table).await.unwrap();
         let facts = slot::facts(&database.client, &database.slot).await.unwrap();
         let wanted = DesiredState {
+            without_table: false,
             table: &name,
             publication,
             slot: &database.slot,
@@ -79,7 +80,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
     let fingerprint =
         catalog::fingerprint(&relay, database.version, publication, &table.schema, &table.name).await.unwrap();
     let begun = checkpoint::begin(&relay, database.beginning(&identity, &fingerprint)).await.unwrap();
-    let recorder = CheckpointWriter::new(
+    let writer = CheckpointWriter::new(
         database.version,
         publication,
         (&table.schema, &table.name),
@@ -87,7 +88,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
         begun.epoch,
         "relay-1",
     );
-    assert_eq!(recorder.record(&relay, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
+    assert_eq!(writer.record(&relay, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     database.sql("DROP OWNED BY \"Relay o'neil\"").await;
     database.clean_up().await;
 }

@@ -54,25 +54,25 @@ async fn a_missing_and_a_forbidden_checkpoint_are_distinguished() {
 async fn the_checkpoint_only_moves_forward() {
     let database = TestDatabase::new("record").await;
     database.set_up().await;
-    let recorder = database.begin().await;
+    let writer = database.begin().await;
     let start = database.record().await;
     let facts = slot::facts(&database.client, &database.slot).await.unwrap().unwrap();
     assert_eq!(Some(start.confirmed_lsn), facts.confirmed_flush_lsn);
     assert_eq!((start.state, start.pending, start.relay_name.as_str()), (LastHolderState::SignedOff, None, "orders"));
-    assert_eq!(start.epoch, recorder.epoch());
+    assert_eq!(start.epoch, writer.epoch());
 
-    assert!(recorder.sign_on(&database.client, None).await.unwrap());
+    assert!(writer.sign_on(&database.client, None).await.unwrap());
     let further = Lsn(start.confirmed_lsn.0 + 100);
-    assert_eq!(recorder.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
-    assert_eq!(recorder.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
-    let behind = recorder.record(&database.client, start.confirmed_lsn).await.unwrap();
+    assert_eq!(writer.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
+    assert_eq!(writer.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
+    let behind = writer.record(&database.client, start.confirmed_lsn).await.unwrap();
     assert_eq!(behind, CheckpointOutcome::Behind { recorded: further });
-    let record = database.record().await;
-    assert_eq!((record.confirmed_lsn, record.state), (further, LastHolderState::Streaming));
+    let checkpoint = database.record().await;
+    assert_eq!((checkpoint.confirmed_lsn, checkpoint.state), (further, LastHolderState::Streaming));
 
-    let other = database.recorder(recorder.epoch(), "relay-2");
+    let other = database.writer(writer.epoch(), "relay-2");
     assert!(other.sign_on(&database.client, None).await.unwrap());
-    assert!(!recorder.sign_off(&database.client).await.unwrap(), "another relay holds the checkpoint now");
+    assert!(!writer.sign_off(&database.client).await.unwrap(), "another relay holds the checkpoint now");
     assert_eq!(database.record().await.state, LastHolderState::Streaming);
     assert!(other.sign_off(&database.client).await.unwrap());
     assert_eq!(database.record().await.state, LastHolderState::SignedOff);
@@ -82,16 +82,19 @@ async fn the_checkpoint_only_moves_forward() {
 
     // A new epoch begins at the slot's position, and writers of the old epoch are rejected.
     let next = database.begin().await;
-    assert!(next.epoch() > recorder.epoch());
-    let record = database.record().await;
-    assert_eq!((record.confirmed_lsn, record.kafka_cluster_id.as_deref()), (start.confirmed_lsn, Some("kafka-a")));
-    let superseded = recorder.record(&database.client, further).await.unwrap();
+    assert!(next.epoch() > writer.epoch());
+    let checkpoint = database.record().await;
+    assert_eq!(
+        (checkpoint.confirmed_lsn, checkpoint.kafka_cluster_id.as_deref()),
+        (start.confirmed_lsn, Some("kafka-a"))
+    );
+    let superseded = writer.record(&database.client, further).await.unwrap();
     assert_eq!(superseded, CheckpointOutcome::Superseded { epoch: next.epoch(), state: "signed_off".into() });
-    assert!(!recorder.sign_off(&database.client).await.unwrap());
+    assert!(!writer.sign_off(&database.client).await.unwrap());
 
     assert!(checkpoint::adopt(&database.client, &database.slot, "others").await.unwrap());
-    let record = database.record().await;
-    assert_eq!((record.relay_name.as_str(), record.kafka_cluster_id), ("others", None));
+    let checkpoint = database.record().await;
+    assert_eq!((checkpoint.relay_name.as_str(), checkpoint.kafka_cluster_id), ("others", None));
 
     database.sql("UPDATE walpost.checkpoint SET state = 'recovering'").await;
     assert!(matches!(next.record(&database.client, further).await.unwrap(), CheckpointOutcome::Superseded { .. }));
@@ -144,14 +147,14 @@ async fn the_checkpoint_stops_advancing_when_the_publication_or_table_changes() 
     }
     changes.push("DROP PUBLICATION walpost; ALTER TABLE outbox_messages SET UNLOGGED");
     for change in changes {
-        let recorder = database.begin().await;
+        let writer = database.begin().await;
         let before = database.fingerprint().await;
         let lsn = database.end_of_wal().await;
-        assert_eq!(recorder.record(&database.client, lsn).await.unwrap(), CheckpointOutcome::Done, "before {change}");
-        assert_eq!(recorder.look(&database.client).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        assert_eq!(writer.record(&database.client, lsn).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        assert_eq!(writer.look(&database.client).await.unwrap(), CheckpointOutcome::Done, "before {change}");
         database.sql(change).await;
-        let answer = recorder.record(&database.client, database.end_of_wal().await).await.unwrap();
-        assert_eq!(recorder.look(&database.client).await.unwrap(), answer, "{change}");
+        let answer = writer.record(&database.client, database.end_of_wal().await).await.unwrap();
+        assert_eq!(writer.look(&database.client).await.unwrap(), answer, "{change}");
         let CheckpointOutcome::FingerprintChanged { recorded, now } = answer else { panic!("{change}: {answer:?}") };
         assert_eq!(recorded, before, "{change}");
         assert_ne!(now, before, "{change}");
@@ -171,12 +174,12 @@ async fn a_detected_change_is_still_reported_after_it_is_reverted() {
     database.sql("CREATE TABLE outbox_messages (id int, kind text) PARTITION BY LIST (kind)").await;
     database.sql("CREATE TABLE outbox_a PARTITION OF outbox_messages DEFAULT").await;
     database.sql("ALTER PUBLICATION walpost ADD TABLE outbox_messages").await;
-    let recorder = database.begin().await;
+    let writer = database.begin().await;
     let before = database.fingerprint().await;
     database.sql("ALTER TABLE outbox_a SET UNLOGGED").await;
     assert_ne!(database.fingerprint().await, before);
     let lsn = database.end_of_wal().await;
-    let answer = recorder.record(&database.client, lsn).await.unwrap();
+    let answer = writer.record(&database.client, lsn).await.unwrap();
     assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
     database.sql("ALTER TABLE outbox_a SET LOGGED").await;
     assert_eq!(database.fingerprint().await, before);
@@ -188,7 +191,7 @@ async fn a_detected_change_is_still_reported_after_it_is_reverted() {
             first,
             "the change is marked only once"
         );
-        let answer = recorder.record(&database.client, lsn).await.unwrap();
+        let answer = writer.record(&database.client, lsn).await.unwrap();
         assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
     }
     database.clean_up().await;
@@ -229,7 +232,7 @@ async fn the_fingerprint_of_many_tables_is_short_and_detects_changes() {
 async fn the_horizon_never_passes_a_transaction_whose_rows_may_be_unpublished() {
     let database = TestDatabase::new("horizon").await;
     database.set_up().await;
-    let recorder = database.begin().await;
+    let writer = database.begin().await;
     let first = database.record().await.horizon.expect("a horizon from the slot");
 
     let other = connect(&database.config).await;
@@ -245,12 +248,12 @@ async fn the_horizon_never_passes_a_transaction_whose_rows_may_be_unpublished() 
     for _ in 0..5 {
         database.sql("CREATE TABLE IF NOT EXISTS busy (n int); INSERT INTO busy VALUES (1)").await;
         assert_eq!(
-            recorder.record(&database.client, database.end_of_wal().await).await.unwrap(),
+            writer.record(&database.client, database.end_of_wal().await).await.unwrap(),
             CheckpointOutcome::Done
         );
-        let record = database.record().await;
-        assert!(record.horizon.unwrap() <= open, "{record:?}");
-        assert!(record.pending.unwrap().0 <= open, "{record:?}");
+        let checkpoint = database.record().await;
+        assert!(checkpoint.horizon.unwrap() <= open, "{checkpoint:?}");
+        assert!(checkpoint.pending.unwrap().0 <= open, "{checkpoint:?}");
     }
     other.batch_execute("COMMIT").await.unwrap();
     // The pending horizon takes effect only when the LSN that was sampled with it is confirmed. Open transactions of
@@ -258,16 +261,16 @@ async fn the_horizon_never_passes_a_transaction_whose_rows_may_be_unpublished() 
     let committed = database.end_of_wal().await;
     let began = Instant::now();
     let (pending, at) = loop {
-        recorder.record(&database.client, database.end_of_wal().await).await.unwrap();
+        writer.record(&database.client, database.end_of_wal().await).await.unwrap();
         match database.record().await.pending.unwrap() {
             (pending, at) if pending > open => break (pending, at),
             (pending, _) => assert!(began.elapsed() < WITHIN, "the pending horizon {pending} has not passed {open}"),
         }
     };
     assert!(at >= committed);
-    recorder.record(&database.client, Lsn(at.0 - 1)).await.unwrap();
+    writer.record(&database.client, Lsn(at.0 - 1)).await.unwrap();
     assert!(database.record().await.horizon.unwrap() <= open);
-    recorder.record(&database.client, at).await.unwrap();
+    writer.record(&database.client, at).await.unwrap();
     assert_eq!(database.record().await.horizon, Some(pending));
     database.clean_up().await;
 }

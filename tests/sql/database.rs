@@ -100,10 +100,10 @@ impl TestDatabase {
     pub async fn begin(&self) -> CheckpointWriter {
         let (identity, fingerprint) = (self.identity().await, self.fingerprint().await);
         let begun = checkpoint::begin(&self.client, self.beginning(&identity, &fingerprint)).await.unwrap();
-        self.recorder(begun.epoch, "relay-1")
+        self.writer(begun.epoch, "relay-1")
     }
 
-    pub fn recorder(&self, epoch: i64, holder: &str) -> CheckpointWriter {
+    pub fn writer(&self, epoch: i64, holder: &str) -> CheckpointWriter {
         let table = ("public", "outbox_messages");
         CheckpointWriter::new(self.version, "walpost", table, &self.slot, epoch, holder)
     }

@@ -188,7 +188,7 @@ async fn confirmed_rows_and_rows_of_a_superseded_relay_are_not_parked() {
     database.begin().await;
     let record = database.record().await;
     let store = ParkedStore { epoch: record.epoch, holder: Some("host 1".into()), ..store };
-    assert!(database.recorder(record.epoch, "host 1").sign_on(&database.client, None).await.unwrap());
+    assert!(database.writer(record.epoch, "host 1").sign_on(&database.client, None).await.unwrap());
     let at = |lsn: u64| [parked_message(lsn, 0, "a", true)];
     let confirmed = record.confirmed_lsn.0;
     assert_eq!(store.park(&database.client, &at(confirmed)).await.unwrap().0.messages, 1);
@@ -196,7 +196,7 @@ async fn confirmed_rows_and_rows_of_a_superseded_relay_are_not_parked() {
     let others = ParkedStore { epoch: record.epoch + 1, ..store.clone() };
     let late = others.park(&database.client, &at(confirmed + 8)).await;
     assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
-    assert!(database.recorder(record.epoch, "host 2").sign_on(&database.client, None).await.unwrap());
+    assert!(database.writer(record.epoch, "host 2").sign_on(&database.client, None).await.unwrap());
     let late = store.park(&database.client, &at(confirmed + 16)).await;
     assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
     assert_eq!(store.load(&database.client).await.unwrap().messages(), 1);

@@ -13,12 +13,12 @@ use walpost::table::recovery::{self, RecoveredCheckpoint, RowSelection};
 use walpost::units::Lsn;
 
 fn recovered<'a>(
-    record: &'a checkpoint::Checkpoint,
+    checkpoint: &'a checkpoint::Checkpoint,
     identity: &'a walpost::catalog::DatabaseIdentity,
     at: Lsn,
 ) -> RecoveredCheckpoint<'a> {
     RecoveredCheckpoint {
-        record,
+        checkpoint,
         command: HoldingCommand::Recover,
         consistent_point: at,
         identity,
@@ -32,22 +32,22 @@ fn recovered<'a>(
 async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let database = TestDatabase::new("recovery").await;
     database.set_up().await;
-    let recorder = database.begin().await;
+    let writer = database.begin().await;
     let before = database.record().await;
     assert!(recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
-    let record = database.record().await;
-    assert_eq!((record.state, record.is_held_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
+    let checkpoint = database.record().await;
+    assert_eq!((checkpoint.state, checkpoint.is_held_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
     assert_eq!(
-        (record.horizon, record.epoch, record.confirmed_lsn),
+        (checkpoint.horizon, checkpoint.epoch, checkpoint.confirmed_lsn),
         (before.horizon, before.epoch, before.confirmed_lsn)
     );
     // No relay can write the checkpoint during the recovery.
-    assert!(!recorder.sign_on(&database.client, None).await.unwrap());
+    assert!(!writer.sign_on(&database.client, None).await.unwrap());
     let identity = database.identity().await;
     let begun = checkpoint::begin(&database.client, database.beginning(&identity, "f")).await.unwrap_err();
     assert!(matches!(begun, QueryError::NoSlot { .. }), "{begun:?}");
     let untouched = database.record().await;
-    assert_eq!(untouched, checkpoint::Checkpoint { age_seconds: untouched.age_seconds, ..record });
+    assert_eq!(untouched, checkpoint::Checkpoint { age_seconds: untouched.age_seconds, ..checkpoint });
 
     // The recovery cannot finish with a position other than that of the new slot.
     let at = database.slot_at().await.unwrap();
@@ -55,13 +55,16 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     assert_eq!(elsewhere, None);
     let begun = recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
     assert!(begun.epoch > before.epoch);
-    let record = database.record().await;
-    assert_eq!((record.state, record.holder.as_ref(), record.pending), (LastHolderState::SignedOff, None, None));
-    assert_eq!((record.confirmed_lsn, record.epoch, record.table_oid), (at, begun.epoch, 77));
-    assert_eq!((record.kafka_cluster_id.as_deref(), &*record.fingerprint), (Some("kafka-a"), "f"));
+    let checkpoint = database.record().await;
+    assert_eq!(
+        (checkpoint.state, checkpoint.holder.as_ref(), checkpoint.pending),
+        (LastHolderState::SignedOff, None, None)
+    );
+    assert_eq!((checkpoint.confirmed_lsn, checkpoint.epoch, checkpoint.table_oid), (at, begun.epoch, 77));
+    assert_eq!((checkpoint.kafka_cluster_id.as_deref(), &*checkpoint.fingerprint), (Some("kafka-a"), "f"));
     let catalog_xmin =
         database.one("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = current_database()");
-    assert_eq!(record.horizon, Some(catalog_xmin.await.parse().unwrap()));
+    assert_eq!(checkpoint.horizon, Some(catalog_xmin.await.parse().unwrap()));
     // The recovery cannot finish twice.
     assert_eq!(recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap(), None);
 

@@ -43,7 +43,7 @@ async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they
     let mut settings = database.settings();
     settings.headers.columns.insert("tenant".into(), "tenant".into());
     let epoch = database.record().await.epoch;
-    let recorder = database.recorder(epoch, "relay-1");
+    let writer = database.writer(epoch, "relay-1");
     let before = database.fingerprint().await;
     let (result, said) = database.setup_with(&settings, &SetupArgs::default()).await;
     result.unwrap();
@@ -57,7 +57,7 @@ async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they
     } else {
         assert_eq!(database.fingerprint().await, before);
     }
-    assert_eq!(recorder.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
+    assert_eq!(writer.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     database.clean_up().await;
 }
 
@@ -182,8 +182,8 @@ async fn accept_gap_moves_the_slot_for_a_recreated_publication_but_not_an_altere
     database.setup_fails(SetupArgs::default()).await;
     database.setup(accept_gap()).await;
     assert!(database.slot_at().await > at);
-    let recorder = database.recorder(database.record().await.epoch, "relay-1");
-    assert_eq!(recorder.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
+    let writer = database.writer(database.record().await.epoch, "relay-1");
+    assert_eq!(writer.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     database.clean_up().await;
 }
 

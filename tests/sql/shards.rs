@@ -168,13 +168,13 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     let layout = shard_layout::read(&database.client, &database.slot).await.unwrap();
     let mut shards = 0;
     for open in layout.in_state(ShardState::Open) {
-        assert_eq!(layout.duty(&open.slot), ShardRelayNextStep::Wait { former: vec![database.slot.clone()] });
+        assert_eq!(layout.next_step(&open.slot), ShardRelayNextStep::Wait { former: vec![database.slot.clone()] });
         let sends = database.sends(&open.slot, &open.publication).await;
         assert!(sends > 0 && sends < 40, "{sends}");
         shards += sends;
     }
     assert_eq!((database.sends(&database.slot, "walpost").await, shards), (20, 40));
-    assert_eq!(layout.duty(&database.slot), ShardRelayNextStep::Close);
+    assert_eq!(layout.next_step(&database.slot), ShardRelayNextStep::Close);
     let end = shard_layout::closes_at(&database.client, &database.slot).await.unwrap();
     assert!(
         end.is_some() && end == shard_layout::closes_at(&database.client, &database.slot).await.unwrap(),

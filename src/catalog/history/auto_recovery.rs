@@ -77,29 +77,29 @@ pub enum RecoveryRefusal {
 /// Returns why the relay should recover, or `None` if the slot needs no recovery or an operator's command has begun one.
 /// `address` is this relay's own [`RecoveryNote::address`].
 pub fn cause(
-    seen: &ResumeFacts<'_>,
+    resume_facts: &ResumeFacts<'_>,
     mode: AutoRecover,
     note: Option<&RecoveryNote>,
     address: &str,
 ) -> Result<Option<RecoveryCause>, RecoveryRefusal> {
-    let Some(checkpoint) = seen.record else { return Ok(None) };
+    let Some(checkpoint) = resume_facts.checkpoint else { return Ok(None) };
     let is_own = checkpoint.is_held_by(HoldingCommand::Run) && !injected_bug!(AbandonsItsRecovery);
-    match judge(seen) {
+    match judge(resume_facts) {
         ResumeVerdict::Lost(_) | ResumeVerdict::Gap { .. } => {}
         ResumeVerdict::Recovering(_) if is_own => {}
         _ => return Ok(None),
     }
     let attempts = note.and_then(|note| note.attempts);
-    let is_promoted = seen.identity.timeline > Some(checkpoint.timeline) && !injected_bug!(WaitsAfterAFailover);
+    let is_promoted = resume_facts.identity.timeline > Some(checkpoint.timeline) && !injected_bug!(WaitsAfterAFailover);
     let cause = match attempts {
         // The earlier attempt has replaced the slot that showed the cause.
         Some((cause, _)) => cause,
         None if is_promoted => RecoveryCause::Failover,
-        None if seen.slot.is_some_and(|slot| slot.lost().is_some()) => RecoveryCause::Invalidated,
+        None if resume_facts.slot.is_some_and(|slot| slot.lost().is_some()) => RecoveryCause::Invalidated,
         None => RecoveryCause::Dropped,
     };
-    let is_other_outbox = other_database(checkpoint, seen.identity).is_some()
-        || seen.fingerprint.is_some_and(|now| now != &*checkpoint.fingerprint);
+    let is_other_outbox = other_database(checkpoint, resume_facts.identity).is_some()
+        || resume_facts.fingerprint.is_some_and(|now| now != &*checkpoint.fingerprint);
     let is_deliberate = cause == RecoveryCause::Dropped && mode != AutoRecover::Always;
     let is_futile = attempts.is_some_and(|(_, count)| count >= ATTEMPTS_MAX);
     Err(match note {

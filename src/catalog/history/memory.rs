@@ -14,16 +14,16 @@ pub struct HistoryMemory {
 }
 
 impl HistoryMemory {
-    /// Decides how to resume, from `seen` and from this memory, which replaces `seen.memory`.
+    /// Decides how to resume, from `resume_facts` and from this memory, which replaces `seen.memory`.
     ///
     /// The memory applies only within its own epoch, because whoever began another epoch had newer facts. A loss of WAL
     /// is remembered, because the server looks intact again once its WAL has grown.
-    pub fn judge(&mut self, seen: ResumeFacts<'_>) -> ResumeVerdict {
-        let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
+    pub fn judge(&mut self, resume_facts: ResumeFacts<'_>) -> ResumeVerdict {
+        let epoch = resume_facts.checkpoint.map_or(self.epoch, |checkpoint| Some(checkpoint.epoch));
         if epoch != self.epoch {
             self.progress = None;
         }
-        let verdict = judge(&ResumeFacts { memory: self.progress.as_ref(), ..seen });
+        let verdict = judge(&ResumeFacts { memory: self.progress.as_ref(), ..resume_facts });
         let why = match verdict {
             ResumeVerdict::Resume { .. } if epoch < self.epoch => {
                 "the checkpoint is from an earlier epoch: the server is running on an older copy of its disk"

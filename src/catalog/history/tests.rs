@@ -32,7 +32,7 @@ fn slot() -> SlotFacts {
     }
 }
 
-fn record() -> Checkpoint {
+fn checkpoint() -> Checkpoint {
     Checkpoint {
         was_refused: false,
         slot_name: "walpost".into(),
@@ -56,7 +56,7 @@ fn record() -> Checkpoint {
 /// The inputs of the decision. They describe a healthy slot until a test changes them.
 struct ResumeVerdictInputs {
     slot: Option<SlotFacts>,
-    record: Option<Checkpoint>,
+    checkpoint: Option<Checkpoint>,
     identity: DatabaseIdentity,
     memory: Option<StreamProgress>,
     fingerprint: Option<&'static str>,
@@ -66,7 +66,7 @@ struct ResumeVerdictInputs {
 fn case(change: impl FnOnce(&mut ResumeVerdictInputs)) -> ResumeVerdict {
     let mut case = ResumeVerdictInputs {
         slot: Some(slot()),
-        record: Some(record()),
+        checkpoint: Some(checkpoint()),
         identity: identity(),
         memory: None,
         fingerprint: Some("as it was"),
@@ -77,7 +77,7 @@ fn case(change: impl FnOnce(&mut ResumeVerdictInputs)) -> ResumeVerdict {
         relay: "orders",
         slot_name: "walpost",
         slot: case.slot.as_ref(),
-        record: case.record.as_ref(),
+        checkpoint: case.checkpoint.as_ref(),
         identity: &case.identity,
         memory: case.memory.as_ref(),
         fingerprint: case.fingerprint,
@@ -90,7 +90,7 @@ fn with_slot(change: impl FnOnce(&mut SlotFacts)) -> ResumeVerdict {
 }
 
 fn with_record(change: impl FnOnce(&mut Checkpoint)) -> ResumeVerdict {
-    case(|c| change(c.record.as_mut().unwrap()))
+    case(|c| change(c.checkpoint.as_mut().unwrap()))
 }
 
 fn remembered(confirmed: u64) -> Option<StreamProgress> {
@@ -143,17 +143,17 @@ fn an_unchanged_history_resumes_at_the_confirmed_position() {
 
 #[test]
 fn without_a_checkpoint_the_slot_or_the_progress_of_this_process_decides() {
-    assert_eq!(case(|c| c.record = None), ResumeVerdict::FirstUse { streams_from: Lsn(0x1000) });
+    assert_eq!(case(|c| c.checkpoint = None), ResumeVerdict::FirstUse { streams_from: Lsn(0x1000) });
     let remembering = |confirmed| {
         case(|c| {
-            c.record = None;
+            c.checkpoint = None;
             c.memory = remembered(confirmed);
         })
     };
     assert_eq!(remembering(0x1400), ResumeVerdict::Resume { start_lsn: Lsn(0x1400) });
     assert_eq!(kind(&remembering(0x0fff)), "gap");
     let elsewhere = case(|c| {
-        c.record = None;
+        c.checkpoint = None;
         c.memory = remembered(0x1400);
         c.identity.system_identifier = "another".into();
     });
@@ -166,7 +166,7 @@ fn a_changed_history_begins_a_new_epoch_at_the_slot_position() {
     assert_eq!(kind(&case(|c| c.identity.timeline = None)), "new epoch");
     assert_eq!(kind(&case(|c| c.identity.flush_lsn = Lsn(0x0fff))), "new epoch");
     let remembered_timeline = case(|c| {
-        c.record.as_mut().unwrap().timeline = 4;
+        c.checkpoint.as_mut().unwrap().timeline = 4;
         c.identity.timeline = Some(4);
         c.memory = remembered(0x1000);
     });
@@ -185,13 +185,13 @@ fn a_slot_ahead_of_the_confirmed_position_is_a_gap() {
     assert!(remedy.contains("--accept-gap"), "{remedy}");
     // Also after a failover, which the reason names.
     let promoted = case(|c| {
-        c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
+        c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.identity.timeline = Some(4);
     });
     assert!(matches!(promoted, ResumeVerdict::Gap { diagnosis, .. } if diagnosis.reason.contains("from 3 to 4")));
     // A position that this process confirmed closes the gap.
     let confirmed = case(|c| {
-        c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
+        c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.memory = remembered(0x1000);
     });
     assert_eq!(confirmed, ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
@@ -201,7 +201,7 @@ fn a_slot_ahead_of_the_confirmed_position_is_a_gap() {
 fn another_server_is_never_resumed_however_its_positions_compare() {
     for confirmed in [0x0800, 0x1000, 0x8000] {
         let restored = case(|c| {
-            c.record.as_mut().unwrap().confirmed_lsn = Lsn(confirmed);
+            c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(confirmed);
             c.identity.system_identifier = "7300000000000000002".into();
         });
         assert_eq!(kind(&restored), "gap");
@@ -254,7 +254,7 @@ fn a_confirmed_position_that_the_server_does_not_know_is_not_skipped_to() {
 fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
     let gap = |change: fn(&mut ResumeVerdictInputs)| {
         kind(&case(|c| {
-            c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
+            c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
             c.memory = remembered(0x1800);
             change(c);
         }))
@@ -276,13 +276,13 @@ fn a_missing_or_invalidated_slot_is_lost_if_walpost_has_used_it() {
     assert_eq!(kind(&case(|c| c.slot = None)), "lost");
     let only_memory = case(|c| {
         c.slot = None;
-        c.record = None;
+        c.checkpoint = None;
         c.memory = remembered(0x1000);
     });
     assert_eq!(kind(&only_memory), "lost");
     let neither = case(|c| {
         c.slot = None;
-        c.record = None;
+        c.checkpoint = None;
     });
     assert_eq!(kind(&neither), "not set up");
     for reason in ["wal_removed", "idle_timeout", "rows_removed", "wal_level_insufficient", "something new"] {
@@ -304,7 +304,7 @@ fn a_missing_or_invalidated_slot_is_lost_if_walpost_has_used_it() {
     assert_eq!(kind(&with_slot(|s| s.health.conflicting = Some(true))), "lost");
     // An invalidated slot without a checkpoint is also lost, because it can never be adopted.
     let unrecorded = case(|c| {
-        c.record = None;
+        c.checkpoint = None;
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
     });
     assert_eq!(kind(&unrecorded), "lost");
@@ -315,7 +315,7 @@ fn a_changed_publication_stops_the_relay_unless_a_worse_problem_exists() {
     assert_eq!(kind(&case(|c| c.fingerprint = Some("another"))), "publication changed");
     let and_gap = case(|c| {
         c.fingerprint = Some("another");
-        c.record.as_mut().unwrap().confirmed_lsn = Lsn(1);
+        c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(1);
     });
     assert_eq!(kind(&and_gap), "gap");
     let and_failover = case(|c| {
@@ -330,12 +330,12 @@ fn streaming_is_refused_during_a_recovery() {
     assert_eq!(kind(&with_record(|r| r.state = LastHolderState::Recovering)), "recovering");
     let slot_gone = case(|c| {
         c.slot = None;
-        c.record.as_mut().unwrap().state = LastHolderState::Recovering;
+        c.checkpoint.as_mut().unwrap().state = LastHolderState::Recovering;
     });
     assert_eq!(kind(&slot_gone), "recovering");
     let invalidated = case(|c| {
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
-        c.record.as_mut().unwrap().state = LastHolderState::Recovering;
+        c.checkpoint.as_mut().unwrap().state = LastHolderState::Recovering;
     });
     assert_eq!(kind(&invalidated), "recovering");
 }
@@ -364,13 +364,13 @@ fn ownership_is_checked_first() {
     let foreign = |change: fn(&mut ResumeVerdictInputs)| {
         case(|c| {
             change(c);
-            c.record.as_mut().unwrap().relay_name = "staging".into();
+            c.checkpoint.as_mut().unwrap().relay_name = "staging".into();
         })
     };
     for change in [
         (|c| c.slot = None) as fn(&mut ResumeVerdictInputs),
         |c| c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost),
-        |c| c.record.as_mut().unwrap().state = LastHolderState::Recovering,
+        |c| c.checkpoint.as_mut().unwrap().state = LastHolderState::Recovering,
         |c| c.fingerprint = Some("another"),
         |c| c.identity.timeline = Some(9),
     ] {
@@ -380,7 +380,7 @@ fn ownership_is_checked_first() {
     let wrong_database = case(|c| {
         c.identity.database = "appp".into();
         c.identity.database_oid = 9;
-        c.record = None;
+        c.checkpoint = None;
     });
     assert_eq!(kind(&wrong_database), "refused");
 }

@@ -46,6 +46,7 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
 
 fn publication(columns: &[&str]) -> PublicationFacts {
     PublicationFacts {
+        entry_version: String::new(),
         other_tables: Vec::new(),
         oid: 16500,
         name: "walpost".into(),
@@ -90,6 +91,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     let table = table();
     let columns = Some(strings(&["aggregate_id", "payload"]));
     let wanted = DesiredState {
+        without_table: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -128,6 +130,7 @@ fn sql_of(plan: &SetupPlan, kind: SetupObjectKind) -> String {
 fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
     let name = name();
     let wanted = DesiredState {
+        without_table: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -260,6 +263,7 @@ fn inserts_are_added_to_the_existing_operations_of_a_publication() {
 fn odd_names_are_quoted_everywhere() {
     let name = TableName { schema: Some("My \"App\"".into()), name: "Order Out; box".into() };
     let wanted = DesiredState {
+        without_table: false,
         table: &name,
         publication: "Odd, Pub",
         slot: "walpost",

@@ -50,8 +50,8 @@ impl ScratchOutbox {
         let mut config = config.clone();
         config.name.clone_from(&name);
         config.postgres.table.clone_from(&name);
-        config.additional_tables.clear();
-        config.postgres.others.clear();
+        config.list = Default::default();
+
         config.postgres.slot.clone_from(&name);
         config.postgres.publication.clone_from(&name);
         config.route.topic = name;

@@ -9,7 +9,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Setting up", &["setup", "doctor", "config", "teardown"]),
     ("Running the relay", &["run"]),
-    ("Inspecting", &["status", "top", "tail", "phantoms", "bench"]),
+    ("Inspecting", &["status", "top", "find", "tail", "phantoms", "bench"]),
     ("Repairing and cleaning up", &["recover", "parked", "replay", "prune"]),
     ("Migrating", &["take-over", "backfill", "hand-back"]),
     ("Other commands", &["demo", "completions", "man", "version"]),
@@ -25,7 +25,7 @@ Run `walpost COMMAND --help` for the options of a command.
 Examples:
   walpost demo
   walpost run --setup --database-url postgres://walpost@localhost/app --brokers localhost:9092
-  walpost setup --print > migration.sql
+  walpost setup --print --without-slot > migration.sql
   walpost doctor --config /etc/walpost.toml
   WALPOST_DATABASE_URL_FILE=/run/secrets/url walpost run -X security.protocol=ssl -X linger.ms=5
 

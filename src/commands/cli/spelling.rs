@@ -75,6 +75,12 @@ fn correction(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
     Some(with_value(flag))
 }
 
+/// Returns whether an argument consists of two dashes and a few lowercase words, which is no likely password.
+fn looks_like_flag(argument: &str) -> bool {
+    let is_word = |word: &str| (1..=12).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    argument.strip_prefix("--").is_some_and(|name| name.len() <= 24 && name.split('-').all(is_word))
+}
+
 /// Hides the arguments that clap quotes in its error, because an unexpected argument may be a password.
 pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap::Error {
     let flags = flags(command);
@@ -101,6 +107,7 @@ pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap:
             error.remove(ContextKind::SuggestedArg);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         } else if argument.chars().count() > 2
+            && !looks_like_flag(&argument)
             && (!is_flag || redact::name(name, flags.iter().map(String::as_str)) != format!("{name:?}"))
         {
             error.insert(ContextKind::InvalidArg, hidden(&argument));

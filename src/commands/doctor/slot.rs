@@ -18,9 +18,9 @@ const IDLE_SECONDS: f64 = 600.0;
 const XMIN_AGE: i64 = 50_000_000;
 
 /// Returns the checks of the slot. `open` contains the open transactions, oldest first.
-pub fn checks(seen: &ResumeFacts<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<CheckResult> {
-    let mut checks = vec![history(seen)];
-    let Some(slot) = seen.slot.filter(|slot| slot.lost().is_none()) else { return checks };
+pub fn checks(resume_facts: &ResumeFacts<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<CheckResult> {
+    let mut checks = vec![history(resume_facts)];
+    let Some(slot) = resume_facts.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));
     checks.push(wal(server, slot));
     checks.extend(held_by_others(open, slot));
@@ -29,27 +29,27 @@ pub fn checks(seen: &ResumeFacts<'_>, server: &ServerFacts, open: &[OpenTransact
 }
 
 /// Checks whether a relay could stream now, with the same logic as `run`.
-fn history(seen: &ResumeFacts<'_>) -> CheckResult {
+fn history(resume_facts: &ResumeFacts<'_>) -> CheckResult {
     let name = "slot.position";
-    let slot_name = seen.slot_name;
-    let record = seen.record.map(|record| {
-        let state = match record.state {
+    let slot_name = resume_facts.slot_name;
+    let checkpoint = resume_facts.checkpoint.map(|checkpoint| {
+        let state = match checkpoint.state {
             LastHolderState::Streaming => "a relay is streaming, or did not stop gracefully",
-            LastHolderState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
+            LastHolderState::SignedOff if checkpoint.is_unused() => "no relay has streamed from it yet",
             LastHolderState::SignedOff => "the last relay stopped gracefully",
             LastHolderState::Recovering => "a recovery is in progress",
         };
-        format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
+        format!("; recorded {} {} ago, {state}", checkpoint.confirmed_lsn, human_estimate(checkpoint.age_seconds))
     });
-    let record = record.unwrap_or_default();
+    let checkpoint = checkpoint.unwrap_or_default();
     let fail = |why, diagnosis| CheckResult::of(CheckSeverity::Fail, name, why, diagnosis);
-    match judge(seen) {
+    match judge(resume_facts) {
         ResumeVerdict::Resume { start_lsn } => {
-            CheckResult::ok(name, format!("slot {slot_name} continues from {start_lsn}{record}"))
+            CheckResult::ok(name, format!("slot {slot_name} continues from {start_lsn}{checkpoint}"))
         }
         ResumeVerdict::NewEpoch { why, .. } => CheckResult::warn(
             name,
-            format!("slot {slot_name}{record}; {why}"),
+            format!("slot {slot_name}{checkpoint}; {why}"),
             "the next run starts a new epoch, and may publish some rows again",
             "no action is needed if the failover or restore was intended",
         ),

@@ -67,7 +67,7 @@ pub(super) fn settings(primary: &ServerFacts, who: &str, physical_slot: Option<&
         "this standby does not synchronize the slot",
         match settings {
             Some(settings) => format!("{create}configure the standby{also} with:\n{settings}"),
-            None => "see docs/install.md#managed-postgres".to_owned(),
+            None => "see docs/providers.md".to_owned(),
         },
     )
 }

@@ -7,13 +7,14 @@ use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Field;
+use crate::names::TablePattern;
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::units::counted;
 
 pub fn name(setting: &str) -> Result<TableName, CheckResult> {
     let invalid = |saw| CheckResult::fail("table.name", saw, "the table name is invalid", "correct postgres.table");
-    TableName::parse(setting).map_err(|error| invalid(error.text()))
+    TablePattern::parse(setting).map(|name| name.literal()).map_err(|error| invalid(error.text()))
 }
 
 pub fn checks(

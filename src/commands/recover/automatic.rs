@@ -135,8 +135,8 @@ async fn find_cause(
     database: &Inspection,
 ) -> CommandResult<Option<(RecoveryCause, RecoveryNote)>> {
     let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
-    let seen = database.slot_history(config, None);
-    Ok(auto_recovery::cause(&seen, config.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
+    let resume_facts = database.slot_history(config, None);
+    Ok(auto_recovery::cause(&resume_facts, config.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.

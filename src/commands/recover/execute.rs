@@ -26,7 +26,7 @@ use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
 use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
-use crate::store::{definition, interval};
+use crate::store::{definition, interval, table_list};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
 use crate::units::Lsn;
@@ -45,6 +45,7 @@ impl Recovery<'_> {
         self.wait_for_relay().await;
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
         shards::follow_earlier_slots(&self.control, self.config).await?;
+        self.publish_replacement().await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
         let Some(plan) = &self.plan(console).await? else { return Ok(None) };
@@ -82,11 +83,16 @@ impl Recovery<'_> {
         reader.end().await.map_err(replication_failed)?;
         let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
         *is_recovering = false;
+        if plan.at_risk == RowsAtRisk::All && self.args.first_rows.is_none() {
+            table_list::decide(&self.control, self.config).await?;
+        }
         if plan.at_risk == RowsAtRisk::All
+            && table_list::undecided(&self.control, self.config).await?.is_empty()
             && let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await
         {
             tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
+        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, None).await?;
         self.print_result(plan, &publisher.tally, new_epoch, console)?;
         Ok(Some(publisher.tally.rows))
     }
@@ -134,7 +140,11 @@ impl Recovery<'_> {
     async fn begin_intervals(&self, plan: &RecoveryPlan) {
         for rows in plan.tables() {
             if let Err(error) = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await {
-                tracing::warn!("cleanup of {} will rely only on receipts: {}", rows.table.sql(), error.text());
+                tracing::warn!(
+                    "walpost will record each published row of {} for cleanup: {}",
+                    rows.table.sql(),
+                    error.text()
+                );
             }
         }
     }
@@ -147,7 +157,7 @@ impl Recovery<'_> {
         // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
         // with another recovery.
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
-        tracing::info!("{}: publishing from the table {}", plan.reason, plan.first.table.sql());
+        tracing::info!("{}: publishing from the table {}", plan.reason, self.config.entry().1);
         let begun =
             log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
@@ -243,7 +253,7 @@ impl Recovery<'_> {
     /// Writes the new slot's checkpoint.
     async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> CommandResult<NewEpochValues> {
         let database = &plan.database;
-        let table = &plan.first.table;
+        let table = &database.recorded;
         let publication = &self.config.postgres.publication;
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
@@ -255,7 +265,7 @@ impl Recovery<'_> {
         }
         self.check_slot(consistent_point).await?;
         let new = RecoveredCheckpoint {
-            record: &plan.checkpoint,
+            checkpoint: &plan.checkpoint,
             command: self.command(),
             consistent_point,
             identity: &database.identity,

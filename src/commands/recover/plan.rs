@@ -7,14 +7,16 @@ use tokio::time::{Instant, sleep};
 use super::rows::TableRowSelection;
 use super::{RELEASE_TIMEOUT, Recovery};
 use crate::catalog::fingerprint::PublicationChange;
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::{Inspection, fingerprint};
+use crate::catalog::history::{RECOVER_ALL, ResumeVerdict};
+use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
 use crate::commands::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
 use crate::message::outbox::MARK;
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
-use crate::store::{backlog, shard_layout};
+use crate::store::table_list::{self, Moment, Watches};
+use crate::store::{backlog, definition, shard_layout};
+use crate::table::joining;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
@@ -25,14 +27,12 @@ pub(super) struct RecoveryPlan {
     pub database: Inspection,
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
-    /// The rows of `postgres.table`.
-    pub first: TableRowSelection,
-    others: Vec<TableRowSelection>,
+    tables: Vec<TableRowSelection>,
 }
 
 impl RecoveryPlan {
     pub fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
-        std::iter::once(&self.first).chain(&self.others)
+        self.tables.iter()
     }
 
     /// Returns the sum of [`TableRowSelection::given_up`] for all tables.
@@ -97,7 +97,9 @@ impl Recovery<'_> {
         let database = inspect(&self.control, config).await?;
         require_primary(&database)?;
         let mut database = database.permitted()?;
-        database.usable_table()?;
+        if !config.shares_slot() {
+            database.usable_table()?;
+        }
         refuse_if(database.other_outbox(&self.control, &config.postgres.publication).await?)?;
         // A recovery is impossible without the schema `walpost`, and `walpost setup` reports what is missing.
         if database.schema_version.is_some() {
@@ -177,6 +179,9 @@ impl Recovery<'_> {
                 )))
             }
             // The slot's state does not matter, because the slot is recreated and the marks identify the missing rows.
+            _ if is_unused && self.args.first_rows.is_some() => {
+                Ok(RepublishDecision::Publish("the first rows were written before the slot existed".to_owned()))
+            }
             _ if is_unused => Ok(RepublishDecision::Publish(
                 "the polling relay has left rows that are not marked as published".to_owned(),
             )),
@@ -192,9 +197,22 @@ impl Recovery<'_> {
         }
     }
 
-    async fn select_rows(&self, database: Inspection, reason: String, keeps_slot: bool) -> CommandResult<RecoveryPlan> {
-        super::rows::working_publication(self.config, &database)?;
-        refuse_if(database.row_filter_mismatch(&self.control, self.config).await?)?;
+    async fn select_rows(
+        &self,
+        mut database: Inspection,
+        reason: String,
+        keeps_slot: bool,
+    ) -> CommandResult<RecoveryPlan> {
+        // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
+        let config = &if self.config.shares_slot() {
+            definition::apply(&self.control, self.config).await?
+        } else {
+            self.config.clone()
+        };
+        let is_replaced = self.assume_published(&mut database).await?.is_some();
+        if !config.shares_slot() {
+            super::rows::require_publication(config, &database)?;
+        }
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
         if changes.contains(&PublicationChange::Children)
@@ -214,27 +232,77 @@ impl Recovery<'_> {
         let at_risk = if self.args.all_rows {
             RowsAtRisk::All
         } else {
-            let table = database.usable_table()?;
             let next = recovery::next_transaction(&self.control).await?;
-            recovery::at_risk(&checkpoint, &database.identity, table.oid, next, self.args.after_pg_upgrade)
+            recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, self.args.after_pg_upgrade)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
-        let first = self.table_rows(self.config, &database, at_risk, is_late).await?;
-        let mut others = Vec::new();
-        for config in self.config.tables().iter().skip(1) {
-            let other = self.inspect(config).await?;
-            let table = other.usable_table()?;
-            if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
-                return refuse(
-                    format!("the checkpoint does not include {}, so its rows at risk are unknown", table.sql()),
-                    "run `walpost recover --all-rows` to publish every row of all tables; or remove the table's \
-                     section from the settings, recover, and add the section again",
-                );
+        let inspected = match database.table().filter(|_| !config.shares_slot()) {
+            Some(table) => {
+                if !is_replaced {
+                    refuse_if(database.row_filter_mismatch(&self.control, config).await?)?;
+                }
+                vec![InspectedTable {
+                    config: config.clone(),
+                    facts: table.clone(),
+                    publication: database.publication.clone(),
+                }]
             }
-            others.push(self.table_rows(config, &other, at_risk, is_late).await?);
-            refuse_if(other.row_filter_mismatch(&self.control, config).await?)?;
+            None => database.all_tables(&self.control, config).await?.or_else(|why| refuse(why.reason, why.remedy))?,
+        };
+        let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };
+        let mut tables = Vec::new();
+        for table in &inspected {
+            if let RowsAtRisk::Since(horizon) = at_risk
+                && !self.knows(table, &checkpoint, &database, horizon).await?
+            {
+                return Err(CommandError::new(
+                    exit::DECISION,
+                    format!(
+                        "{reason}. The checkpoint does not include {}, so its rows at risk are unknown",
+                        table.facts.sql()
+                    ),
+                    RECOVER_ALL,
+                ));
+            }
+            // The rows that a table has left when it joined can be told from the others without a mark.
+            let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
+            let has_mark = backlog::mark(&table.config, &table.facts).is_some();
+            if has_mark || is_undecided || !self.args.unmarked_only {
+                tables.push(self.table_rows(table, database.version, at_risk, is_late).await?);
+            } else if undecided.is_empty() {
+                let reason = format!(
+                    "{} has no column published_at, so it is unknown which rows another relay has published",
+                    table.facts.sql()
+                );
+                return Err(CommandError::new(
+                    exit::USAGE,
+                    reason,
+                    "set columns.published_at to the column that the other relay marks",
+                ));
+            }
         }
-        Ok(RecoveryPlan { reason, keeps_slot, database, checkpoint, at_risk, first, others })
+        Ok(RecoveryPlan { reason, keeps_slot, database, checkpoint, at_risk, tables })
+    }
+
+    /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
+    /// and the checkpoint while the slot remained.
+    async fn knows(
+        &self,
+        table: &InspectedTable,
+        checkpoint: &Checkpoint,
+        database: &Inspection,
+        horizon: u64,
+    ) -> CommandResult<bool> {
+        let InspectedTable { config, facts, .. } = table;
+        if checkpoint.fingerprint.newer_than_slot().is_none() {
+            return Ok(!config.shares_slot()
+                || checkpoint.fingerprint == database.fingerprint
+                || fingerprint::names(&checkpoint.fingerprint, facts.oid));
+        }
+        let watches = Watches::read(&self.control, config).await?;
+        let slot_start = Moment { transaction: horizon.cast_signed(), ..watches.now };
+        Ok(!watches.is_new(&self.control, facts, slot_start).await?
+            || !joining::has_history(&self.control, facts, &columns::mapping(config, facts)?).await?)
     }
 }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use super::plan::RecoveryPlan;
-use super::{FilteredRowsPolicy, Recovery};
+use super::{FilteredRowsPolicy, RecoverArgs, Recovery};
 use crate::commands::CommandResult;
-use crate::config::OnPoison;
+use crate::config::{Config, OnPoison};
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
 use crate::table::recovery::RowsAtRisk;
@@ -15,25 +15,25 @@ use crate::units::counted;
 /// The text output lists this many topics, and only counts the rest.
 const TOPICS_SHOWN: usize = 20;
 
-impl Recovery<'_> {
-    /// Prints the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
-    pub(super) fn print_json(
+impl RecoverArgs {
+    /// Returns the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
+    pub(super) fn report(
         &self,
+        config: &Config,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
-        out: &mut dyn Write,
-    ) -> CommandResult {
+    ) -> serde_json::Value {
         let (plan, tally) = rows.unzip();
-        let first = plan.map(|plan| &plan.first);
+        let first = plan.and_then(|plan| plan.tables().next());
         let has_mark = plan.is_some_and(|plan| plan.tables().any(|rows| rows.mapping.mark().is_some()));
         let tables = plan.into_iter().flat_map(RecoveryPlan::tables).map(
             |rows| serde_json::json!({"table": rows.table.sql(), "select": rows.select, "row_filter": rows.row_filter}),
         );
-        let report = serde_json::json!({
-            "slot": self.config.postgres.slot,
-            "dry_run": self.args.dry_run,
-            "healed": plan.is_some() && !self.args.dry_run,
+        serde_json::json!({
+            "slot": config.postgres.slot,
+            "dry_run": self.dry_run,
+            "healed": plan.is_some() && !self.dry_run,
             "reason": reason,
             "table": first.map(|rows| rows.table.sql()),
             "all_rows": plan.map(|plan| plan.at_risk == RowsAtRisk::All),
@@ -43,7 +43,7 @@ impl Recovery<'_> {
             "parked": tally.map(|tally| tally.parked),
             "waiting": tally.map(|tally| tally.waiting),
             "set_aside": tally.map(|tally| tally.set_aside),
-            "unsendable": tally.filter(|_| self.args.dry_run).map(|tally| tally.unsendable),
+            "unsendable": tally.filter(|_| self.dry_run).map(|tally| tally.unsendable),
             "early": tally.map(|tally| tally.early),
             "given_up": plan.map(RecoveryPlan::given_up),
             "marked": tally.filter(|_| has_mark).map(|tally| tally.marked),
@@ -55,8 +55,19 @@ impl Recovery<'_> {
             "tables": tables.collect::<Vec<_>>(),
             "epoch": new_epoch.map(|new| new.epoch),
             "streams_from": new_epoch.map(|new| new.confirmed_lsn.to_string()),
-        });
-        Ok(writeln!(out, "{report:#}")?)
+        })
+    }
+}
+
+impl Recovery<'_> {
+    pub(super) fn print_json(
+        &self,
+        reason: &str,
+        rows: Option<(&RecoveryPlan, &RowCounts)>,
+        new_epoch: Option<NewEpochValues>,
+        out: &mut dyn Write,
+    ) -> CommandResult {
+        Ok(writeln!(out, "{:#}", self.args.report(self.config, reason, rows, new_epoch))?)
     }
 
     pub(super) fn print_nothing_to_do(&self, reason: &str, out: &mut dyn Write) -> CommandResult {
@@ -103,11 +114,8 @@ impl Recovery<'_> {
         self.print_notes(plan, tally, out)?;
         let slot = &self.config.postgres.slot;
         let relay = &self.config.name;
-        if let Some(NewEpochValues { epoch, confirmed_lsn, .. }) = new_epoch {
-            writeln!(
-                out,
-                "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}, in epoch {epoch}"
-            )?;
+        if let Some(NewEpochValues { confirmed_lsn, .. }) = new_epoch {
+            writeln!(out, "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}")?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;
         }

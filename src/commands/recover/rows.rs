@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{FilteredRowsPolicy, Recovery, replication_failed};
 use crate::catalog::row_filter::RowFilter;
-use crate::catalog::{Inspection, PublicationFacts, TableFacts, columns, row_moves};
+use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
 use crate::commands::slot_admin::{refuse, refuse_if};
 use crate::commands::{CommandError, CommandResult, exit, outbox};
 use crate::config::Config;
@@ -53,26 +53,15 @@ impl TableRowSelection {
 impl Recovery<'_> {
     pub(super) async fn table_rows(
         &self,
-        config: &Config,
-        database: &Inspection,
+        InspectedTable { config, facts: table, publication }: &InspectedTable,
+        version: u32,
         at_risk: RowsAtRisk,
         is_late: bool,
     ) -> CommandResult<TableRowSelection> {
-        let table = database.usable_table()?;
-        let publication = working_publication(config, database)?;
+        let publication = &publication.clone().unwrap_or_default();
         let mapping = columns::mapping(config, table)?;
-        if self.args.unmarked_only && mapping.mark().is_none() {
-            let name = table.sql();
-            let reason =
-                format!("{name} has no column published_at, so it is unknown which rows another relay has published");
-            return Err(CommandError::new(
-                exit::USAGE,
-                reason,
-                "set columns.published_at to the column that the other relay marks",
-            ));
-        }
         let columns = recovery::columns(&self.control, table.oid).await?;
-        let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, database.version));
+        let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, version));
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
         let outbox = outbox::find(&self.control, config).await?;
         let is_at_risk = match at_risk {
@@ -81,6 +70,9 @@ impl Recovery<'_> {
         };
         let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
         conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
+        if let Some(rows) = self.args.first_rows.map(|rows| rows.conditions(config, table, &mapping)) {
+            conditions.extend([rows.is_unpublished, rows.is_wanted]);
+        }
         if is_late {
             // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
             conditions.extend(outbox.scope.condition.as_ref().map(|scope| format!("({scope}) IS NOT TRUE")));
@@ -113,7 +105,7 @@ impl Recovery<'_> {
             condition: Some(&*condition).filter(|condition| *condition != "true"),
             order_by: order_by.as_deref(),
             mark: mapping.mark().map(|mark| mark.value.as_str()),
-            unmarked_only: self.args.unmarked_only,
+            unmarked_only: self.args.unmarked_only || config.skip_marked_rows && !row_moves::new_rows_are_marked(table),
         }
         .sql();
         Ok(TableRowSelection {
@@ -186,15 +178,12 @@ pub(super) fn changing_columns<'a>(
     RowFilter::columns_in(filter, table).into_iter().filter(|column| !constant.contains(column)).collect()
 }
 
-/// Returns the publication, and fails unless it will include the rows that commit after the new slot is created.
-pub(super) fn working_publication<'a>(
-    config: &Config,
-    database: &'a Inspection,
-) -> CommandResult<&'a PublicationFacts> {
+/// Fails unless the publication will include the rows that commit after the new slot is created.
+pub(super) fn require_publication(config: &Config, database: &Inspection) -> CommandResult {
     columns::mapped_columns(config, database.usable_table()?)?;
     let publication = database.publication.as_ref();
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
-        return refuse_if(publication.unusable()).map(|()| publication);
+        return refuse_if(publication.unusable());
     }
     let name = &config.postgres.publication;
     let table = database.usable_table()?.sql();

@@ -23,7 +23,7 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 pub struct SlotLock {
     /// The keepalive task, which ends when a connection is lost.
     task: JoinHandle<()>,
-    recorders: Vec<CheckpointWriter>,
+    writers: Vec<CheckpointWriter>,
 }
 
 impl Drop for SlotLock {
@@ -60,23 +60,23 @@ impl SlotLock {
             return Err(CommandError::new(exit::DECISION, reason, remedy));
         }
         let mut streams = Vec::new();
-        let mut recorders = Vec::new();
+        let mut writers = Vec::new();
         let mut signed_off = true;
         let holder = HoldingCommand::Replay.holder();
         for (config, stream) in held {
             let slot = &config.postgres.slot;
             let publication = &config.postgres.publication;
             streams.push(stream);
-            let Some(record) = checkpoint::read(session, slot).await? else { continue };
-            signed_off &= record.state == LastHolderState::SignedOff;
+            let Some(checkpoint) = checkpoint::read(session, slot).await? else { continue };
+            signed_off &= checkpoint.state == LastHolderState::SignedOff;
             let version = session.server_version();
             let table = (table.schema.as_str(), table.name.as_str());
-            let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, holder.as_str());
+            let writer = CheckpointWriter::new(version, publication, table, slot, checkpoint.epoch, holder.as_str());
             // If this process dies, the next relay then waits for the requests that it left in flight.
-            if !recorder.sign_on(session, None).await? {
+            if !writer.sign_on(session, None).await? {
                 return Err(in_use(slot));
             }
-            recorders.push(recorder);
+            writers.push(writer);
         }
         if !signed_off {
             tracing::info!(
@@ -86,13 +86,13 @@ impl SlotLock {
             );
             sleep(TAKEOVER_DELAY).await;
         }
-        Ok(SlotLock { task: tokio::spawn(async move { keep_alive(&mut streams).await }), recorders })
+        Ok(SlotLock { task: tokio::spawn(async move { keep_alive(&mut streams).await }), writers })
     }
 
     /// Records that nothing is in flight, so that the next relay can start immediately.
     pub async fn sign_off(&self, session: &SqlSession) {
-        for record in &self.recorders {
-            if let Err(error) = record.sign_off(session).await {
+        for writer in &self.writers {
+            if let Err(error) = writer.sign_off(session).await {
                 tracing::warn!(
                     "the next relay will wait {} s before it publishes: {}",
                     TAKEOVER_DELAY.as_secs(),

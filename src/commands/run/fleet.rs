@@ -29,8 +29,12 @@ pub(super) async fn run(
         status.show(vec![telemetry.clone()]);
         // Only the first relay runs the setup.
         let prepare = options.prepare.take();
-        let options =
-            RunOptions { until_caught_up, prepare, recovery: Some(automatic::hook()), ..RunOptions::default() };
+        let options = RunOptions {
+            until_caught_up,
+            prepare,
+            recovery: (!config.is_development).then(automatic::hook),
+            ..RunOptions::default()
+        };
         let layout = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             RunOutcome::Stopped => return Ok(false),
             RunOutcome::CaughtUp => return Ok(true),

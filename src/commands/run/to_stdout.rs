@@ -8,16 +8,16 @@ use std::io::Write;
 
 use serde_json::{Map, json};
 
+use super::RunArgs;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader::{self, ConsumedRecord};
 use crate::pgoutput::JsonColumnValue;
-use crate::relay::RunOptions;
 use crate::status::Events;
 
 /// Relays the pending rows to the mock broker, and prints their records.
-pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write + Send)) -> CommandResult {
+pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send)) -> CommandResult {
     if let Some(brokers) = &config.kafka.brokers {
         return Err(CommandError::new(
             exit::USAGE,
@@ -35,7 +35,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     let token = config.headers.token.clone();
     let brokers = broker.brokers();
     // The slot may have advanced even if the run fails, so the records are printed in any case.
-    let outcome = super::run(config, options, Events::default()).await;
+    let outcome = super::run(config.clone(), args.options(config), Events::default()).await;
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")

@@ -35,7 +35,12 @@ impl Setup<'_> {
         }
         refuse_if(definition::store(client, config, &table, DefinitionWriter::Setup).await?)?;
         if let Err(error) = interval::begin(client, config, &table, &mapping).await {
-            writeln!(out, "note: cleanup of {} will rely only on receipts: {}", table.sql(), error.text())?;
+            writeln!(
+                out,
+                "note: walpost will record each published row of {} for cleanup: {}",
+                table.sql(),
+                error.text()
+            )?;
         }
         Ok(())
     }

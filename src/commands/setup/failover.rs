@@ -48,7 +48,7 @@ impl Setup<'_> {
         match provider.standby_settings("standby_1") {
             None => writeln!(
                 out,
-                "failover is managed by {name}; docs/install.md#managed-postgres describes what happens to slots"
+                "failover is managed by {name}; docs/providers.md describes what happens to slots"
             )?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
                 let phantoms = standby::phantoms(&server, config.postgres.wait_until_visible);

@@ -4,12 +4,12 @@
 use super::Setup;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::publication_age::ObjectNewerThanSlot;
-use crate::catalog::{self, Inspection, fingerprint};
+use crate::catalog::{self, InspectedTable, Inspection, fingerprint};
 use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
-use crate::store::take_over;
+use crate::store::{table_list, take_over};
 use crate::table::recovery;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.
@@ -48,7 +48,10 @@ impl Setup<'_> {
             | ResumeVerdict::FirstUse { .. }
             | ResumeVerdict::Resume { .. }
             | ResumeVerdict::NewEpoch { .. } => {
-                if self.args.accept_gap {
+                if self.args.accept_gap
+                    && config.existing_tables().len() == config.tables().len()
+                    && table_list::undecided(client, config).await?.is_empty()
+                {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
                 }
                 return Ok(GapDecision::None);
@@ -77,7 +80,7 @@ impl Setup<'_> {
         self.print_rows_at_risk(config, database).await?;
         writeln!(
             self.out,
-            "  after_publish and `walpost prune` skip the rows that are in the table now, unless they have a receipt"
+            "  after_publish and `walpost prune` skip the rows that are in the table now, unless they are known to be in Kafka"
         )?;
         if recovery::is_under_way(database.checkpoint.as_ref()) {
             recovery::give_up(client, slot).await?;
@@ -106,16 +109,14 @@ impl Setup<'_> {
         let name = table.sql();
         let is_comparable = checkpoint.system_identifier == database.identity.system_identifier
             && checkpoint.database_oid == database.identity.database_oid
-            && checkpoint.table_oid == table.oid;
+            && checkpoint.table_oid == database.recorded.oid;
         let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
             let cause = if is_comparable { "has no horizon" } else { "belongs to another table or database" };
             return Ok(writeln!(out, "  these rows cannot be identified in {name}, because the checkpoint {cause}")?);
         };
-        let mut tables = vec![table.clone()];
-        for additional in &config.additional_tables {
-            tables.extend(self.find_table(&config.for_table(additional)).await?);
-        }
-        for table in &tables {
+        for InspectedTable { facts: table, .. } in
+            &catalog::inspect_tables(self.client, database.version, config.tables()).await?
+        {
             let name = table.sql();
             let condition = match &database.publication {
                 Some(publication) => recovery::at_risk_condition(table, publication, horizon),

@@ -22,7 +22,7 @@ pub enum OptionalObject {
 }
 
 impl OptionalObject {
-    fn step(
+    pub(super) fn step(
         self,
         config: &Config,
         table: &str,
@@ -75,6 +75,15 @@ impl Setup<'_> {
         let objects = &self.args.install;
         if objects.is_empty() {
             return Ok(());
+        }
+        if config.shares_slot()
+            && config.list.is_pattern(0)
+            && objects.iter().any(|object| *object != OptionalObject::Emit)
+        {
+            return refuse(
+                "--install applies to one table, but postgres.table is a pattern",
+                "add the statements of sql/120_record.sql or sql/121_payload_limit.sql to your migration",
+            );
         }
         // With --print, the table may exist only in the script.
         let table = self.find_table(config).await?;

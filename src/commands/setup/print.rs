@@ -8,24 +8,26 @@ use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupPlan};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::inspect;
-use crate::config::Config;
-use crate::names::TableName;
+use crate::config::{Config, TableState};
+use crate::names::TablePattern;
 
 impl Setup<'_> {
-    /// Prints the first table's `plan`, with the steps of the other tables before the slot.
+    /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
     pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> CommandResult {
-        for config in config.tables().iter().skip(1) {
+        for table in config.list.tables().iter().filter(|table| table.state != TableState::Gone) {
+            let config = &config.for_table(table);
+            if let TableState::Waiting(_) = table.state {
+                plan.notes.push(format!("{} must join with its rows, so run `walpost setup` as its owner", table.name));
+                continue;
+            }
             let mut database = inspect(self.client, config).await?;
             if !self.args.create_table {
                 database.usable_table()?;
             }
-            // The first table's steps create the publication.
+            // The shared steps create the publication.
             database.publication.get_or_insert_with(|| PublicationFacts::empty(&config.postgres.publication));
-            let steps = self.args.plan(config, &database, None)?.steps.into_iter();
-            plan.steps
-                .extend(steps.filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)));
+            add_steps(&mut plan, self.args.plan(config, &database, None)?);
         }
-        plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
         write_plan(&plan, self.out)
     }
@@ -34,11 +36,24 @@ impl Setup<'_> {
 impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
     pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> CommandResult {
-        let table = TableName::parse(&config.postgres.table)?;
+        let table = TablePattern::parse(&config.postgres.table)?.literal();
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
-        write_plan(&setup_plan::plan(&self.wanted(config, &table), &empty), out)
+        let mut plan = setup_plan::plan(&self.wanted(config, &table), &empty);
+        let publication = PublicationFacts::empty(&config.postgres.publication);
+        for table in config.list.tables().iter().filter(|table| !config.list.is_pattern(table.entry)) {
+            let present = CurrentState { publication: Some(&publication), ..empty.clone() };
+            add_steps(&mut plan, setup_plan::plan(&self.wanted(&config.for_table(table), &table.name), &present));
+        }
+        write_plan(&plan, out)
     }
+}
+
+fn add_steps(plan: &mut SetupPlan, of_table: SetupPlan) {
+    plan.steps.extend(
+        of_table.steps.into_iter().filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)),
+    );
+    plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
 }
 
 fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {

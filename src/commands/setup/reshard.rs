@@ -192,8 +192,8 @@ impl Setup<'_> {
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
-        if !config.additional_tables.is_empty() {
-            let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table \
+        if config.shares_slot() {
+            let reason = "the slot serves several tables ([tables] or a pattern), but only a slot with one table \
                 can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");
         }
@@ -326,7 +326,7 @@ fn is_leftover(shard: &ShardSlot) -> bool {
 }
 
 /// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
-fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> CommandResult<Option<String>> {
+pub fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> CommandResult<Option<String>> {
     let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
     if shard.count == 1 {
         return Ok(configured.cloned());

@@ -24,7 +24,7 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         let name = &config.postgres.slot;
-        let table = &config.postgres.table;
+        let table = if config.shares_slot() { "the tables" } else { &config.postgres.table };
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();

@@ -1,20 +1,25 @@
 //! Sets up the outbox tables of one relay, which share one publication and one slot.
 
+use super::gap::decision_required;
 use super::{Setup, following};
+use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::SetupObjectKind;
-use crate::catalog::{self, Inspection, TableFacts, columns};
+use crate::catalog::setup_plan::{CurrentState, SetupObjectKind};
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::commands::slot_admin::{inspect, refuse, refuse_if};
 use crate::commands::{CommandError, CommandResult, exit};
-use crate::config::Config;
-use crate::names::TableName;
+use crate::config::{Config, TableOrigin, TableState};
+use crate::diagnosis::Diagnosis;
+use crate::names::TablePattern;
 use crate::store::backlog::SlotCreationSnapshot;
+use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::FingerprintUpdate;
+use crate::store::table_list::{self, Watches};
 use crate::store::{checkpoint, interval};
+use crate::table::joining::{self, ExistingRows, Joined};
 use crate::units::counted;
 
-/// A table cannot be added while a relay streams, because the relay would mistake its rows for those of the first
-/// table.
+/// A table cannot be added while a relay streams, because that relay's settings do not include it.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its \
@@ -27,7 +32,7 @@ pub struct RelayLacksTableError {
 
 impl Setup<'_> {
     pub(super) async fn find_table(&mut self, config: &Config) -> CommandResult<Option<TableFacts>> {
-        let lookup = catalog::table(self.client, &TableName::parse(&config.postgres.table)?).await?;
+        let lookup = catalog::table(self.client, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
         Ok(lookup.found().cloned())
     }
 
@@ -47,11 +52,15 @@ impl Setup<'_> {
     }
 
     /// Checks that the existing tables can be published and can share a slot, before anything is created.
-    pub(super) async fn check_tables(&mut self, config: &Config, server: &ServerFacts) -> CommandResult {
-        let shares_slot = !config.additional_tables.is_empty();
-        for config in &config.tables() {
-            let Some(table) = self.find_table(config).await? else { continue };
-            let not_sent = columns::not_sent(&table, &columns::mapped_columns(config, &table)?, server.version);
+    pub(super) async fn check_tables(
+        &mut self,
+        config: &Config,
+        server: &ServerFacts,
+        database: &Inspection,
+    ) -> CommandResult {
+        for InspectedTable { config, facts: table, .. } in &self.inspect_tables(config, database).await? {
+            catalog::usable(&table.table_name(), &TableLookup::Found(Box::new(table.clone())))?;
+            let not_sent = columns::not_sent(table, &columns::mapped_columns(config, table)?, server.version);
             if !not_sent.is_empty() {
                 let version = &server.version_text;
                 let names = not_sent.join(", ");
@@ -61,56 +70,188 @@ impl Setup<'_> {
                 );
                 return refuse(reason, columns::PLAIN_COLUMN);
             }
-            refuse_if(columns::without_own_ids(config, &table).filter(|_| shares_slot))?;
+            refuse_if(columns::without_own_ids(config, table).filter(|_| config.shares_slot()))?;
         }
         Ok(())
     }
 
-    /// Adds the tables in `[tables]` to the publication. This loses no rows, so the checkpoint is updated for the
-    /// change.
-    pub(super) async fn add_tables(&mut self, config: &Config, of_first: &Inspection) -> CommandResult {
-        let first = of_first.usable_table()?;
-        for config in config.tables().iter().skip(1) {
-            let postgres = &config.postgres;
-            let mut database = inspect(self.client, config).await?;
-            let table = self.ensure_table(config, &mut database).await?;
-            let is_new = database.publication.as_ref().is_none_or(|publication| !publication.covers());
-            let steps = self.args.plan(config, &database, None)?.steps;
-            for step in
-                steps.iter().filter(|step| matches!(step.kind, SetupObjectKind::Publication | SetupObjectKind::Grants))
+    /// Returns the settings with their tables. A named table must exist or be created, unless a relay will wait for it.
+    pub(super) async fn find_tables(&mut self, given: &Config) -> CommandResult<Config> {
+        let config = definition::apply(self.client, given).await?;
+        let missing = Vec::from_iter(config.list.tables().iter().filter(|it| it.state == TableState::Missing));
+        if missing.is_empty() || self.args.print || self.args.at_start && missing.len() < config.list.entries().len() {
+            return Ok(config);
+        }
+        for table in missing.into_iter().map(|table| config.for_table(table)) {
+            let mut database = inspect(self.client, &table).await?;
+            self.ensure_table(&table, &mut database).await?;
+        }
+        Ok(definition::apply(self.client, given).await?)
+    }
+
+    /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.
+    fn wanted_tables(&self, config: &Config, is_set_up: bool) -> Vec<Config> {
+        config.tables_where(|it| {
+            it.state == TableState::Served && !(self.args.at_start && is_set_up && config.list.is_pattern(it.entry))
+        })
+    }
+
+    async fn inspect_tables(&mut self, config: &Config, database: &Inspection) -> CommandResult<Vec<InspectedTable>> {
+        let tables = self.wanted_tables(config, database.checkpoint.is_some());
+        Ok(catalog::inspect_tables(self.client, database.version, tables).await?)
+    }
+
+    /// Adds the tables of a shared slot to the publication. This loses no rows, so a checkpoint that `is_gapless` is updated
+    /// for the change.
+    pub(super) async fn add_tables(
+        &mut self,
+        config: &Config,
+        database: &Inspection,
+        is_gapless: bool,
+    ) -> CommandResult {
+        if !config.shares_slot() {
+            return Ok(());
+        }
+        let (client, postgres, version) = (self.client, &config.postgres, database.version);
+        let tables = self.inspect_tables(config, database).await?;
+        let mut notes = Vec::new();
+        for InspectedTable { config, facts, publication } in &tables {
+            let is_new = publication.as_ref().is_none_or(|publication| !publication.covers());
+            let present = CurrentState { table: Some(facts), publication: publication.as_ref(), ..database.present() };
+            let plan = self.args.plan_for(config, &facts.table_name(), &present, None)?;
+            if !config.is_pattern_match() || notes.is_empty() {
+                notes.extend(plan.notes);
+            }
+            for step in plan
+                .steps
+                .iter()
+                .filter(|step| matches!(step.kind, SetupObjectKind::Publication | SetupObjectKind::Grants))
             {
                 if step.kind == SetupObjectKind::Grants || step.done {
+                    if config.is_pattern_match() && step.done {
+                        continue;
+                    }
                     self.run_step(step, None).await?;
                     continue;
                 }
-                if let Some(holder) = database.slot_holder() {
-                    let cause = RelayLacksTableError { table: postgres.table.clone(), holder };
-                    return Err(CommandError::caused_by(exit::TEMPORARY, cause));
+                if let Some(holder) = database.slot_holder().filter(|_| is_new) {
+                    return Err(relay_lacks(config, holder));
                 }
-                // The previous step may have changed the checkpoint.
-                let current = checkpoint::read(self.client, &postgres.slot).await.ok().flatten();
-                let follow = current.as_ref().map(|it| following(it, &postgres.publication, first, database.version));
-                if is_new {
+                let follows = is_gapless
+                    && database.checkpoint.is_some()
+                    && table_list::follow(client, version, config, &database.recorded, None).await?;
+                let current = if follows { checkpoint::read(client, &postgres.slot).await? } else { None };
+                let follow =
+                    current.as_ref().map(|it| following(it, &postgres.publication, &database.recorded, version));
+                if is_new && database.slot.is_some() {
                     // If the table was published earlier, its interval says nothing about the rows since then.
-                    interval::end(self.client, &postgres.slot, Some(table.oid)).await?;
+                    interval::end(client, &postgres.slot, Some(facts.oid)).await?;
                 }
-                self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: true, ..follow })).await?;
-                if is_new {
-                    self.finish_table(config).await?;
-                }
+                self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: is_new, ..follow })).await?;
                 // For a new slot, the caller does this with the slot's own snapshot.
-                if is_new && of_first.slot.is_some() {
-                    self.save_backlog(config, &SlotCreationSnapshot::now(self.client).await?).await?;
+                if is_new && follows {
+                    self.finish_table(config).await?;
+                    self.save_backlog(config, &SlotCreationSnapshot::now(client).await?).await?;
                 }
             }
         }
-        if !config.additional_tables.is_empty() {
+        let mut printed = self.args.plan(config, database, None)?.notes;
+        for note in notes {
+            if !printed.contains(&note) {
+                writeln!(self.out, "note: {note}")?;
+                printed.push(note);
+            }
+        }
+        let served = config.list.tables().iter().filter(|table| table.state == TableState::Served).count();
+        Ok(writeln!(self.out, "publication {}: it has {}", postgres.publication, counted(served as u64, "table"))?)
+    }
+
+    /// Stores the definitions and the settings, and lets the waiting tables join. `watches` must be older than the list.
+    pub(super) async fn finish_tables(&mut self, config: &Config, watches: &Watches) -> CommandResult {
+        let client = self.client;
+        for config in &self.wanted_tables(config, watches.last_run.is_some()) {
+            self.finish_table(config).await?;
+        }
+        definition::store_settings(client, config, DefinitionWriter::Setup).await?;
+        let joined = if config.shares_slot() { self.join_tables(config, watches).await } else { Ok(()) };
+        if self.args.accept_gap {
+            for table in table_list::decide(client, config).await? {
+                writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;
+            }
+        }
+        joined
+    }
+
+    async fn join_tables(&mut self, config: &Config, watches: &Watches) -> CommandResult {
+        let client = self.client;
+        let database = inspect(client, config).await?;
+        let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
+        if let Some(holder) = database.slot_holder().filter(|_| !watches.expect(config)) {
+            return waiting.first().map_or(Ok(()), |table| Err(relay_lacks(table, holder)));
+        }
+        if database.checkpoint.is_none() {
+            return Ok(());
+        }
+        table_list::follow(client, database.version, config, &database.recorded, None).await?;
+        watches.store(client, config, false).await?;
+        // One table's failure does not keep the others waiting.
+        let mut result = Ok(());
+        for table in waiting.iter().filter(|_| !self.args.at_start) {
+            let joined = self.join_table(table, &database).await;
+            result = result
+                .and(joined.map_err(|error| {
+                    error.context(format!("{} has not joined the publication", table.postgres.table))
+                }));
+        }
+        result
+    }
+
+    async fn join_table(&mut self, config: &Config, database: &Inspection) -> CommandResult {
+        let (Some(table), Some(TableState::Waiting(origin))) =
+            (self.find_table(config).await?, config.list.selected.as_ref().map(|it| it.state))
+        else {
+            return Ok(());
+        };
+        let origin = if self.args.takes_over.is_some() { TableOrigin::Older } else { origin };
+        let rows = match ExistingRows::of(origin, config) {
+            Some(rows) => rows,
+            None if self.args.accept_gap => ExistingRows::None,
+            None => {
+                let conditions = ExistingRows::All.conditions(config, &table, &columns::mapping(config, &table)?);
+                if conditions.has_rows(self.client, &table).await?.0 {
+                    return Err(decision_required(Diagnosis::new(
+                        "it was recreated, and may hold a restored history",
+                        RECOVER_ALL,
+                    )));
+                }
+                ExistingRows::All
+            }
+        };
+        let present = CurrentState { table: Some(&table), ..database.present() };
+        for step in self
+            .args
+            .plan_for(config, &table.table_name(), &present, None)?
+            .steps
+            .iter()
+            .filter(|step| step.kind == SetupObjectKind::Grants)
+        {
+            self.run_step(step, None).await?;
+        }
+        if let Some(Joined { rows, left }) = joining::join(self.client, config, rows).await? {
             writeln!(
                 self.out,
-                "{}: added to the same slot",
-                counted(config.additional_tables.len() as u64, "additional table")
+                "table {}: joined the publication with {}",
+                table_list::some_of(&[table.sql()]),
+                counted(rows, "existing row")
             )?;
+            left.iter()
+                .filter(|_| !self.args.accept_gap)
+                .try_for_each(|warning| writeln!(self.out, "warning: {warning}"))?;
         }
-        Ok(())
+        self.finish_table(config).await
     }
+}
+
+fn relay_lacks(config: &Config, holder: String) -> CommandError {
+    CommandError::caused_by(exit::TEMPORARY, RelayLacksTableError { table: config.postgres.table.clone(), holder })
 }

@@ -76,11 +76,11 @@ impl Previewer {
     /// relay.
     pub fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
         let config = &self.config;
-        let renamed = self.mappings.renamed(row, config);
+        let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
-        let is_of_main_table =
-            relation.oid != MESSAGES_OID && config.additional_table(&relation.schema, &relation.name).is_none();
+        let is_of_main_table = relation.oid != MESSAGES_OID
+            && config.of_table(&relation.schema, &relation.name).postgres.table == config.postgres.table;
         let preview =
             |outcome, message_id| RowPreview { place, outcome, message_id, is_of_main_table, partition: None };
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };

@@ -192,7 +192,7 @@ impl PhantomSearch {
             }
         }
         // A timestamp that comes from the row does not show when a record was written.
-        let has_row_times = query.config.tables().iter().any(|table| table.connect.timestamp.is_some());
+        let has_row_times = query.config.sample_tables().iter().any(|table| table.connect.timestamp.is_some());
         let since = Offset::Offset(query.period_ms.start.saturating_sub(CLOCK_ERROR_MS).max(0));
         let since = if has_row_times { Offset::Beginning } else { since };
         let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);

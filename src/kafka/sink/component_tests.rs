@@ -101,52 +101,6 @@ fn pending_records_count_one_report_each_and_only_from_their_producer() {
     assert!(pending.is_idle() && pending.iter().count() == 0);
 }
 
-/// Sends three late records. Without replicas, they wait for a larger batch, although a delivery has woken their topic.
-fn sink_with_backlog(replication: usize) -> (KafkaSink, Instant) {
-    let config = Config { read_back: false, ..Config::default() };
-    let mailbox = Arc::<Mailbox>::default();
-    let now = Instant::now();
-    let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
-    sink.producers.require_cluster(CLUSTER);
-    let topic = sink.topics.id(&"t".into());
-    let info = TopicInfo { replication, max_message_bytes: Some(300_000), ..info(100) };
-    sink.topics.on_response(topic, Ok(info), true, now);
-    sink.batching.topics_min = 1;
-    sink.send(Ticket(0), record(0), None, now).unwrap();
-    sink.on_lag(10 * SECOND);
-    (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), None, now).unwrap());
-    mailbox.acknowledged(1, 0, 0, None, || record(0));
-    sink.run_iteration(now, &mut Vec::new());
-    (sink, now)
-}
-
-#[test]
-fn the_backlog_of_a_replicated_topic_is_not_held_for_larger_batches() {
-    let (sink, _) = sink_with_backlog(3);
-    assert_eq!(sink.pending.in_flight_count(), 3);
-}
-
-#[test]
-fn a_backlog_is_released_by_time_and_by_whatever_waits_for_it() {
-    let events: [fn(&mut KafkaSink, &mut Instant); 6] = [
-        |_, now| *now = Instant::now() + SECOND,
-        |sink, _| sink.on_lag(Duration::ZERO),
-        |sink, _| sink.on_window_full(),
-        |sink, _| sink.flush_topic(&"t".into()),
-        |sink, _| sink.freeze(Ticket(4)),
-        |sink, now| {
-            sink.send(Ticket(4), Record { value: Some(vec![0; 300_000].into()), ..record(1) }, None, *now).unwrap()
-        },
-    ];
-    for (number, event) in events.into_iter().enumerate() {
-        let (mut sink, mut now) = sink_with_backlog(1);
-        assert!(sink.nothing_in_flight() && sink.needs_iterations());
-        event(&mut sink, &mut now);
-        sink.run_iteration(now, &mut Vec::new());
-        assert_eq!(sink.pending.in_flight_count(), 3, "event {number}");
-    }
-}
-
 #[test]
 fn the_publish_latency_includes_the_wait_for_a_partition() {
     let config = Config { read_back: false, ..Config::default() };

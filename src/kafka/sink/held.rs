@@ -49,10 +49,6 @@ struct HeldRecord {
 }
 
 impl HeldRecords {
-    pub fn len(&self) -> usize {
-        self.records.len()
-    }
-
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }

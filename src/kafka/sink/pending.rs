@@ -106,6 +106,7 @@ impl PendingRecords {
         self.iter().filter(|(_, entry)| matches!(entry.state, RecordState::InFlight(_))).take(self.in_flight)
     }
 
+    #[cfg(test)]
     pub fn in_flight_count(&self) -> usize {
         self.in_flight
     }

@@ -1,6 +1,5 @@
 //! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use tokio::time::Instant;
@@ -34,14 +33,13 @@ impl KafkaSink {
         }
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
-        let result = if self.joins_topic_queue(topic, bytes) && !injected_bug!(OvertakesItsTopic) {
+        let result = if self.pending.held.has(HoldQueueId::Topic(topic)) && !injected_bug!(OvertakesItsTopic) {
             SendResult::Wait(HoldQueueId::Topic(topic))
         } else {
             // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
             self.produce(ticket.0, topic, &record, committed, now.max(Instant::now()))
         };
         if result == SendResult::Wait(HoldQueueId::Main) {
-            self.batching.suspend();
             return Err(SinkBusy(record));
         }
         let entry =
@@ -52,39 +50,8 @@ impl KafkaSink {
         Ok(())
     }
 
-    /// Sends the topic's records without waiting for a larger batch.
-    pub fn flush_topic(&mut self, topic: &Arc<str>) {
-        let topic = self.topics.id(topic);
-        self.batching.release(topic);
-        self.pending.held.wake(HoldQueueId::Topic(topic));
-    }
-
-    /// Tells the sink that the relay reads no more rows until some are delivered.
-    pub fn on_window_full(&mut self) {
-        for topic in self.batching.on_window_full(self.pending.held.len(), self.pending.in_flight_count()) {
-            self.pending.held.wake(HoldQueueId::Topic(topic));
-        }
-    }
-
     fn holds_all_records(&self) -> bool {
         self.pending.held.has(HoldQueueId::Main) || self.pending.frozen_at().is_some()
-    }
-
-    /// Whether a new record must wait, either behind earlier records of its topic or for a larger batch.
-    fn joins_topic_queue(&mut self, topic: TopicIndex, bytes: usize) -> bool {
-        let has_queue = self.pending.held.has(HoldQueueId::Topic(topic));
-        if !has_queue
-            && self.batching.is_active(self.topics.count())
-            && let Some(partitions) = self.topics.unreplicated_partitions(topic)
-        {
-            self.batching.start(topic, partitions);
-        }
-        // A record that may be poison does not wait, so that `on_poison` acts before later rows are published.
-        if is_oversize(bytes, self.topics.max_message_bytes(topic)) || self.batching.add(topic, bytes) {
-            self.batching.release(topic);
-            self.pending.held.wake(HoldQueueId::Topic(topic));
-        }
-        has_queue || self.batching.holds(topic)
     }
 
     fn may_produce(&self, now: Instant) -> bool {
@@ -166,17 +133,8 @@ impl KafkaSink {
     /// Produces the held records that are ready.
     pub(super) fn produce_held(&mut self, now: Instant) {
         self.produce_main_queue(now);
-        // No row is accepted now, and a record may be waiting until all others are delivered.
-        if self.holds_all_records() {
-            self.batching.suspend();
-        }
-        for topic in self.batching.take_due(self.topics.count(), self.pending.is_idle(), now) {
-            self.pending.held.wake(HoldQueueId::Topic(topic));
-        }
         for queue in self.pending.held.take_woken(now) {
-            if !matches!(queue, HoldQueueId::Topic(topic) if self.batching.holds(topic)) {
-                self.produce_queue(queue, now);
-            }
+            self.produce_queue(queue, now);
         }
     }
 

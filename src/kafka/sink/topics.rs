@@ -78,10 +78,6 @@ impl Topics {
         Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
     }
 
-    pub fn count(&self) -> usize {
-        self.list.len()
-    }
-
     pub fn name(&self, id: TopicIndex) -> Arc<str> {
         self.list[id.0 as usize].name.clone()
     }
@@ -98,12 +94,6 @@ impl Topics {
 
     pub fn max_message_bytes(&self, id: TopicIndex) -> Option<usize> {
         self.list[id.0 as usize].info()?.max_message_bytes
-    }
-
-    /// Returns `None` if the topic is unknown, has failed or is replicated.
-    pub fn unreplicated_partitions(&self, id: TopicIndex) -> Option<u32> {
-        let topic = &self.list[id.0 as usize];
-        topic.info().filter(|info| topic.failure.is_none() && !info.is_replicated()).map(|info| info.partitions)
     }
 
     /// Returns the topic's metadata if records may go to it now, and requests the metadata if necessary.

@@ -10,6 +10,7 @@ use super::mapping_error::{MappingError, UnresolvedField, column_names, nearest_
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark, REPLACE_ROW};
 use crate::config::{ColumnDescription, Columns, Config, Preset, TableDescription};
+use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
 use crate::pgoutput::{Column, Relation, Row};
@@ -38,6 +39,7 @@ pub struct Mapping {
     headers_are_base64: bool,
     described: TableDescription,
     validates_json: bool,
+    table: Option<TableName>,
 }
 
 /// The origin of a relation's description.
@@ -79,6 +81,7 @@ impl Mapping {
             headers_are_base64: false,
             described: columns.described.clone(),
             validates_json: columns.stored.validates_json,
+            table: columns.stored.table.clone(),
         };
         for field in Field::ALL {
             let names = field.preset_names(mapping.preset);
@@ -184,14 +187,15 @@ impl Mapping {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::AggregateId, Vec::new())]));
                 }
-                if !config.postgres.others.is_empty() && mapping.found(Field::Payload).is_none() {
+                if config.shares_slot() && mapping.found(Field::Payload).is_none() {
                     // With several tables, this error parks all rows of this table in order.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
                 }
                 // If two tables fell back on their `id`, the ids would collide, and consumers would discard new events
-                // as duplicates. The main table may do so for rows from before its configured column was added.
-                let may_predate = config.postgres.first_table.is_none() && !config.columns.message_id.is_empty();
-                if !config.postgres.others.is_empty() && mapping.found(Field::MessageId).is_none() && !may_predate {
+                // as duplicates. `postgres.table` may do so for rows from before its configured column was added.
+                let may_predate =
+                    config.entry().0 == 0 && !config.is_pattern_match() && !config.columns.message_id.is_empty();
+                if config.shares_slot() && mapping.found(Field::MessageId).is_none() && !may_predate {
                     return Err(mapping.error(relation, &config.columns, vec![(Field::MessageId, Vec::new())]));
                 }
                 for column in config.headers.columns.values() {
@@ -199,7 +203,7 @@ impl Mapping {
                         mapping.lacking.push(column.clone());
                     }
                 }
-                if !config.postgres.others.is_empty() && mapping.found(Field::MessageId).is_some() {
+                if config.shares_slot() && mapping.found(Field::MessageId).is_some() {
                     // A NULL `message_id` must not fall back on an id that a row of another table may also have.
                     mapping.found[Field::Id as usize] = None;
                 }
@@ -239,6 +243,17 @@ impl Mapping {
             return Ok(Some(filtered));
         }
         Ok(FieldReader::named(relation, text)?.map(|found| self.with_server(found)))
+    }
+
+    /// Returns the value of `{schema}` or `{table}` in a topic template.
+    pub(crate) fn name_part(&self, relation: &Relation, placeholder: &str) -> Option<String> {
+        let table = self.table.clone().unwrap_or_else(|| TableName::qualified(&relation.schema, &relation.name));
+        match placeholder {
+            _ if relation.oid == MESSAGES_OID => None,
+            "schema" => table.schema,
+            "table" => Some(table.name),
+            _ => None,
+        }
     }
 
     /// Adapts the SQL of a reader to the server's version.

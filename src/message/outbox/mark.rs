@@ -1,5 +1,5 @@
 //! The mark by which a polling relay records that it has published a row. `columns.published_at` specifies it as a
-//! column or as a condition such as `status = 'SENT'`. It is read and written only in SQL.
+//! column or as a condition such as `status = 'SENT'`.
 
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
@@ -17,11 +17,21 @@ pub struct PublishedMark {
     pub value: String,
     /// The assignment that marks a row in an UPDATE.
     pub assignment: String,
+    /// The column's text that marks a row, if only one does.
+    marked: Option<String>,
+    /// The column's text that means the same as NULL.
+    unmarked: Option<&'static str>,
 }
 
 impl PublishedMark {
+    /// Evaluates the mark for a value of its column in the stream.
+    pub fn is_set(&self, text: &[u8]) -> bool {
+        self.marked.as_ref().is_none_or(|it| it.as_bytes() == text.trim_ascii_end())
+            && self.unmarked.is_none_or(|it| it.as_bytes() != text)
+    }
+
     /// Resolves the setting `texts`. If it is empty, the mark is the column `published_at`, provided that it exists.
-    pub(super) fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
+    pub fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
         let column = |name: &str| {
             let same = |column: &&Column| column.name == name;
             let folded = name.to_lowercase();
@@ -38,12 +48,18 @@ impl PublishedMark {
                 && let Some(found) = column(name.trim().trim_matches('"'))
             {
                 let name = quote_ident(&found.name);
+                let mut marked = value.trim().trim_matches('\'').replace("''", "'");
+                if found.type_oid == BOOL {
+                    marked = marked.to_lowercase().chars().take(1).collect();
+                }
                 let value = literal(value.trim())?;
                 let condition = format!("{name} = {value}");
                 return Ok(Some(PublishedMark {
                     column: found.name.clone(),
                     value: format!("(CASE WHEN {condition} THEN true END)"),
                     assignment: condition,
+                    marked: Some(marked),
+                    unmarked: None,
                 }));
             }
         }
@@ -68,7 +84,8 @@ fn of_column(column: &Column) -> Result<PublishedMark, String> {
             ));
         }
     };
-    Ok(PublishedMark { column: column.name.clone(), value, assignment })
+    let unmarked = (value != name).then_some(if column.type_oid == BOOL { "f" } else { "0" });
+    Ok(PublishedMark { column: column.name.clone(), value, assignment, marked: None, unmarked })
 }
 
 /// Accepts only a quoted string, an integer, true or false, so that no other SQL reaches a statement.

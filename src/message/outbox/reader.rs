@@ -140,7 +140,11 @@ impl FieldReader {
     /// Like [`FieldReader::sql`], but returns the first value among the alternatives, cast to an SQL type.
     pub fn first_value_sql(&self, sql_type: &str) -> Option<String> {
         let values = self.alternatives().map(|reader| Some(format!("{}::{sql_type}", reader.sql()?)));
-        Some(format!("coalesce({})", values.collect::<Option<Vec<String>>>()?.join(", ")))
+        // coalesce() would keep the planner from using an index.
+        Some(match &values.collect::<Option<Vec<String>>>()?[..] {
+            [only] => only.clone(),
+            all => format!("coalesce({})", all.join(", ")),
+        })
     }
 
     /// Reads the value, which for a plain column is the text that Postgres prints. Returns `None` for NULL, for a

@@ -8,7 +8,8 @@ use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
-    FieldReader, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes, table_name,
+    Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes,
+    table_name,
 };
 use crate::pgoutput::Row;
 
@@ -16,7 +17,8 @@ use crate::pgoutput::Row;
 #[derive(Debug)]
 pub(super) struct RelationRouting {
     pub(super) topic: Vec<ResolvedTemplatePart>,
-    /// False if the row's topic is only guessed from a JSON field's name, which must not override a usable template.
+    /// Whether a row's own topic overrides the template. It does not if the template contains it, or if it is only
+    /// guessed from a JSON field's name.
     pub(super) uses_row_topic: bool,
     /// A reader for each of [`super::own_headers::OwnHeaders::columns`], or `None` if these rows predate the column.
     pub(super) columns: Vec<Option<FieldReader>>,
@@ -41,6 +43,12 @@ pub(super) enum ResolvedTemplatePart {
     /// A name for which the relation has no column. This is allowed only if a topic column may supply the topic
     /// instead, if the rows predate the column, or if they are logical messages.
     Absent(String),
+}
+
+/// Returns whether a template contains the row's own topic, as `staging.{topic}` does.
+pub(super) fn names_row_topic(template: &[ResolvedTemplatePart], mapping: &Mapping) -> bool {
+    let topic = mapping.found(Field::Topic).map(FieldReader::name);
+    template.iter().any(|part| matches!(part, ResolvedTemplatePart::Field(reader) if Some(reader.name()) == topic))
 }
 
 pub(super) fn bound<'a>(bindings: &'a BTreeMap<u32, RelationRouting>, row: &Row) -> &'a RelationRouting {

@@ -287,7 +287,7 @@ impl ColumnResolver<'_> {
 }
 
 /// Returns the message id that `converter` has written as `header`.
-pub(super) fn plain_id(converter: Option<Converter>, header: &Bytes) -> Bytes {
+pub fn plain_id(converter: Option<Converter>, header: &Bytes) -> Bytes {
     let is_json = matches!(converter, Some(Converter::Json | Converter::JsonWithSchema));
     is_json.then(|| write::json_text(header)).flatten().map_or_else(|| header.clone(), |(_, text)| text.into())
 }

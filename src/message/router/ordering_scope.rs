@@ -23,6 +23,24 @@ impl Router {
         topic_sql(self.of(relation).bindings.get(&relation.oid)?, mapping)
     }
 
+    /// Returns templates for all topics that the table's rows can have. `{}` stands for any text, and `{topic}` for a
+    /// row's own topic.
+    pub fn topic_templates(&mut self, relation: &Relation, mapping: &Mapping) -> Vec<String> {
+        let binding = self.bind(relation, mapping).ok().and_then(|()| self.of(relation).bindings.get(&relation.oid));
+        let Some(binding) = binding else { return Vec::new() };
+        let parts =
+            binding.topic.iter().map(|part| if let ResolvedTemplatePart::Literal(text) = part { text } else { "{}" });
+        let own = mapping.found(Field::Topic).filter(|_| binding.uses_row_topic).map(|_| "{topic}".to_owned());
+        own.into_iter().chain([parts.collect()]).collect()
+    }
+
+    /// Returns whether a row's own topic overrides a template that the user has set.
+    pub fn overrides_template(&mut self, relation: &Relation, mapping: &Mapping) -> bool {
+        self.bind(relation, mapping).is_ok()
+            && !self.of(relation).template_is_default
+            && self.of(relation).bindings.get(&relation.oid).is_some_and(|binding| binding.uses_row_topic)
+    }
+
     /// Returns the topic if it is the same for every row.
     pub fn constant_topic(&mut self, relation: &Relation, mapping: &Mapping) -> Option<String> {
         self.bind(relation, mapping).ok()?;

@@ -1,6 +1,7 @@
 //! Keeps the checkpoint's notes up to date, so that a relay can later recover by itself and find phantoms.
 
-use crate::catalog::TableFacts;
+use super::table_watch::is_unchanged;
+use crate::catalog::InspectedTable;
 use crate::catalog::history::auto_recovery::RecoveryNote;
 use crate::config::Config;
 use crate::message::identity::RowKey;
@@ -20,18 +21,23 @@ pub struct RecoveryNoteWriter {
 }
 
 impl RecoveryNoteWriter {
-    pub fn new(config: &Config, tables: &[TableFacts], address: String, topics: TopicNoteWriter) -> RecoveryNoteWriter {
+    pub fn new(
+        config: &Config,
+        tables: &[InspectedTable],
+        address: String,
+        topics: TopicNoteWriter,
+    ) -> RecoveryNoteWriter {
         RecoveryNoteWriter {
             unwritten: Some(RecoveryNote { address, attempts: None }),
             topics,
             slot: config.postgres.slot.clone(),
-            tables: config
-                .tables()
-                .iter()
-                .zip(tables)
-                .map(|(config, table)| LastRowWatch::new(config, table))
-                .collect(),
+            tables: tables.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)).collect(),
         }
+    }
+
+    pub(super) fn update(&mut self, config: &Config, changed: &[InspectedTable]) {
+        self.tables.retain(|watch| is_unchanged(watch.table.oid, config, changed));
+        self.tables.extend(changed.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)));
     }
 
     /// Notes that this relay is streaming, unless that is already done, and stores these last rows.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::catalog::{self, RelationKind, TableFacts};
-use crate::config::{AfterPublish, Config};
+use crate::catalog::{self, InspectedTable, RelationKind};
+use crate::config::{AfterPublish, Config, TableState};
 use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
 use crate::store::interval;
@@ -23,39 +23,49 @@ pub struct TableWatch {
 
 /// A table, with the observations from its earlier polls.
 struct WatchedTable {
-    facts: TableFacts,
+    oid: u32,
+    name: String,
+    kind: RelationKind,
+    is_marked: bool,
     policy: Option<Arc<ReceiptPolicy>>,
     /// The number of updates at the first poll, or None before that poll.
     updates: Option<i64>,
     /// The partitions that existed before they were attached, or None before the first poll.
     attached: Option<Vec<u32>>,
     warned_of_updates: bool,
-    warned_of_successor: bool,
 }
 
 impl TableWatch {
-    pub fn new(tables: &[TableFacts], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
-        let watch = |facts: &TableFacts| WatchedTable {
-            facts: facts.clone(),
-            policy: policies.iter().find(|policy| policy.table_oid() == facts.oid).cloned(),
-            updates: None,
-            attached: None,
-            warned_of_updates: false,
-            warned_of_successor: false,
-        };
-        TableWatch { tables: tables.iter().map(watch).collect(), next_poll: Instant::now() }
+    pub fn new(config: &Config, tables: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
+        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now() };
+        watch.update(config, tables, policies);
+        watch
+    }
+
+    /// Replaces the tables that have changed, and forgets those that are gone. `policies` is empty or belongs to `changed`.
+    pub(super) fn update(&mut self, config: &Config, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
+        self.tables.retain(|table| is_unchanged(table.oid, config, changed));
+        self.tables.extend(changed.iter().enumerate().map(|(index, InspectedTable { config, facts, .. })| {
+            WatchedTable {
+                oid: facts.oid,
+                name: facts.sql(),
+                kind: facts.kind,
+                is_marked: config.after_publish == AfterPublish::Mark,
+                policy: policies.get(index).cloned(),
+                updates: None,
+                attached: None,
+                warned_of_updates: false,
+            }
+        }));
     }
 
     pub(super) async fn poll(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
-        let has_several = self.tables.len() > 1;
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
-        table.check_updates(client, &config.of_table(&table.facts.schema, &table.facts.name)).await?;
-        if table.facts.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
+        table.check_updates(client).await?;
+        if table.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
             table.check_partitions(client, config.postgres.outbox()).await?;
         }
-        if has_several {
-            table.check_successor(client).await?;
-        }
+
         self.tables.rotate_left(1);
         self.next_poll = Instant::now() + POLL_EVERY;
         Ok(())
@@ -63,50 +73,39 @@ impl TableWatch {
 }
 
 impl WatchedTable {
-    async fn check_updates(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
-        let (inserted, updated) = catalog::row_activity(client, self.facts.oid).await?;
+    async fn check_updates(&mut self, client: &Client) -> Result<(), QueryError> {
+        let (inserted, updated) = catalog::row_activity(client, self.oid).await?;
         let before = *self.updates.get_or_insert(updated);
         // Marking rows as published also causes about one update per row.
-        let is_updated =
-            updated > before && (config.after_publish != AfterPublish::Mark || updated > inserted + inserted / 2);
+        let is_updated = updated > before && (!self.is_marked || updated > inserted + inserted / 2);
         if is_updated && !std::mem::replace(&mut self.warned_of_updates, true) {
             tracing::warn!(
                 "rows of {} are being updated, and walpost publishes each row as it was inserted, even if the same \
                  transaction updates it; this is harmless only if the updates do not change the event's columns, as \
                  when a polling relay marks rows",
-                self.facts.sql()
+                self.name
             );
         }
         Ok(())
     }
 
     async fn check_partitions(&mut self, client: &Client, outbox: &str) -> Result<(), QueryError> {
-        let statement = interval::attached_partitions(outbox, self.facts.oid);
+        let statement = interval::attached_partitions(outbox, self.oid);
         let attached: Vec<u32> = query::read(client, "the partitions").all(&statement, &[]).await?;
         if self.attached.as_ref().is_some_and(|known| attached.iter().any(|oid| !known.contains(oid))) {
             tracing::warn!(
                 "an existing table was attached to {} as a partition: the rows that it already held are not \
                  published, and cleanup keeps them",
-                self.facts.sql()
+                self.name
             );
         }
         self.policy.iter().filter(|_| !attached.is_empty()).for_each(|policy| policy.require_receipts());
         self.attached = Some(attached);
         Ok(())
     }
+}
 
-    /// Checks whether a dropped table was recreated. The relay continues without a dropped table, so it would not
-    /// otherwise notice a new table with the same name.
-    async fn check_successor(&mut self, client: &Client) -> Result<(), QueryError> {
-        let TableFacts { oid, schema, name, .. } = &self.facts;
-        let is_replaced =
-            query::read(client, "the table").one(statement!(catalog, is_replaced), &[schema, name, oid]).await?;
-        if is_replaced && !std::mem::replace(&mut self.warned_of_successor, true) {
-            let table = self.facts.sql();
-            tracing::error!(
-                "{table} was recreated, and its rows are not published; stop the relay and run `walpost setup`"
-            );
-        }
-        Ok(())
-    }
+pub(super) fn is_unchanged(oid: u32, config: &Config, changed: &[InspectedTable]) -> bool {
+    config.list.with_oid(oid).is_some_and(|table| table.state != TableState::Gone)
+        && changed.iter().all(|table| table.facts.oid != oid)
 }

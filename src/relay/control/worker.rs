@@ -9,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext,
-    OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableWatch,
+    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
+    OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
-use crate::catalog::fingerprint::{StoredFingerprint, difference};
+use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -22,7 +22,7 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore, RequestWatch};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore};
-use crate::store::{definition, leader, shard_layout};
+use crate::store::{leader, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -48,6 +48,7 @@ pub(super) struct ControlWorker {
     parked_requests: RequestWatch,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
+    list: Option<ListWatch>,
     connectors: ConnectorWatch,
     status: StatusWriter,
     notes: RecoveryNoteWriter,
@@ -93,6 +94,7 @@ impl ControlWorker {
             parked,
             receipts,
             tables,
+            list,
             connectors,
             status,
             notes,
@@ -110,6 +112,7 @@ impl ControlWorker {
             parked_requests: RequestWatch::default(),
             receipts,
             tables,
+            list,
             connectors,
             status,
             notes,
@@ -195,11 +198,17 @@ impl ControlWorker {
     /// Checks that the session is connected to the server whose WAL is streamed. See [`history::is_streamed_wal`].
     async fn is_same_server(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         let now = within(catalog::identity(session)).await?;
-        let record = match self.checkpointing {
-            OptionalCheckpointWriter::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
+        let checkpoint = match self.checkpointing {
+            OptionalCheckpointWriter::Enabled(_) => match within(checkpoint::read(session, &self.slot)).await {
+                Err(error @ QueryError::NotSetUp { .. }) if self.config.is_development => {
+                    self.emit(ControlConnectionEvent::CheckpointLost(error.text()));
+                    return Err(ConnectionEnd::Finished);
+                }
+                checkpoint => checkpoint?,
+            },
             OptionalCheckpointWriter::Disabled { .. } => None,
         };
-        let found = record.map(|record| record.confirmed_lsn);
+        let found = checkpoint.map(|checkpoint| checkpoint.confirmed_lsn);
         if history::is_streamed_wal(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
@@ -238,8 +247,8 @@ impl ControlWorker {
         while let Some(request) = self.todo.front() {
             let event = match (request, &self.store) {
                 (ControlConnectionRequest::SignOff, _) => {
-                    if let OptionalCheckpointWriter::Enabled(recorder) = &self.checkpointing
-                        && let Err(error) = within(recorder.sign_off(session)).await
+                    if let OptionalCheckpointWriter::Enabled(writer) = &self.checkpointing
+                        && let Err(error) = within(writer.sign_off(session)).await
                     {
                         tracing::info!(
                             error = error.text(),
@@ -269,7 +278,7 @@ impl ControlWorker {
                     ControlConnectionEvent::Parked { added, flushed }
                 }
                 (ControlConnectionRequest::CheckPublication, _) => {
-                    self.changed(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
+                    self.check(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
                 (ControlConnectionRequest::FindResolved, Some(store)) => {
                     ControlConnectionEvent::Resolved(within(self.parked_requests.resolved(session, store)).await?)
@@ -326,17 +335,36 @@ impl ControlWorker {
     {
         loop {
             let outcome = within(compare()).await?;
-            let CheckpointOutcome::FingerprintChanged { recorded, now } = &outcome else { return Ok(outcome) };
-            if !within(definition::follow_dropped_tables(session, &self.config, recorded, now)).await? {
-                return Ok(outcome);
+            match (&outcome, &self.list) {
+                (CheckpointOutcome::FingerprintChanged { .. }, Some(list)) if within(list.follow(session)).await? => {}
+                // The statement has waited for a transaction that changed both the publication and the checkpoint.
+                (CheckpointOutcome::Behind { recorded }, _)
+                    if self.wanted.is_some_and(|wanted| *recorded <= wanted) => {}
+                _ => return Ok(outcome),
             }
         }
     }
 
+    /// Does what [`ControlWorker::changed`] does, and otherwise reports the list of tables.
+    async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
+        let checked_to =
+            if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
+        let event = self.changed(session).await?;
+        let Some(list) = self.list.as_mut().filter(|_| event.is_none()) else { return Ok(event) };
+        let change = within(list.poll(session)).await?.map(|(change, tables)| {
+            self.tables.update(&change.config, &tables, &change.policies);
+            self.notes.update(&change.config, &tables);
+            change
+        });
+        let news = TableNews { checked_to, change, problem: list.problem() };
+        self.emit(ControlConnectionEvent::Tables(news));
+        Ok(None)
+    }
+
     async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let event = match &self.checkpointing {
-            OptionalCheckpointWriter::Enabled(recorder) => {
-                let answer = self.unless_tables_were_dropped(session, || recorder.record(session, lsn)).await?;
+            OptionalCheckpointWriter::Enabled(writer) => {
+                let answer = self.unless_tables_were_dropped(session, || writer.record(session, lsn)).await?;
                 if matches!(answer, CheckpointOutcome::Done) {
                     self.recorded = lsn;
                 }
@@ -377,8 +405,8 @@ impl ControlWorker {
     /// Returns an event if the checkpoint now belongs to another process, or if the publication no longer matches it.
     async fn changed(&self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         match &self.checkpointing {
-            OptionalCheckpointWriter::Enabled(recorder) => {
-                match self.unless_tables_were_dropped(session, || recorder.look(session)).await? {
+            OptionalCheckpointWriter::Enabled(writer) => {
+                match self.unless_tables_were_dropped(session, || writer.look(session)).await? {
                     CheckpointOutcome::Done => Ok(None),
                     answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
                 }
@@ -393,11 +421,11 @@ impl ControlWorker {
     async fn poll(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.poll_standbys(session).await?;
         // An idle relay writes no checkpoint for a minute, too long for a command that waits for it to notice a change.
-        if let Some(event) = self.changed(session).await? {
+        if let Some(event) = self.check(session).await? {
             self.emit(event);
         }
         let facts = within(slot::facts(session, &self.slot)).await?;
-        if facts.as_ref().is_some_and(|slot| slot.divisions)
+        if facts.as_ref().is_some_and(|slot| slot.has_shards_table)
             && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
         {
             self.emit(ControlConnectionEvent::Closes(at));
@@ -420,9 +448,15 @@ fn reconnect_delays() -> ExponentialBackoff {
 }
 
 fn publication_changed(recorded: &StoredFingerprint, now: &str) -> ControlConnectionEvent {
+    let changes = difference(recorded, now);
+    let remedy = match changes.0.last() {
+        Some(PublicationChange::TableReplaced) => history::RECOVER_ALL.to_owned(),
+        Some(PublicationChange::TableDropped) => format!("once the table exists again, {}", history::RECOVER_ALL),
+        _ => PUBLICATION_CHANGED_REMEDY.to_owned(),
+    };
     ControlConnectionEvent::PublicationChanged(Diagnosis {
-        reason: format!("the publication was changed while rows were being read: {}", difference(recorded, now)),
-        remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
+        reason: format!("the publication was changed while rows were being read: {changes}"),
+        remedy,
     })
 }
 

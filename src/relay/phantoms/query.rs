@@ -41,7 +41,7 @@ pub async fn query(
             (fork, failovers::last_replayed_ms(client, fork).await?.max(old.checkpoint_ms).unwrap_or(old.began_ms))
         }
     };
-    let tables = config.tables();
+    let tables = config.sample_tables();
     let mut rows_name_topics = config.messages.prefix.is_some();
     for table in &tables {
         rows_name_topics |= has_topic_column(client, table).await.unwrap_or(true);
@@ -66,7 +66,8 @@ pub async fn query(
 /// Returns patterns for the topics that the settings name.
 pub(super) fn configured_topics(config: &Config) -> Vec<Regex> {
     let dead_letters = (config.on_poison == OnPoison::DeadLetter).then_some(&config.dead_letter.topic);
-    config.tables().iter().map(|table| &table.route.topic).chain(dead_letters).filter_map(|it| pattern(it)).collect()
+    let templates = config.list.entries().iter().map(|entry| &entry.settings.topic).chain([&config.route.topic]);
+    templates.chain(dead_letters).filter_map(|it| pattern(it)).collect()
 }
 
 async fn has_topic_column(client: &Client, config: &Config) -> Option<bool> {
@@ -76,7 +77,7 @@ async fn has_topic_column(client: &Client, config: &Config) -> Option<bool> {
 }
 
 /// Returns a pattern for all topics that a valid template can produce.
-fn pattern(template: &str) -> Option<Regex> {
+pub fn pattern(template: &str) -> Option<Regex> {
     let literals = Vec::from_iter(template.split(['{', '}']).step_by(2).map(regex_lite::escape));
     Regex::new(&format!("^{}$", literals.join(".*"))).ok()
 }

@@ -13,7 +13,7 @@ use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes};
 use crate::message::router::{Header, PositionToken, PublishOrSkip, Record, SkipReason};
 use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlConnectionRequest;
-use crate::relay::read_gate::ReadPauseReasons;
+use crate::relay::read_state::ReadState;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedRow, reroute};
@@ -90,13 +90,13 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Advances the round. Returns what the control connection must do for it.
-    pub fn retry_parked(&mut self, gate: &ReadPauseReasons, now: Instant) -> Option<ControlConnectionRequest> {
+    pub fn retry_parked(&mut self, read_state: &ReadState, now: Instant) -> Option<ControlConnectionRequest> {
         if self.stopped.is_some() {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
         }
         let retries = &mut self.retries;
-        if gate.is_ending() {
+        if read_state.is_ending() {
             retries.waiting.clear();
         }
         if self.parking.full && retries.count_at.is_none_or(|at| now >= at) {
@@ -104,7 +104,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return Some(ControlConnectionRequest::CountParked);
         }
         // Requests of the slot's previous holder may still reach the same keys.
-        let may_poll = !self.parking.queues.is_empty() && !gate.is_ending() && gate.quiet_until.is_none();
+        let may_poll = !self.parking.queues.is_empty() && !read_state.is_ending() && read_state.quiet_until.is_none();
         if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
             retries.phase = RetryPhase::Polling;
             return Some(ControlConnectionRequest::FindResolved);
@@ -113,7 +113,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             retries.phase = RetryPhase::WritingOutcome;
             return Some(ControlConnectionRequest::Settle(std::mem::take(&mut retries.outcome)));
         }
-        while gate.next_row.is_none() && self.can_send() {
+        while read_state.next_row.is_none() && self.can_send() {
             let (id, queue, record) = self.retries.waiting.pop_front()?;
             self.send_retry(id, queue, record, now);
         }
@@ -140,10 +140,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let bytes = record.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD;
         let ticket = self.tracker.standalone(bytes, SystemTime::now());
         self.retries.in_flight.insert(ticket, (id, queue));
-        let topic = record.topic.clone();
         self.send(ticket, record, now);
-        // The next retries wait for this one.
-        self.sink.flush_topic(&topic);
     }
 
     /// Begins a round with the result of a poll.
@@ -201,7 +198,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let details = parked.row.as_ref().and_then(ParkedRow::details);
         let mut record = match (parked.row.as_ref().and_then(ParkedRow::columns), parked.topic) {
             (Some(columns), _) => {
-                let (mut row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
+                let (mut row, mapping) =
+                    reroute::read(columns, tables.settings(self.config), self.router, |was| tables.called(was))?;
                 for (index, text) in parked.large_columns {
                     row.set_text(index, &text);
                 }

@@ -5,7 +5,7 @@ use crate::config::OnPoison;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::relay::control::ControlConnectionRequest;
-use crate::relay::read_gate::ReadPauseReasons;
+use crate::relay::read_state::ReadState;
 use crate::relay::table_publisher::RowCounts;
 use crate::store::parked_queues::ParkedQueues;
 
@@ -84,7 +84,7 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert_eq!(parked(publisher), [(0, false), (1, true)]);
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
-            let request = publisher.retry_parked(&ReadPauseReasons::default(), Instant::now());
+            let request = publisher.retry_parked(&ReadState::default(), Instant::now());
             assert!(matches!(request, Some(ControlConnectionRequest::CountParked)));
         },
     );

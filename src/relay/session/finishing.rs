@@ -14,7 +14,7 @@ impl<S: Transport> Session<'_, S> {
             in_flight = self.publisher.tracker().in_flight().0,
             "{why}: walpost finishes reading the current transaction and delivers all rows"
         );
-        self.gate.end(Ending::Drain { deadline: now + timeout, may_read: true });
+        self.read_state.end(Ending::Drain { deadline: now + timeout, may_read: true });
         self.report_state(now);
     }
 
@@ -24,20 +24,21 @@ impl<S: Transport> Session<'_, S> {
         }
         let confirmable = self.confirmable();
         let confirmed = self.checkpoint_tracker.confirmed;
-        let goal = self.gate.goal;
-        if goal.is_caught_up(confirmed) && !self.gate.is_draining() {
+        let goal = self.read_state.goal;
+        if goal.is_caught_up(confirmed) && !self.read_state.is_draining() {
             self.begin_draining(now, "caught up");
         }
         let publisher = &self.publisher;
         let checkpointed = self.checkpoint_tracker.is_up_to_date(confirmable);
         let undelivered = publisher.tracker().in_flight().0;
         let is_settled =
-            publisher.is_idle() && self.gate.may_stop(publisher.parking().is_passed(self.stream.received()));
+            publisher.is_idle() && self.read_state.may_stop(publisher.parking().is_passed(self.stream.received()));
         // A transaction that cannot be read to its end keeps the publisher from becoming idle.
-        let is_delivered = checkpointed && (publisher.is_idle() || self.gate.next_row.is_some() && undelivered == 0);
+        let is_delivered =
+            checkpointed && (publisher.is_idle() || self.read_state.next_row.is_some() && undelivered == 0);
         // Waiting does not help the rows behind a poison message.
         let is_stuck = checkpointed && publisher.has_stopped_fully();
-        Some(match self.gate.ending.take() {
+        Some(match self.read_state.ending.take() {
             Some(Ending::ParkedFirst) => SessionEnd::ParkedFirst,
             Some(Ending::Fail { error, deadline }) if is_delivered || now >= deadline => {
                 SessionEnd::Failed(error.into())
@@ -55,7 +56,7 @@ impl<S: Transport> Session<'_, S> {
                 SessionEnd::Drained(DrainResult { undelivered, confirmed: false, stopped })
             }
             ending => {
-                self.gate.ending = ending;
+                self.read_state.ending = ending;
                 return None;
             }
         })

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::switching::CAUGHT_UP_WITHIN;
 use super::{Session, SessionError};
 use crate::pgoutput::decoder::{DecodeError, StreamedTransactionEnd};
 use crate::pgoutput::{IgnoredChange, SourceEvent};
@@ -15,7 +16,7 @@ use crate::postgres::{ServerError, StreamError};
 use crate::relay::control::{ControlConnectionRequest, TransactionQuestion};
 use crate::relay::ending::Ending;
 use crate::relay::protocol::FallbackCause;
-use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
+use crate::relay::read_state::PUBLICATION_CHECK_WITHIN;
 use crate::status::Activity;
 use crate::store::parked_queues::StreamPosition;
 
@@ -27,12 +28,12 @@ const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 impl<S: Transport> Session<'_, S> {
     pub(super) fn may_read(&self) -> bool {
-        self.gate.is_open(self.publisher.parking().is_passed(self.stream.received()))
+        self.read_state.is_open(self.publisher.parking().is_passed(self.stream.received()))
             && self.decoder.undecided().is_none()
             && self.publisher.can_send()
             && self.publisher.stopped().is_none()
             // Retries run between transactions, so an open transaction is read to its end.
-            && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
+            && (self.read_state.next_row.is_some() || !self.publisher.retries_come_first())
     }
 
     /// Handles buffered frames, and returns what the loop does next.
@@ -41,15 +42,17 @@ impl<S: Transport> Session<'_, S> {
             if !self.may_read() {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
-            if let Some(event) = self.gate.visibility.release().or_else(|| self.decoder.next_released()) {
+            if let Some(event) = self.read_state.visibility.release().or_else(|| self.decoder.next_released()) {
                 self.on_event(event, now)?;
                 continue;
             }
             match self.stream.next() {
                 Ok(None) => {
-                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
+                    if let Some(frame) = self.server.take_last_frame(self.read_state.next_row.is_none(), now) {
                         self.coalescer.on_decoded(frame, now);
-                        self.publisher.sink_mut().on_lag(frame.lag);
+                        if frame.lag >= CAUGHT_UP_WITHIN {
+                            self.late_at = Some(now);
+                        }
                     }
                     return Ok(Activity::WaitingForPostgres);
                 }
@@ -57,7 +60,7 @@ impl<S: Transport> Session<'_, S> {
                 Ok(Some(Frame::PrimaryKeepalive { wal_end, sent, reply_requested })) => {
                     // This position may be confirmed even while streamed transactions are held. They commit after
                     // it, so the server sends them again, from their beginning, to the next connection.
-                    self.gate.advance(wal_end);
+                    self.read_state.advance(wal_end);
                     self.server.on_keepalive(sent, reply_requested, now);
                     self.publisher.keepalive(wal_end);
                 }
@@ -75,7 +78,7 @@ impl<S: Transport> Session<'_, S> {
             self.fall_back(FallbackCause::Server(error.message), now);
         } else if matches!(&*error.sqlstate, "22021" | "22P05") {
             let deadline = now + DELIVER_EARLIER_ROWS_WITHIN;
-            self.gate.end(Ending::Fail { error: StreamError::Server(error), deadline });
+            self.read_state.end(Ending::Fail { error: StreamError::Server(error), deadline });
         } else {
             return Err(StreamError::Server(error));
         }
@@ -90,9 +93,11 @@ impl<S: Transport> Session<'_, S> {
             }
             event => event?,
         };
-        if self.decoder.take_announced() {
+        if self.decoder.take_announced()
+            && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to)
+        {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
-            self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
+            self.read_state.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
             self.control.request(ControlConnectionRequest::CheckPublication);
         }
         if let Some(undecided) = self.decoder.undecided() {
@@ -103,9 +108,9 @@ impl<S: Transport> Session<'_, S> {
             Some(StreamedTransactionEnd::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
             None => {}
         }
-        let is_committed = self.gate.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));
+        let is_committed = self.read_state.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));
         self.server.on_data(sent, is_committed, now);
-        if let Some(event) = event.and_then(|event| self.gate.visibility.admit(event, now)) {
+        if let Some(event) = event.and_then(|event| self.read_state.visibility.admit(event, now)) {
             self.on_event(event, now)?;
         }
         Ok(())
@@ -122,26 +127,26 @@ impl<S: Transport> Session<'_, S> {
     fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {
         match event {
             SourceEvent::Begin { final_lsn, commit_time, .. } => {
-                if let Some(end) = self.gate.goal.ends_before.filter(|end| final_lsn >= *end) {
+                if let Some(end) = self.read_state.goal.ends_before.filter(|end| final_lsn >= *end) {
                     // Transactions arrive in commit order, so everything before the end has been read.
-                    self.gate.advance(end);
+                    self.read_state.advance(end);
                     self.publisher.keepalive(end);
                     return Ok(());
                 }
                 self.publisher.begin(final_lsn, commit_time);
                 self.server.commit_time = Some(commit_time);
-                self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
+                self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => {
                 debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
-                let Some(position) = self.gate.next_row else { return Ok(()) };
+                let Some(position) = self.read_state.next_row else { return Ok(()) };
                 if let Some(commit_time) = self.server.commit_time.filter(|_| position.ordinal == 0)
                     && !self.history.note_transaction(position.commit_lsn, commit_time)
                 {
                     return Err(SessionError::OtherHistory(position.commit_lsn));
                 }
-                self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
-                if self.gate.remembered.contains(position.commit_lsn, position.ordinal)
+                self.read_state.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
+                if self.read_state.remembered.contains(position.commit_lsn, position.ordinal)
                     || self.mapper.mappings.known.precedes_take_over(&row.relation, position.commit_lsn)
                 {
                     self.telemetry.metrics.messages_skipped.inc();
@@ -152,8 +157,8 @@ impl<S: Transport> Session<'_, S> {
                 }
             }
             SourceEvent::Commit { end_lsn, .. } => {
-                self.gate.next_row = None;
-                self.gate.advance(end_lsn);
+                self.read_state.next_row = None;
+                self.read_state.advance(end_lsn);
                 self.publisher.commit(end_lsn);
             }
             SourceEvent::Ignored(kind) => {

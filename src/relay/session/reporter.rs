@@ -9,7 +9,7 @@ use crate::catalog::slot::SlotFacts;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::relay::condition::{self, OldestRecord, SessionFacts};
-use crate::relay::read_gate::ReadPauseReasons;
+use crate::relay::read_state::ReadState;
 use crate::relay::server_watch::ServerWatch;
 use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
 
@@ -22,6 +22,8 @@ pub(super) struct StateReporter {
     pub(super) slot: Option<Box<SlotFacts>>,
     /// Describes a transaction that the server failed to send in earlier sessions, until anything is confirmed.
     pub(super) unreadable: Option<Diagnosis>,
+    /// Describes the tables that cannot join the publication, while the others are streamed.
+    pub(super) tables: Option<(State, Diagnosis)>,
     /// The record that has waited longest, and the time of the first report in which it was the oldest.
     oldest: Option<(Ticket, Instant, SystemTime)>,
     /// The time at which the retained WAL was last logged, and its size at that time.
@@ -35,7 +37,7 @@ impl StateReporter {
         &mut self,
         to: &Telemetry,
         publisher: &StreamPublisher,
-        gate: &ReadPauseReasons,
+        read_state: &ReadState,
         server: &ServerWatch,
     ) {
         let sink = publisher.sink();
@@ -47,31 +49,33 @@ impl StateReporter {
             OldestRecord { record, lasts: now - began, since }
         });
         let (connected, error) = sink.connection();
-        let invisible = gate.visibility.stall(now);
-        let (state, Diagnosis { reason, remedy }) = condition::of(&SessionFacts {
+        let invisible = read_state.visibility.stall(now);
+        let own = condition::of(&SessionFacts {
             stopped: publisher.stopped(),
-            draining: gate.is_draining(),
+            draining: read_state.is_draining(),
             waiting: sink.waiting(),
             rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
             since_delivery: now - publisher.last_delivery(),
             oldest,
-            short: sink.short().cloned(),
+            under_min_isr: sink.under_min_isr().cloned(),
             kafka_error: error.clone(),
             kafka_throttled: sink.is_throttled(),
             kafka_connected: connected,
             behind: server.commit_time.filter(|_| !tracker.is_idle()).and_then(|at| server.clock.age(at, now)),
-            quiet: gate.quiet_until.is_some(),
+            quiet: read_state.quiet_until.is_some(),
             server: server.stall(now),
             unreadable: self.unreadable.as_ref().or(invisible.as_ref()),
         });
+        let of_tables = self.tables.clone().filter(|_| matches!(own.0, State::Streaming | State::CatchingUp));
+        self.warn_of_retained_wal(own.0, now);
+        let (state, Diagnosis { reason, remedy }) = of_tables.unwrap_or(own);
         to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(|it| it.reason) });
         if let Some(skew) = server.clock.skew_seconds(now) {
             to.metrics.clock_skew.set(skew);
         }
         let oldest = tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?));
-        to.oldest_unconfirmed(oldest.or(gate.visibility.waiting_since()));
+        to.oldest_unconfirmed(oldest.or(read_state.visibility.waiting_since()));
         to.set_state(state, reason, remedy);
-        self.warn_of_retained_wal(state, now);
     }
 
     /// Does not count `pause` as time that the oldest record has waited for Kafka.

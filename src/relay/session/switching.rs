@@ -13,7 +13,7 @@ use crate::relay::protocol::{self, FallbackCause, PgoutputMode, ProtocolSwitchRe
 /// A switch waits this long for records in flight. The next session reads any that are still undelivered again.
 const DELIVER_WITHIN: Duration = Duration::from_secs(5);
 /// The return to streaming is not urgent, so it is postponed while an undelivered row is older than this.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(1);
 
 impl<S: Transport> Session<'_, S> {
     /// Stops reading, because the current streamed transaction cannot be held. No later frame may be read on this
@@ -27,23 +27,30 @@ impl<S: Transport> Session<'_, S> {
              publishing that way until a large transaction has ended: {cause}"
         );
         self.telemetry.metrics.streamed("fallback");
-        let until = self.stream.received().max(self.gate.read_to);
+        let until = self.stream.received().max(self.read_state.read_to);
         let request = ProtocolSwitchRequest::FallBack { until, cause };
         self.fallback_until = request.fallback_until();
-        self.gate.end(Ending::Switch { request, deadline: now + DELIVER_WITHIN });
+        self.read_state.end(Ending::Switch { request, deadline: now + DELIVER_WITHIN });
     }
 
     /// Begins the return to streaming if the fallback is over and the relay has caught up.
     pub(super) fn resume_streaming_if_due(&mut self, slot: Option<&SlotFacts>, now: Instant) {
         let PgoutputMode::Fallback { until } = self.protocol else { return };
         let delay = self.publisher.tracker().oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
-        let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN) && self.may_read();
-        if is_caught_up && self.gate.next_row.is_none() && !self.gate.is_ending() && protocol::is_past(slot, until) {
+        let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN)
+            && self.late_at.is_none_or(|at| now - at >= CAUGHT_UP_WITHIN)
+            && self.may_read();
+        if is_caught_up
+            && self.read_state.next_row.is_none()
+            && !self.read_state.is_ending()
+            && protocol::is_past(slot, until)
+        {
             tracing::info!(
                 "walpost reconnects with streaming of uncommitted transactions (pgoutput protocol 2), because the \
                  large transaction has ended"
             );
-            self.gate.end(Ending::Switch { request: ProtocolSwitchRequest::Resume, deadline: now + DELIVER_WITHIN });
+            self.read_state
+                .end(Ending::Switch { request: ProtocolSwitchRequest::Resume, deadline: now + DELIVER_WITHIN });
         }
     }
 }

@@ -26,6 +26,8 @@ pub enum StartBlocked {
     DecisionRequired(State, Diagnosis),
     /// The database or the settings must be fixed.
     Misconfigured(Diagnosis),
+    /// The relay must not run against this database, and exits.
+    Refused(Diagnosis),
     /// A retry may succeed.
     Transient(ErrorKind, Diagnosis),
     /// The outbox is sharded, and the slot belongs to none of its shards.
@@ -71,6 +73,9 @@ impl From<ConnectError> for StartBlocked {
 
 impl From<QueryError> for StartBlocked {
     fn from(error: QueryError) -> StartBlocked {
+        if matches!(error, QueryError::TooManyTables) {
+            return StartBlocked::Refused(Diagnosis::new(error.text(), ""));
+        }
         let kind = error.kind().unwrap_or(ErrorKind::Other);
         let grant = "run `walpost setup --grants ROLE` as the owner of the table";
         failed(error.sqlstate(), kind, error.text(), if kind == ErrorKind::NotPermitted { grant } else { RETRIES })

@@ -18,6 +18,9 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 /// Checks the settings against the table. This precedes the verdict, so that a mistake in the settings is not stored as
 /// a change of the publication.
 pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
+    if config.shares_slot() {
+        return Ok(());
+    }
     let table = match inspection.table() {
         // An unlogged table may have been logged when the epoch began. The verdict handles that case.
         Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
@@ -25,10 +28,7 @@ pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result
     };
     // Rows in the WAL may have other columns, and are checked when they arrive.
     let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
-    match columns::mapped_columns(config, table) {
-        Err(error) if config.additional_tables.is_empty() => Err(misconfigured(error.text(), remedy)),
-        _ => Ok(()),
-    }
+    columns::mapped_columns(config, table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
 }
 
 /// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.

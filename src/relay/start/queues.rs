@@ -18,8 +18,9 @@ impl SessionStarter {
     ) -> Result<Option<ParkedQueues>, QueryError> {
         let load = async {
             if let Ok(mut router) = Router::new(&self.config) {
-                let unit = |row: &str| reroute::unit(row, &self.config, &mut router, |was| tables.called(was));
-                store.place(control, &mut self.placed, unit).await?;
+                let ordering_scope =
+                    |row: &str| reroute::ordering_scope(row, &self.config, &mut router, |was| tables.called(was));
+                store.place(control, &mut self.placed, ordering_scope).await?;
                 let called = |was: &_| tables.called(was);
                 store.correct_topics(control, &mut self.corrected, &self.config, &mut router, called).await?;
             }

@@ -23,8 +23,8 @@ impl SessionStarter {
     ) -> Result<(i64, Lsn), QueryError> {
         let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
         let slot = &self.config.postgres.slot;
-        let record = checkpoint.as_ref();
-        let kept = checkpoint_error.is_none();
+        let checkpoint = checkpoint.as_ref();
+        let has_checkpoint_table = checkpoint_error.is_none();
         let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
         let same_history = matches!(plan.verdict, ResumeVerdict::Resume { .. });
         let (epoch, confirmed) = match (checkpoint, same_history) {
@@ -39,11 +39,11 @@ impl SessionStarter {
                 let confirmed = self.resume_state.memory().map_or(slot_at, |memory| memory.confirmed);
                 (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
             }
-            (_, false) if kept => {
+            (_, false) if has_checkpoint_table => {
                 let relay = &self.config.name;
-                let table_oid = plan.tables[0].oid;
+                let table_oid = plan.inspection.recorded.oid;
                 let state = LastHolderState::Streaming;
-                let replaces = ReplaceableCheckpoint::seen(record);
+                let replaces = ReplaceableCheckpoint::only(checkpoint);
                 let new =
                     NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
                 let begun = checkpoint::begin_at(control, new, plan.from).await?;
@@ -55,18 +55,16 @@ impl SessionStarter {
             ResumeVerdict::NewEpoch { why, .. } => {
                 tracing::warn!(epoch, from = %confirmed, "a new epoch begins, and some rows may be duplicated: {why}");
             }
-            ResumeVerdict::FirstUse { streams_from } => tracing::info!(
-                epoch,
-                from = %streams_from,
+            ResumeVerdict::FirstUse { streams_from } => tracing::info!(from = %streams_from,
                 "the slot {slot:?} is used for the first time: it streams the rows that committed after \
                  {streams_from}; earlier rows in the table are not published"
             ),
-            _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
+            _ => tracing::info!(from = %confirmed, "streaming resumes after {confirmed}"),
         }
         self.resume_state.begin(&AcquiredSlot {
             identity,
-            record,
-            kept,
+            checkpoint,
+            has_checkpoint_table,
             same_history,
             epoch,
             confirmed,

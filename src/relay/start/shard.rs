@@ -15,17 +15,17 @@ pub(super) async fn closes_at(
     client: &Client,
     config: &Config,
     outbox: &str,
-    division: &ShardLayout,
+    layout: &ShardLayout,
 ) -> Result<Option<Lsn>, StartBlocked> {
     let slot = config.postgres.slot.as_str();
-    let count = division.in_state(ShardState::Open).count().max(1) as u64;
-    let duty = match division.duty(slot) {
+    let count = layout.in_state(ShardState::Open).count().max(1) as u64;
+    let next_step = match layout.next_step(slot) {
         // After a merge, the configured slot follows the old shards. This process must relay those first, because no
         // other process may be running.
         ShardRelayNextStep::Wait { .. } if config.postgres.sharded_slot.is_none() => ShardRelayNextStep::Gone,
-        duty => duty,
+        next_step => next_step,
     };
-    let end = match (duty, config.shard) {
+    let end = match (next_step, config.shard) {
         (ShardRelayNextStep::Stream | ShardRelayNextStep::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, numbered from 0, but this relay is configured for shard {shard}, so it waits until \
@@ -35,7 +35,7 @@ pub(super) async fn closes_at(
             return Err(StartBlocked::Standby { reason });
         }
         (ShardRelayNextStep::Stream, _) => None,
-        (ShardRelayNextStep::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
+        (ShardRelayNextStep::Gone, _) => return Err(StartBlocked::Divided(layout.clone())),
         (ShardRelayNextStep::Wait { former }, _) => {
             return Err(StartBlocked::Waits(Diagnosis::new(
                 format!(
@@ -52,7 +52,7 @@ pub(super) async fn closes_at(
             CloseOutcome::Closed => return Err(StartBlocked::Closed),
         },
     };
-    match shards::conflict(config, division.shard_count(slot)) {
+    match shards::conflict(config, layout.shard_count(slot)) {
         Some(conflict) => Err(StartBlocked::Misconfigured(conflict)),
         None => Ok(end),
     }

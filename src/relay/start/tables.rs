@@ -5,39 +5,43 @@ use std::sync::Arc;
 
 use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, columns};
+use crate::catalog::{InspectedTable, Inspection, columns};
+use crate::config::TableState;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
+use crate::relay::joiner::JoinAttempts;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::store::backlog::{self, SlotCreationSnapshot};
-use crate::store::definition::{self, DefinitionWriter};
+use crate::store::definition;
 use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
+use crate::store::table_list::{self, Watches};
 
 impl SessionStarter {
-    /// Logs the warnings about each table. `publication` describes the publication as it relates to the first table.
-    pub(super) fn warn_about_tables(&mut self, tables: &[TableFacts], publication: Option<&PublicationFacts>) {
-        for dropped in &self.config.additional_tables {
-            if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(StartWarning::Columns(oid))) {
+    /// Logs the warnings about each table. Of the matches of a pattern, only the first is checked.
+    pub(super) fn warn_about_tables(&mut self, tables: &[InspectedTable]) {
+        let list = &self.config.list;
+        for dropped in list.tables().iter().filter(|it| it.state == TableState::Gone && !list.is_pattern(it.entry)) {
+            if list.tables().iter().filter(|it| it.entry == dropped.entry).count() == 1
+                && self.warned.insert(StartWarning::Columns(dropped.oid))
+            {
                 tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
             }
         }
-        let configs = self.config.tables();
-        let tables = configs.iter().zip(tables);
-        for (config, table) in tables.filter(|(_, table)| self.warned.insert(StartWarning::Columns(table.oid))) {
+        let tables = tables.chunk_by(|a, b| a.config.entry() == b.config.entry()).filter_map(<[_]>::first);
+        for InspectedTable { config, facts: table, publication } in
+            tables.filter(|it| self.warned.insert(StartWarning::Columns(it.facts.oid)))
+        {
             let name = table.sql();
             let relation = table.relation();
-            Mapping::warnings(&relation, config)
+            columns::warnings(config, table)
                 .into_iter()
                 .chain(table.unpublished_partitions())
                 .for_each(|warning| tracing::warn!("{warning}"));
             Mapping::unused_columns(&relation, config).iter().for_each(|note| tracing::info!("{note}"));
-            match (
-                columns::mapped_columns(config, table),
-                publication.filter(|_| config.postgres.first_table.is_none()),
-            ) {
+            match (columns::mapped_columns(config, table), publication) {
                 (Err(error), _) => {
                     tracing::warn!(
                         "rows of {name} will be parked, because its columns cannot be read: {}",
@@ -60,16 +64,16 @@ impl SessionStarter {
         &self,
         client: &Client,
         inspection: &Inspection,
-        tables: &[TableFacts],
+        tables: &[InspectedTable],
     ) -> Result<(), StartBlocked> {
         if receipts::create_if_missing(client, &self.config).await? != ReceiptAccess::Writable {
             return Ok(());
         }
-        for (config, table) in self.config.tables().iter().zip(tables) {
-            definition::store(client, config, table, DefinitionWriter::Relay)
-                .await?
-                .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
-            let (None, Ok(mapping)) = (&inspection.checkpoint, columns::mapping(config, table)) else { continue };
+        definition::store_all(client, &self.config, tables)
+            .await?
+            .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
+        for InspectedTable { config, facts: table, .. } in tables.iter().filter(|_| inspection.checkpoint.is_none()) {
+            let Ok(mapping) = columns::mapping(config, table) else { continue };
             let outbox = config.postgres.outbox();
             let slot = &config.postgres.slot;
             interval::end(client, outbox, Some(table.oid)).await?;
@@ -82,15 +86,51 @@ impl SessionStarter {
         Ok(())
     }
 
+    /// Warns about unpublished rows that do not appear in the stream, such as those that a polling relay has left.
+    pub(super) async fn warn_about_earlier_rows(
+        &mut self,
+        client: &Client,
+        inspection: &Inspection,
+    ) -> Result<(), QueryError> {
+        if let Some(table) =
+            inspection.table().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused))
+            && let Some(rows) = backlog::of_slot(client, &self.config, table).await?
+        {
+            tracing::warn!("{rows}; {}", backlog::REMEDY);
+        }
+        if self.warned.insert(StartWarning::LeftRows)
+            && let Some(warning) = table_list::undecided_warning(client, &self.config).await?
+        {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
+    }
+
+    /// Lets the waiting tables join before a run that ends by itself determines its end.
+    pub(super) async fn join_before_catching_up(
+        &mut self,
+        client: &Client,
+        inspection: &Inspection,
+    ) -> Result<(), QueryError> {
+        if self.until_caught_up && self.goal.until.is_none() && self.config.shares_slot() {
+            if inspection.checkpoint.is_some() {
+                Watches::read(client, &self.config).await?.store(client, &self.config, false).await?;
+            }
+            let mut attempts = JoinAttempts::default();
+            attempts.run(&self.connector, &self.config).await;
+            self.table_problem = attempts.problem(&self.config, true);
+        }
+        Ok(())
+    }
+
     /// Enables the topic checks if no relay has streamed from the slot, or if such a check stopped the previous relay.
     pub(super) async fn prepare_topic_gate(
         &mut self,
         client: &Client,
         inspection: &Inspection,
-        table: &TableFacts,
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
-            let was_refused = definition::topic_refusal(client, &self.config, Some(table)).await?.is_some();
+            let was_refused = definition::topic_refusal(client, &self.config, inspection.table()).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
                 is_first.then(|| TopicGate::new(self.config.clone(), Some(self.connector.clone()), was_refused));
@@ -101,18 +141,12 @@ impl SessionStarter {
     pub(super) async fn receipts(
         &mut self,
         client: &Client,
-        version: u32,
-        tables: &[TableFacts],
+        tables: &[InspectedTable],
     ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
         let access = receipts::access(client).await?;
         let mut policies = Vec::new();
         if access == ReceiptAccess::Writable {
-            for (config, table) in self.config.tables().iter().zip(tables) {
-                let publication =
-                    catalog::publication(client, version, &config.postgres.publication, Some(table)).await?;
-                let row_filter = publication.as_ref().and_then(PublicationFacts::row_filter);
-                policies.push(Arc::new(ReceiptPolicy::read(client, config, table, row_filter).await?));
-            }
+            policies = ReceiptPolicy::read_all(client, tables).await?;
         } else if self.warned.insert(StartWarning::NoReceipts) {
             tracing::warn!(
                 "walpost.receipts is missing or not writable, so the column mapping is not stored, and cleanup relies \

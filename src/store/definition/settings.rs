@@ -1,4 +1,6 @@
-//! Completes a command's settings with those that are stored in the definition of the outbox's main table.
+//! Completes a command's settings with those that are stored in the definition of `postgres.table`.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
@@ -10,6 +12,7 @@ use crate::message::outbox::Field;
 use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, QueryError};
+use crate::store::receipts::{self, ReceiptAccess};
 
 /// The stored settings of an outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,37 +23,38 @@ pub(super) struct StoredSettings {
     by_relay: bool,
 }
 
-/// Returns the settings that the definition of this table should contain.
-pub(super) fn to_store(
-    config: &Config,
-    writer: DefinitionWriter,
-    stored: Option<StoredSettings>,
-) -> Option<StoredSettings> {
+/// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
+pub async fn store_settings(client: &Client, config: &Config, writer: DefinitionWriter) -> Result<(), QueryError> {
     let own = &config.record_settings;
     let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
-    match stored {
-        _ if config.postgres.first_table.is_some() => None,
-        Some(stored) if !by_relay && (stored.by_relay || own.own.is_default()) => Some(stored),
-        // A relay of an earlier release may be running with settings that this process was not given.
-        None if !by_relay && own.own.is_default() => None,
-        _ => Some(StoredSettings { settings: own.own.clone(), by_relay }),
+    // A relay of an earlier release may be running with settings that this process was not given.
+    if !by_relay && own.own.is_default() && !config.shares_slot()
+        || receipts::access(client).await? != ReceiptAccess::Writable
+    {
+        return Ok(());
     }
+    let (outbox, (_, name)) = (config.postgres.outbox(), config.entry());
+    let stored: Option<StoredSettings> =
+        query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox, &name]).await?;
+    let new = StoredSettings { settings: own.own.clone(), by_relay };
+    if stored.is_none_or(|stored| stored != new && (by_relay || !stored.by_relay && !own.own.is_default())) {
+        let json = serde_json::json!(new).to_string();
+        query::write(client, WHAT).execute(statement!(definition, write_settings), &[&outbox, &name, &json]).await?;
+    }
+    Ok(())
 }
 
 /// One row of `walpost.definitions`, as the table's name in the settings, its OID and its definition.
-type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
+pub(super) type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
 
 /// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
 pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryError> {
     let state = &config.record_settings;
     let mut config = config.clone();
-    if state.stored_use == StoredSettingsUse::Replace
-        || state.comparison.is_some()
-        || config.postgres.first_table.is_some()
-    {
+    if state.stored_use == StoredSettingsUse::Replace || state.comparison.is_some() || config.list.selected.is_some() {
         return Ok(config);
     }
-    config.record_settings.comparison = Some(SettingsComparison::default());
+    Arc::make_mut(&mut config.record_settings).comparison = Some(SettingsComparison::default());
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(config);
     }
@@ -60,7 +64,7 @@ pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryE
             Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(config),
             rows => rows?,
         };
-    let Some((name, _, Json(definition))) = main_table(client, &config, &rows).await? else { return Ok(config) };
+    let Some((name, oid, Json(definition))) = main_table(client, &config, &rows).await? else { return Ok(config) };
     let is_following = state.stored_use == StoredSettingsUse::Follow;
     // A relay that a topic check has stopped before its first record sets no precedent.
     let was_refused = definition.refusals.values().any(|when| *when == ProgressWhenCheckFailed::BeforeAnyRecord);
@@ -68,10 +72,12 @@ pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryE
     let Some(stored) = stored.filter(|stored| stored.by_relay || is_following) else {
         // Earlier releases stored only the columns that no setting named.
         let is_unknown = |field: &Field| {
-            field.configured(&config.columns).is_empty() && !definition.mapping.fields.contains_key(field.name())
+            *oid != 0
+                && field.configured(&config.columns).is_empty()
+                && !definition.mapping.fields.contains_key(field.name())
         };
         let unknown = Field::ALL.into_iter().filter(is_unknown).map(|field| format!("columns.{}", field.name()));
-        config.record_settings.comparison =
+        Arc::make_mut(&mut config.record_settings).comparison =
             Some(SettingsComparison { unknown: unknown.collect(), ..Default::default() });
         return Ok(config);
     };
@@ -86,13 +92,13 @@ pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryE
     let publication =
         config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?.postgres.publication;
     for (table, values) in std::mem::take(&mut settings.tables) {
-        let is_given = config.named(&table).is_some();
-        if is_given || is_still_served(client, &table, &publication).await? {
+        let is_given = state.own.of_table(&table).is_some();
+        if is_given || TableName::parse(&table).is_err() || is_still_served(client, &table, &publication).await? {
             settings.tables.push((table, values));
         }
     }
     let mut config = config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?;
-    if let Some(comparison) = &mut config.record_settings.comparison {
+    if let Some(comparison) = &mut Arc::make_mut(&mut config.record_settings).comparison {
         comparison.differences.retain(|it| by_relay && !names_inferred_column(it, definition, &rows));
     }
     Ok(config)

@@ -90,8 +90,7 @@ impl LargeRowReference {
         }
         let locator = IdColumnAndValue::of(row, mapping, key)?;
         // A framed or converted value differs from the contents of the column.
-        let table = config.additional_table(&row.relation.schema, &row.relation.name);
-        let converter = table.map_or(config.connect.value, |table| table.connect.value);
+        let converter = config.of_table(&row.relation.schema, &row.relation.name).connect.value;
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {

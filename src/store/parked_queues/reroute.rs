@@ -57,7 +57,7 @@ fn bind(
 }
 
 /// Returns the row's topic and key under the current settings, if both can be determined.
-pub fn unit(
+pub fn ordering_scope(
     columns: &str,
     config: &Config,
     router: &mut Router,

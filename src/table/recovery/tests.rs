@@ -2,8 +2,8 @@ use super::*;
 use crate::catalog::setup_plan::preset_table;
 use crate::catalog::{PublishedTable, RelationName};
 
-fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
-    let mut record = Checkpoint {
+fn checkpoint(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
+    let mut checkpoint = Checkpoint {
         was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "walpost".into(),
@@ -21,8 +21,8 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
         age_seconds: 0.0,
         holder: None,
     };
-    change(&mut record);
-    record
+    change(&mut checkpoint);
+    checkpoint
 }
 
 fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<RowsAtRisk, RowsAtRiskError> {
@@ -33,7 +33,7 @@ fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Re
         database: "app".into(),
         database_oid: 5,
     };
-    at_risk(&record(change), &identity, 16_385, next, upgraded)
+    at_risk(&checkpoint(change), &identity, 16_385, next, upgraded)
 }
 
 #[test]
@@ -134,6 +134,7 @@ fn rows_that_the_publication_omits_are_not_read() {
         streamed("topic", GeneratedKind::No),
     ];
     let mut publication = PublicationFacts {
+        entry_version: String::new(),
         oid: 1,
         name: "walpost".into(),
         owner: String::new(),

@@ -44,20 +44,15 @@ fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_a_backlog() {
     fixture.catch_up(seconds(120));
     assert_whole_and_in_order(&kafka, ROWS);
 
-    // A backlog is held back for larger batches. The window is small, so that most of it is read when the topics are
-    // open.
+    // The window is small, so that the relay is killed in the middle of the backlog.
     (ROUNDS..2 * ROUNDS).for_each(|round| insert(&fixture, round));
     let sql = fixture.sql();
     let end = sql.value("select pg_current_wal_flush_lsn()");
-    let old = format!("select now() > timestamptz '{}' + interval '3 s'", sql.value("select now()"));
-    wait_for(seconds(30), "the rows to count as a backlog", || sql.is_true(&old));
     let run = fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", "2000");
-    let run = run.env("WALPOST_LOG_LEVEL", "debug");
     let relay = run.spawn();
-    relay.wait_log("a backlog over many topics is sent in larger batches", seconds(90));
+    wait_for(seconds(90), "the first records", || relay.metric("walpost_messages_published_total", "") > Some(0.0));
     relay.kill9();
     let relay = run.spawn();
-    // The last rows must be sent although no later row fills their batch.
     let confirmed = format!("select bool_and(confirmed_flush_lsn >= '{end}') from pg_replication_slots");
     wait_for(seconds(120), "the whole backlog to be confirmed", || sql.is_true(&confirmed));
     relay.stop();

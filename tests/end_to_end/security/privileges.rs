@@ -1,4 +1,4 @@
-//! The privileges and ACLs in `docs/security.md` are sufficient for the whole life of a relay, whose role owns nothing.
+//! The privileges and ACLs in `docs/privileges.md` suffice for the whole life of a relay, whose role owns nothing.
 //! If an ACL is missing, walpost names it with the command that grants it.
 
 use std::fs;
@@ -9,7 +9,7 @@ use crate::kit::*;
 
 /// Returns the document's command lines that begin with `start`, with continuation lines joined.
 fn documented(start: &str) -> Vec<String> {
-    let text = fs::read_to_string(repository().join("docs/security.md")).expect("a readable document");
+    let text = fs::read_to_string(repository().join("docs/privileges.md")).expect("a readable document");
     let text = text.replace("\\\n", " ");
     text.lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()
 }
@@ -169,6 +169,9 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     });
     kafka.acl(grant(&remedy));
     relay.wait_published(1, seconds(40));
+    let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
+    assert!(find("reads.{aggregate_type}").contains("published: "));
+    assert!(find("none.{aggregate_type}").contains("an ACL does not allow reading"));
     insert("made-by-the-broker");
     let remedy = waits_for(&relay, "Create");
     relay.stop();

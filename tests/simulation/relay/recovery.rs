@@ -61,7 +61,7 @@ impl RelayProcess {
             Unfinished::Refused(refusal)
         };
         let cause = auto_recovery::cause(&facts.resume_facts(), mode, note.as_ref(), address).map_err(refuse)?;
-        let (false, Some(cause), Some(note), Some(old)) = (facts.is_slot_held(), cause, note, facts.record) else {
+        let (false, Some(cause), Some(note), Some(old)) = (facts.is_slot_held(), cause, note, facts.checkpoint) else {
             return Err(Unfinished::Pending);
         };
         surroundings.clone().check().map_err(refuse)?;
@@ -111,7 +111,7 @@ impl RelayProcess {
 
 impl WorldState {
     fn surroundings(&self) -> Surroundings {
-        let settled = self.postgres.record.as_ref().map_or(0, |record| self.log.from(record.confirmed_lsn));
+        let settled = self.postgres.checkpoint.as_ref().map_or(0, |checkpoint| self.log.from(checkpoint.confirmed_lsn));
         let last_row = self.log.transactions[..settled].iter().flat_map(|it| it.rows.clone()).next_back();
         let is_deleted = last_row.unwrap_or(0) < self.incidents.deleted_before;
         Surroundings {
@@ -132,7 +132,7 @@ impl WorldState {
     }
 
     fn begin_recovery(&mut self, epoch: i64, from: Lsn) -> Option<()> {
-        let old = self.postgres.record.clone().filter(|old| (old.epoch, old.confirmed_lsn) == (epoch, from))?;
+        let old = self.postgres.checkpoint.clone().filter(|old| (old.epoch, old.confirmed_lsn) == (epoch, from))?;
         let holder = Some(HoldingCommand::Run.holder());
         self.write_checkpoint(Checkpoint { state: LastHolderState::Recovering, holder, ..old });
         Some(())
@@ -162,7 +162,7 @@ impl WorldState {
     fn finish_recovery(&mut self, consistent_point: Lsn, fingerprint: String) -> Option<()> {
         let postgres = &self.postgres;
         let is_intact = postgres.slot == SlotCondition::Usable && postgres.confirmed == consistent_point;
-        let old = postgres.record.clone().filter(|_| is_intact && postgres.fingerprint() == fingerprint)?;
+        let old = postgres.checkpoint.clone().filter(|_| is_intact && postgres.fingerprint() == fingerprint)?;
         self.note(|| format!("checkpoint: the recovery ends at {consistent_point}"));
         self.check_confirmed(consistent_point, "the end of a recovery");
         self.write_checkpoint(Checkpoint {

@@ -13,6 +13,7 @@ fn publication() -> PublicationFacts {
     let schema = "public".to_owned();
     let name = "outbox_messages".to_owned();
     PublicationFacts {
+        entry_version: String::new(),
         other_tables: Vec::new(),
         oid: 1,
         name: "walpost".into(),
@@ -39,6 +40,7 @@ fn odd(
     let name = TableName { schema: None, name: "outbox_messages".into() };
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
     let wanted = DesiredState {
+        without_table: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",

@@ -12,7 +12,7 @@ struct SlotCheckFixture {
     config: Config,
     server: ServerFacts,
     slot: Option<SlotFacts>,
-    record: Option<Checkpoint>,
+    checkpoint: Option<Checkpoint>,
     fingerprint: &'static str,
     open: Vec<OpenTransaction>,
 }
@@ -26,7 +26,7 @@ fn slot() -> SlotFacts {
     .unwrap()
 }
 
-fn record() -> Checkpoint {
+fn checkpoint() -> Checkpoint {
     Checkpoint {
         was_refused: false,
         slot_name: "walpost".into(),
@@ -70,7 +70,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
         config: Config::default(),
         server,
         slot: Some(slot()),
-        record: Some(record()),
+        checkpoint: Some(checkpoint()),
         fingerprint: "f",
         open: Vec::new(),
     };
@@ -89,7 +89,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
             memory: None,
             kafka_cluster_id: None,
             slot: case.slot.as_ref(),
-            record: case.record.as_ref(),
+            checkpoint: case.checkpoint.as_ref(),
             identity: &identity,
             fingerprint: Some(case.fingerprint),
         },
@@ -118,7 +118,7 @@ fn only(odd: Vec<(&'static str, CheckSeverity, String)>, name: &str, outcome: Ch
 #[test]
 fn the_slot_from_setup_passes() {
     assert_eq!(odd(|_| ()), []);
-    assert_eq!(odd(|case| case.record = None), []);
+    assert_eq!(odd(|case| case.checkpoint = None), []);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_slot_that_run_would_refuse_fails_with_the_same_remedy() {
     only(
         odd(|case| {
             case.slot = None;
-            case.record = None;
+            case.checkpoint = None;
         }),
         "slot.position",
         Fail,
@@ -137,8 +137,8 @@ fn a_slot_that_run_would_refuse_fails_with_the_same_remedy() {
     only(with_slot(|slot| slot.confirmed_flush_lsn = Some(Lsn(0x1001))), "slot.position", Fail, "--accept-gap");
     only(with_slot(|slot| slot.plugin = Some("wal2json".into())), "slot.position", Fail, "wal2json");
     only(odd(|case| case.fingerprint = "g"), "slot.position", Fail, "the publication or its table has changed");
-    only(odd(|case| case.record.as_mut().unwrap().relay_name = "b".into()), "slot.position", Fail, "--adopt");
-    only(odd(|case| case.record.as_mut().unwrap().timeline = 9), "slot.position", Warn, "timeline");
+    only(odd(|case| case.checkpoint.as_mut().unwrap().relay_name = "b".into()), "slot.position", Fail, "--adopt");
+    only(odd(|case| case.checkpoint.as_mut().unwrap().timeline = 9), "slot.position", Warn, "timeline");
 }
 
 #[test]
@@ -187,8 +187,8 @@ fn wal_that_an_open_transaction_holds_is_not_blamed_on_the_relay() {
         let slot = case.slot.as_mut().unwrap();
         slot.current_lsn = Some(Lsn(2 << 30));
         slot.confirmed_flush_lsn = Some(Lsn((2 << 30) - 100));
-        case.record.as_mut().unwrap().confirmed_lsn = Lsn((2 << 30) - 100);
-        case.record = None;
+        case.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn((2 << 30) - 100);
+        case.checkpoint = None;
         case.open = vec![OpenTransaction {
             pid: Some(42),
             user: Some("app".into()),

@@ -40,7 +40,7 @@ pub(super) struct JobContext<'a, 'session> {
     pub config: &'a Config,
     pub outbox: &'a InspectedOutbox,
     pub metrics: &'a CleanupMetrics,
-    /// The table's name in the settings.
+    /// The table's name or pattern in the settings.
     pub name: &'a str,
     pub is_by_day: bool,
     pub lacks_index: bool,
@@ -102,6 +102,9 @@ pub(super) struct AfterPublishJob {
     stored_id: Option<i64>,
     /// The highest id at the first pass. It is `None` once it has been stored.
     last_id: Option<i64>,
+    /// The time at which an id was last stored. Rows have receipts from then on, so that id can follow the table.
+    stored_at: Option<Instant>,
+    has_changed_rows: bool,
 }
 
 impl AfterPublishJob {
@@ -118,7 +121,7 @@ impl AfterPublishJob {
         if self.columns != outbox.table.columns {
             let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
             if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
-                job.last_id = cleaner.last_id(session).await?;
+                job.last_id = Some(cleaner.last_id(session).await?.unwrap_or(i64::MIN));
                 if self.columns.is_empty() {
                     job.stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
                 }
@@ -138,15 +141,27 @@ impl AfterPublishJob {
             (false, false, true) => Some(after_sweep(started).min(Instant::now() + UNINDEXED_PASS_EVERY)),
             _ => None,
         };
-        if evidence.covers.is_some() && self.needs_sweep(context, evidence.progress).await? {
+        if evidence.covers.is_some()
+            && (self.needs_sweep(context, evidence.progress).await? || is_last && self.last_id.is_some())
+        {
             let started = Instant::now();
             let sweep = context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
             (self.swept_to, self.sweep_at) =
                 (if sweep.has_skipped { 0 } else { evidence.progress }, Some(after_sweep(started)));
+            let has_found_nothing = sweep.at == self.stored_id.unwrap_or(i64::MIN);
             let is_complete = self.parked.1 == 0 && self.sweeps_until.is_some_and(|until| self.swept_to >= until);
-            if let Some(id) = self.last_id.take_if(|_| is_complete) {
+            if let Some(id) = self.last_id.take_if(|_| is_complete || has_found_nothing) {
                 definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+                self.stored_at = Some(Instant::now());
             }
+        }
+        self.has_changed_rows |= changed > 0 && cleaner.mode == CleanupMode::Mark && !context.lacks_index;
+        if self.has_changed_rows
+            && self.stored_at.is_some_and(|at| is_last || at.elapsed() >= PRUNE_EVERY)
+            && let Some(id) = cleaner.last_id(session).await?
+        {
+            definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+            (self.stored_at, self.has_changed_rows) = (Some(Instant::now()), false);
         }
         if cleaner.mode != CleanupMode::Mark {
             context.metrics.pruned(context.name);

@@ -53,6 +53,6 @@ pub(super) struct TableCall {
     pub bell: Notify,
     /// Whether the worker needs the connection.
     pub is_working: Cell<bool>,
-    /// The table's OID, if new receipts call for a pass.
-    pub applies_receipts_of: Cell<Option<u32>>,
+    /// Whether the table was dropped or renamed.
+    pub is_gone: Cell<bool>,
 }

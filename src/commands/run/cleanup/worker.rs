@@ -1,10 +1,11 @@
 //! Performs the cleanup of one table. For each table, only one process does so at a time.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
@@ -29,7 +30,7 @@ const IDLE_INSPECT_EVERY: Duration = Duration::from_secs(600);
 /// walpost warns if daily partitions exist for fewer days ahead than this.
 const DAYS_NEEDED: i32 = 3;
 const DAYS_RETRY_AFTER: Duration = Duration::from_secs(900);
-const RETRY_EVERY: Duration = Duration::from_secs(10);
+pub(super) const RETRY_EVERY: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(600);
 const UNDEFINED_COLUMN: &str = "42703";
 
@@ -50,8 +51,8 @@ pub(super) struct TableWorker {
     prune: PruneJob,
     /// The time at which the worker next needs the connection.
     resume_at: Instant,
-    /// This is dropped when the worker has ended.
-    running: Option<oneshot::Sender<()>>,
+    /// This is `None` once the worker has ended. The inner value keeps `run --until-caught-up` waiting.
+    running: Option<Option<mpsc::Sender<()>>>,
     has_named_index: bool,
 }
 
@@ -66,19 +67,18 @@ struct InspectedTable {
 }
 
 impl TableWorker {
-    /// Also returns the signal of the worker's end, if the table has `after_publish`.
     pub(super) fn new(
         config: Config,
         status: Arc<ProcessStatus>,
         last_pass: Shutdown,
-    ) -> (TableWorker, Option<oneshot::Receiver<()>>) {
+        running: Option<mpsc::Sender<()>>,
+    ) -> TableWorker {
         let modes = CleanupMode::asked_for(&config);
         if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
-            status.cleanup.pruned(&config.postgres.table);
+            status.cleanup.pruned(config.entry().1);
         }
-        let (running, end) = oneshot::channel();
-        let end = modes.iter().any(|mode| mode.is_immediate()).then_some(end);
-        let worker = TableWorker {
+        let running = running.filter(|_| modes.iter().any(|mode| mode.is_immediate()));
+        TableWorker {
             config,
             status,
             modes,
@@ -91,8 +91,7 @@ impl TableWorker {
             resume_at: Instant::now(),
             running: Some(running),
             has_named_index: false,
-        };
-        (worker, end)
+        }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -105,6 +104,7 @@ impl TableWorker {
 
     /// Returns when the worker has ended. The future may be dropped together with the session.
     pub(super) async fn run(&mut self, shared: &SharedSession, call: &TableCall) {
+        call.is_working.set(false);
         while !self.is_done() {
             if !self.is_due() {
                 let _ = timeout_at(self.resume_at, self.last_pass.asked()).await;
@@ -112,7 +112,7 @@ impl TableWorker {
             call.is_working.set(true);
             let turn = shared.turn().await;
             let is_last_pass = self.last_pass.is_asked();
-            match self.clean(&turn, call).await {
+            match Box::pin(self.clean(&turn, call)).await {
                 Ok(Some(pause)) if !is_last_pass => self.resume_at = Instant::now() + pause,
                 Ok(_) => {
                     self.status.cleanup.forget(&self.config.postgres.table);
@@ -141,7 +141,9 @@ impl TableWorker {
         // Setup and resharding change the publication, and a migration can rename columns. One retry resolves these
         // cases.
         let is_outdated = error.cause() == Some(&HorizonUnavailable::PublicationChanged)
-            || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
+            || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN)
+            || self.config.is_pattern_match() && self.warned.is_none()
+            || self.config.is_development && self.warned.is_none();
         self.is_retrying_quietly = !self.is_retrying_quietly && (is_brief || is_outdated);
         if (!self.is_retrying_quietly || is_last_pass) && !self.modes.is_empty() {
             self.report_failure(error);
@@ -166,27 +168,27 @@ impl TableWorker {
     /// which that may change, or `None` if it cannot.
     async fn clean(&mut self, turn: &Turn<'_>, call: &TableCall) -> CommandResult<Option<Duration>> {
         let session = turn.session();
-        self.config = definition::apply(session, &self.config).await?;
-        if self.config.postgres.dropped_oid.is_some() {
+        if call.is_gone.get() {
             return Ok(None);
         }
+        self.config = definition::apply(session, &self.config).await?;
         let table = outbox::find_table(session, &self.config).await?;
         let is_by_day = days::is_by_day(session, &table).await?;
         if self.modes.is_empty() && !is_by_day && !has_receipts(&outbox::find(session, &self.config).await?) {
             return Ok((table.kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
         }
         // The lock is held until this session ends.
-        let postgres = &self.config.postgres;
-        let lock = match postgres.first_table {
-            None => postgres.slot.clone(),
-            Some(_) => format!("{} {}", postgres.slot, postgres.table),
+        let slot = &self.config.postgres.slot;
+        let lock = match self.config.entry() {
+            (0, _) => slot.clone(),
+            (_, name) => format!("{slot} {name}"),
         };
         if !cleanup::try_lock(session, &lock).await? {
             self.on_replaced();
             return Ok(Some(RETRY_EVERY));
         }
-        let mut inspected: Option<InspectedTable> = None;
-        loop {
+        let mut inspected: Option<Box<InspectedTable>> = None;
+        while !call.is_gone.get() {
             let is_last_pass = self.last_pass.is_asked();
             // Partitions are created first, because inserts depend on them and the remaining steps may fail.
             if is_by_day && self.days_at <= Instant::now() {
@@ -194,7 +196,7 @@ impl TableWorker {
             }
             let table = match inspected.take().filter(|table| table.at.elapsed() < INSPECT_EVERY) {
                 Some(table) => table,
-                None => self.inspect(session, is_by_day).await?,
+                None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
             };
             let outbox = &table.outbox;
             let name = &self.config.postgres.table;
@@ -211,11 +213,10 @@ impl TableWorker {
                 config: &self.config,
                 outbox,
                 metrics: &self.status.cleanup,
-                name,
+                name: self.config.entry().1,
                 is_by_day,
             };
             if let Some(cleaner) = &table.after_publish {
-                call.applies_receipts_of.set((outbox.receipts == ReceiptAccess::Writable).then_some(outbox.table.oid));
                 self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(outbox::with_grant_hint)?;
             }
             if !self.modes.is_empty() || has_receipts(outbox) {
@@ -232,14 +233,22 @@ impl TableWorker {
                 return Ok(None);
             }
             inspected = Some(table);
-            turn.pause(async {
+            let mut called = pin!(async {
                 tokio::select! {
                     () = call.bell.notified() => {}
                     () = self.last_pass.asked() => {}
                 }
+            });
+            turn.pause(async {
+                if timeout(INSPECT_EVERY, &mut called).await.is_err() {
+                    // An idle table keeps no outdated inspection in memory.
+                    inspected = None;
+                    called.await;
+                }
             })
             .await;
         }
+        Ok(None)
     }
 
     async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> CommandResult<InspectedTable> {

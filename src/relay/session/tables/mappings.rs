@@ -1,21 +1,25 @@
 //! Finds the table and the mapping of each streamed row, and binds the router to them. The relay and `walpost tail` both
 //! use it, so that they agree on which rows become records.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::KnownTables;
-use crate::catalog::row_moves;
-use crate::config::{Config, OnPoison};
+use crate::catalog::{TableFacts, row_moves};
+use crate::config::{Config, OnPoison, TABLES_MAX};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{MARK, Mapping, MappingError};
+use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes};
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::{Relation, Row, Value};
+use crate::table::joining::CARRIER;
 use crate::units::Lsn;
 
 /// The maximum number of cached mappings. Rows can alternate between this many relations without a mapping being
 /// rebuilt.
-const MAPPED_MAX: usize = 65;
+const MAPPED_MAX: usize = 2 * TABLES_MAX;
+const MARKS_WARNING_EVERY: Duration = Duration::from_secs(600);
 
 /// One definition of a table, with the mapping of its columns.
 struct MappedTable {
@@ -23,19 +27,43 @@ struct MappedTable {
     mapping: Mapping,
     /// If rows can move between partitions, the column that only a moved row has set: see [`row_moves`].
     mark: Option<usize>,
+    /// The published mark and the position of its column, if a new row should not have it set.
+    loaded_mark: Option<(usize, PublishedMark)>,
 }
 
 /// The mappings of the relations in one stream.
 pub struct StreamMappings {
     pub known: KnownTables,
-    /// The mappings of tables, partitions and logical messages. The last one belongs to the latest row.
-    mapped: Vec<MappedTable>,
+    /// The mapping of the latest row, and those of the other tables, partitions and logical messages by OID.
+    current: Option<Box<MappedTable>>,
+    others: HashMap<u32, Box<MappedTable>>,
+    /// The number of rows that were inserted with the mark set, which the caller may reset.
+    pub marked_rows: u64,
+    warned_of_marks_at: Option<Instant>,
     warned_of_moves: bool,
 }
 
 impl StreamMappings {
     pub fn new(known: KnownTables) -> StreamMappings {
-        StreamMappings { known, mapped: Vec::new(), warned_of_moves: false }
+        StreamMappings {
+            known,
+            current: None,
+            others: HashMap::new(),
+            marked_rows: 0,
+            warned_of_marks_at: None,
+            warned_of_moves: false,
+        }
+    }
+
+    /// Replaces the list of tables. `changed` are those that are new or have changed.
+    pub fn update(&mut self, config: Arc<Config>, changed: &[TableFacts]) {
+        self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
+        for table in changed {
+            self.known.add(table);
+            self.others.remove(&table.oid);
+        }
+        self.known.by_oid.retain(|oid, _| config.list.with_oid(*oid).is_some());
+        self.known.listed = Some(config);
     }
 
     /// Returns the mapping of a row that has passed [`StreamMappings::renamed`], or None if the row is not an event.
@@ -51,7 +79,7 @@ impl StreamMappings {
         if !self.is_current(row) {
             self.switch_to(&row.relation, commit_lsn, config, router)?;
         }
-        let Some(MappedTable { mapping, mark, .. }) = self.mapped.last() else { return Ok(None) };
+        let Some(MappedTable { mapping, mark, loaded_mark, .. }) = self.current.as_deref() else { return Ok(None) };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
             // An UPDATE moved the row to this partition. It was already published when it was inserted.
             if !std::mem::replace(&mut self.warned_of_moves, true) {
@@ -65,34 +93,67 @@ impl StreamMappings {
             }
             return Ok(None);
         }
+        if let Some((index, mark)) = loaded_mark
+            && column_bytes(row, *index).is_some_and(|text| mark.is_set(text))
+        {
+            self.marked_rows += 1;
+            if self.warned_of_marks_at.is_none_or(|at| at.elapsed() >= MARKS_WARNING_EVERY) {
+                self.warned_of_marks_at = Some(Instant::now());
+                let effect = if config.skip_marked_rows {
+                    "skips them (skip_marked_rows)"
+                } else {
+                    "publishes them as new events; to skip them, set skip_marked_rows = true"
+                };
+                let table = TableName::qualified(&row.relation.schema, &row.relation.name);
+                tracing::warn!(
+                    "rows are being inserted into {table} with {} already set, as by a restore, and walpost {effect}",
+                    mark.column
+                );
+            }
+            if config.skip_marked_rows {
+                return Ok(None);
+            }
+        }
         Ok(Some(mapping))
     }
 
     /// Returns the policy for a row for which [`StreamMappings::of`] has failed, given the effective `on_poison`.
     pub fn bad_table_policy(&self, row: &Row, config: &Config, on_poison: OnPoison) -> OnPoison {
         match (self.known.contains(&row.relation), on_poison) {
-            (true, OnPoison::Park) if !config.additional_tables.is_empty() => OnPoison::Park,
+            (true, OnPoison::Park) if config.shares_slot() => OnPoison::Park,
             (false, OnPoison::Skip) => OnPoison::Skip,
             _ => OnPoison::Stop,
         }
     }
 
     fn is_current(&self, row: &Row) -> bool {
-        self.mapped.last().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
+        self.current.as_ref().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
     }
 
-    /// Returns the row with its table's current name, which the settings use, or None if it already has that name.
+    /// Returns the row under its table's current name, which the settings use, or None if it already has that name. A row
+    /// that a joining table has brought is unpacked.
     #[inline]
-    pub fn renamed(&self, row: &Row, config: &Config) -> Option<Row> {
-        if config.additional_tables.is_empty() || self.is_current(row) {
-            return None;
+    pub fn renamed(&self, row: &Row) -> Option<Row> {
+        if self.is_current(row) { None } else { self.rename(row) }
+    }
+
+    fn rename(&self, row: &Row) -> Option<Row> {
+        let is_carried = (&*row.relation.schema, &*row.relation.name) == CARRIER;
+        let carried =
+            if is_carried { Some(Row::from_json(str::from_utf8(column_bytes(row, 1)?).ok()?)?) } else { None };
+        let Relation { oid, schema, name, .. } = &*carried.as_ref().unwrap_or(row).relation;
+        let listed = self.known.listed.as_ref().and_then(|config| config.list.with_oid(*oid));
+        let new_name = listed.map(|table| &table.name).filter(|now| !now.is(schema, name));
+        let mut row = carried.or_else(|| new_name.map(|_| row.clone()))?;
+        if let Some(now) = new_name {
+            let relation = Arc::make_mut(&mut row.relation);
+            (relation.schema, relation.name) = (now.schema.clone().unwrap_or_default(), now.name.clone());
         }
-        let Relation { oid, schema, name, columns } = &*row.relation;
-        let table = self.known.find(&row.relation).filter(|table| !table.name.is(schema, name))?;
-        let TableName { schema, name } = table.name.clone();
-        let relation = Relation { oid: *oid, schema: schema.unwrap_or_default(), name, columns: columns.clone() };
-        let mapped = self.mapped.iter().map(|table| &table.relation).find(|mapped| ***mapped == relation);
-        Some(Row { relation: mapped.cloned().unwrap_or_else(|| Arc::new(relation)), ..row.clone() })
+        let mut mapped = self.current.iter().chain(self.others.get(&row.relation.oid));
+        if let Some(same) = mapped.find(|table| table.relation == row.relation) {
+            row.relation = same.relation.clone();
+        }
+        Some(row)
     }
 
     fn switch_to(
@@ -102,15 +163,14 @@ impl StreamMappings {
         config: &Config,
         router: &mut Router,
     ) -> Result<(), Diagnosis> {
-        if let Some(index) = self.mapped.iter().position(|table| Arc::ptr_eq(&table.relation, to)) {
-            let last = self.mapped.len() - 1;
-            self.mapped.swap(index, last);
-        } else {
-            let table = self.map(to, commit_lsn, config, router)?;
-            // Drops the mapping from before a change of the table.
-            self.mapped.retain(|table| table.relation.oid != to.oid);
-            self.mapped.push(table);
-            self.mapped.drain(..self.mapped.len().saturating_sub(MAPPED_MAX));
+        self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
+        // The mapping from before a change of the table is dropped.
+        self.current = self.others.remove(&to.oid).filter(|table| Arc::ptr_eq(&table.relation, to));
+        if self.current.is_none() {
+            if self.others.len() >= MAPPED_MAX {
+                self.others.clear();
+            }
+            self.current = Some(Box::new(self.map(to, commit_lsn, self.known.settings(config), router)?));
         }
         Ok(())
     }
@@ -156,7 +216,7 @@ impl StreamMappings {
             );
         }
         let config = &*config.of_table(&relation.schema, &relation.name);
-        let known = self.known.find(relation).or(self.known.tables.first().filter(|_| self.known.any_name));
+        let known = self.known.oid_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
         let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
         let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| identifies_moves);
@@ -168,6 +228,10 @@ impl StreamMappings {
                  remedy"
             );
         }
-        Ok(MappedTable { relation: relation.clone(), mapping, mark })
+        let loaded_mark = PublishedMark::find(relation, &config.columns.published_at)
+            .unwrap_or_default()
+            .filter(|it| it.column != MARK || !known.is_some_and(|table| table.new_rows_are_marked))
+            .and_then(|it| Some((relation.columns.iter().position(|column| column.name == it.column)?, it)));
+        Ok(MappedTable { relation: relation.clone(), mapping, mark, loaded_mark })
     }
 }

@@ -13,6 +13,7 @@ use crate::message::outbox::{PoisonReason, is_ahead, row_id, row_json};
 use crate::pgoutput::{IgnoredChange, Row};
 use crate::relay::publisher::{PoisonRow, PublishObserver as _};
 use crate::relay::session::StreamPublisher;
+use crate::status::Metrics;
 use crate::store::parked_queues::{OrderingScope, ParkingCause, StreamPosition};
 
 const EARLY_WARNING_EVERY: Duration = Duration::from_secs(60);
@@ -33,7 +34,7 @@ impl RowMapper {
     pub fn publish(&mut self, row: &Row, position: StreamPosition, publisher: &mut StreamPublisher, now: Instant) {
         let config = publisher.config();
         let metrics = publisher.observer().metrics;
-        let renamed = self.mappings.renamed(row, config);
+        let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         if publisher.parking().queues.has_tables() {
             let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
@@ -43,7 +44,13 @@ impl RowMapper {
         }
         let mapping = match self.mappings.of(row, position.commit_lsn, config, publisher.router_mut()) {
             Ok(Some(mapping)) => mapping,
-            Ok(None) => return metrics.ignored(IgnoredChange::Update.as_str()),
+
+            Ok(None) => {
+                if self.mappings.marked_rows == 0 {
+                    metrics.ignored(IgnoredChange::Update.as_str());
+                }
+                return self.count_marked(metrics);
+            }
             Err(problem) => return self.on_bad_table(row, position, problem, publisher),
         };
         let routed = match mapping.message(row) {
@@ -65,6 +72,13 @@ impl RowMapper {
             Err(poison) => Err(PoisonRow::unreadable("its fields cannot be read".into(), id_of(row, config), poison)),
         };
         publisher.publish(row, mapping, position, routed, now);
+        if self.mappings.marked_rows > 0 {
+            self.count_marked(metrics);
+        }
+    }
+
+    fn count_marked(&mut self, metrics: &Metrics) {
+        metrics.marked_rows.inc_by(std::mem::take(&mut self.mappings.marked_rows));
     }
 
     fn on_bad_table(&self, row: &Row, position: StreamPosition, problem: Diagnosis, publisher: &mut StreamPublisher) {
@@ -86,6 +100,5 @@ impl RowMapper {
 }
 
 fn id_of(row: &Row, config: &Config) -> Option<Bytes> {
-    let table = config.additional_table(&row.relation.schema, &row.relation.name);
-    row_id(row, table.map_or(&config.columns, |table| &table.columns))
+    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).columns)
 }

@@ -14,9 +14,9 @@ use crate::units::Lsn;
 /// The longest wait for a check of the publication, so that a lost control connection does not delay rows indefinitely.
 pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
 
-/// The reasons to pause reading that come from the stream itself. The publisher has additional ones.
+/// The read position, and the reasons to pause that come from the stream itself. The publisher has additional ones.
 #[derive(Default)]
-pub(super) struct ReadPauseReasons {
+pub(super) struct ReadState {
     /// The position of the next row in the open transaction, or None between transactions.
     pub(super) next_row: Option<StreamPosition>,
     /// The last commit, or a later position that the server reported.
@@ -27,11 +27,13 @@ pub(super) struct ReadPauseReasons {
     pub(super) quiet_until: Option<Instant>,
     /// The deadline of the publication check, if one is in progress.
     pub(super) checking_until: Option<Instant>,
+    /// A check of the publication has seen every change that precedes this position.
+    pub(super) checked_to: Lsn,
     pub(super) visibility: VisibilityWait,
     pub(super) ending: Option<Ending>,
 }
 
-impl ReadPauseReasons {
+impl ReadState {
     /// Returns whether reading may continue. [`ReadPauseReasons::may_stop`] explains `parked_passed`.
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
         let is_done = match self.ending {
@@ -97,38 +99,37 @@ mod tests {
     fn reading_resumes_when_the_last_pause_ends() {
         let first = Instant::now();
         let last = Instant::now() + PUBLICATION_CHECK_WITHIN;
-        let mut gate =
-            ReadPauseReasons { quiet_until: Some(first), checking_until: Some(last), ..ReadPauseReasons::default() };
+        let mut read_state = ReadState { quiet_until: Some(first), checking_until: Some(last), ..ReadState::default() };
         for deadline in [first, last] {
-            assert_eq!((gate.is_open(true), gate.next_deadline()), (false, Some(deadline)));
-            gate.expire(deadline);
+            assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, Some(deadline)));
+            read_state.expire(deadline);
         }
-        assert!(gate.is_open(true));
+        assert!(read_state.is_open(true));
     }
 
     #[test]
     fn a_graceful_stop_keeps_reading_until_no_duplicates_would_result() {
         let remembered = AckTracker::new(Lsn(100)).into_remembered();
-        let mut gate = ReadPauseReasons { remembered, ..ReadPauseReasons::default() };
-        gate.end(Ending::Drain { deadline: Instant::now(), may_read: true });
-        assert!(gate.is_open(true), "an earlier session delivered more");
-        gate.advance(Lsn(100));
-        assert!(!gate.is_open(true) && gate.is_open(false));
-        gate.next_row = Some(StreamPosition::default());
-        assert!(gate.is_open(true));
+        let mut read_state = ReadState { remembered, ..ReadState::default() };
+        read_state.end(Ending::Drain { deadline: Instant::now(), may_read: true });
+        assert!(read_state.is_open(true), "an earlier session delivered more");
+        read_state.advance(Lsn(100));
+        assert!(!read_state.is_open(true) && read_state.is_open(false));
+        read_state.next_row = Some(StreamPosition::default());
+        assert!(read_state.is_open(true));
     }
 
     #[test]
     fn a_keepalive_inside_a_transaction_does_not_reach_the_end() {
-        let mut gate = ReadPauseReasons {
+        let mut read_state = ReadState {
             goal: SessionGoal { ends_before: Some(Lsn(50)), ..SessionGoal::default() },
             next_row: Some(StreamPosition::default()),
-            ..ReadPauseReasons::default()
+            ..ReadState::default()
         };
-        gate.advance(Lsn(60));
-        gate.next_row = None;
-        assert!(gate.is_open(true));
-        gate.advance(Lsn(50));
-        assert!(!gate.is_open(true));
+        read_state.advance(Lsn(60));
+        read_state.next_row = None;
+        assert!(read_state.is_open(true));
+        read_state.advance(Lsn(50));
+        assert!(!read_state.is_open(true));
     }
 }

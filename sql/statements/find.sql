@@ -1,0 +1,27 @@
+-- name: rows
+-- Lists the newest selected rows, oldest first, each with what Postgres knows about its fate. `TableRowFacts` describes
+-- the fields.
+SELECT facts::text, row_values FROM (
+    SELECT json_build_object(
+               'created_ms', CASE WHEN isfinite(row_created_at) THEN (extract(epoch FROM row_created_at) * 1000)::int8 END,
+               'id', row_id::text, 'is_marked', row_mark IS NOT NULL, 'is_passed', (row_passes) IS TRUE,
+               'is_before_slot', (row_before_slot) IS TRUE, 'is_before_interval', (row_before_interval) IS TRUE,
+               'is_confirmed', row_confirmed, 'is_discarded', (row_discarded) IS TRUE, 'is_withheld', (row_withheld) IS TRUE) AS facts,
+           ARRAY[column_values] AS row_values, row_number() OVER (ORDER BY ordering) AS place
+    FROM outbox_messages WHERE is_selected ORDER BY 3 DESC LIMIT $1::int8) newest
+ORDER BY place
+
+-- name: value
+CASE WHEN num_nulls(column_name) = 0 THEN convert_to(concat(column_name), stream_encoding) END
+
+-- name: parked
+-- $1 slots, $2 keys, $3 message ids, $4 the maximum number.
+SELECT id, state, error, message_id, key,
+       json_build_array(topic, (extract(epoch FROM parked_at) * 1000)::int8)::text
+FROM walpost.parked_messages
+WHERE slot_name = ANY ($1::text[]) AND (key = ANY ($2::bytea[]) OR message_id = ANY ($3::text[])) ORDER BY id LIMIT $4::int8
+
+-- name: unsent
+-- $1 outbox, $2 a message id.
+SELECT outcome, (extract(epoch FROM recorded_at) * 1000)::int8 FROM walpost.unsent_messages
+WHERE outbox = $1::text AND rtrim(message_id) = $2::text ORDER BY id DESC LIMIT 1

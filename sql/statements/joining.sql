@@ -1,0 +1,52 @@
+-- name: is_owner
+-- $1 a table's oid.
+SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1::oid AND pg_has_role(relowner, 'USAGE'))
+
+-- name: writers
+-- Lists the transactions for which a SHARE lock on a table would wait, apart from a vacuum. $1 its oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT DISTINCT virtualtransaction, pid FROM pg_locks
+WHERE relation IN (TABLE tree) AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+  AND mode IN ('RowExclusiveLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+
+-- name: has_rows
+-- Returns whether there are rows to bring, and whether there are rows to leave.
+SELECT bool_or(is_wanted) IS TRUE, bool_or(NOT is_wanted) IS TRUE FROM outbox_messages WHERE is_unpublished
+
+-- name: value
+-- An expression: a column as an element of a parked row. concat() prints values as the stream does.
+json_build_array(column_name, column_type, CASE
+    WHEN num_nulls(column_value) = 1 THEN NULL
+    WHEN getdatabaseencoding() = 'SQL_ASCII' THEN json_build_object('hex', encode(convert_to(concat(column_value), 'SQL_ASCII'), 'hex'))
+    ELSE to_json(concat(column_value)) END)
+
+-- name: source
+-- An expression that identifies one version of a row. A ctid alone may be reused.
+concat(outbox_messages.tableoid, outbox_messages.ctid, outbox_messages.xmin)
+
+-- name: copy
+-- $1 oid, $2 schema and $3 name of the table.
+INSERT INTO walpost.joining_rows
+SELECT row_source, json_build_object('oid', $1::oid::int8, 'schema', $2::text, 'table', $3::text, 'columns', ARRAY[row_values])::text
+FROM outbox_messages WHERE is_unpublished AND is_wanted ORDER BY ordering
+
+-- name: is_not_copied
+NOT EXISTS (SELECT FROM walpost.joining_rows walpost_copy WHERE walpost_copy.source = row_source OFFSET 0)
+
+-- name: hold_horizon
+-- Locks the checkpoint, and moves its horizon back, so that a recovery finds the copied rows until they are confirmed.
+-- $1 slot, $2 the oldest transaction that may have written one (null: there are none).
+UPDATE walpost.checkpoint
+SET horizon = CASE WHEN horizon > $2::int8::text::xid8 THEN $2::int8::text::xid8 ELSE horizon END,
+    pending_horizon = CASE WHEN pending_horizon > $2::int8::text::xid8 THEN $2::int8::text::xid8 ELSE pending_horizon END
+WHERE slot_name = $1::text AND state <> 'recovering'
+
+-- name: oldest_writer
+-- Returns the oldest transaction that has written a row, as a 64-bit id.
+SELECT pg_snapshot_xmax(s)::text::int8 + age(pg_snapshot_xmax(s)::xid) - (SELECT max(age(xmin)) FROM outbox_messages)
+FROM pg_current_snapshot() s
+
+-- name: published_name
+-- Returns the current name of a table if it is in the publication. $1 publication, $2 the table's oid.
+SELECT r.prrelid::regclass::text FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+WHERE p.pubname = $1::text AND r.prrelid = $2::oid

@@ -1,0 +1,151 @@
+//! Finds the tables that a list selects, and decides whether a change of the publication's members can have cost rows.
+
+use std::collections::HashMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::fingerprint::{self, StoredFingerprint};
+use super::{RelationKind, TableFacts};
+use crate::config::{Config, TABLES_MAX, TableList};
+use crate::names::TableName;
+use crate::postgres::query::{Json, Params};
+use crate::postgres::{Client, QueryError, query};
+
+/// A table that is in the publication, or that the settings select.
+#[derive(Clone, Debug, Deserialize)]
+pub struct SurveyedTable {
+    pub oid: u32,
+    pub schema: String,
+    pub name: String,
+    pub kind: RelationKind,
+    pub is_published: bool,
+    /// The transaction that created the table. It is read only if the table is not published.
+    pub created_by: Option<u32>,
+    /// The entry of the settings that selects the table.
+    pub entry: Option<usize>,
+}
+
+impl SurveyedTable {
+    pub fn table_name(&self) -> TableName {
+        TableName::qualified(&self.schema, &self.name)
+    }
+}
+
+fn entry_of(list: &TableList, recorded: &TableFacts, oid: u32, schema: &str, name: &str) -> Option<usize> {
+    list.entry_of(schema, name).or((oid == recorded.oid).then_some(0))
+}
+
+/// Returns the tables with their digest, or `None` if the digest is still `known`. The list is cut off shortly after
+/// [`TABLES_MAX`], and prefers published tables.
+pub async fn survey(
+    client: &Client,
+    config: &Config,
+    known: &str,
+) -> Result<Option<(String, Vec<SurveyedTable>)>, QueryError> {
+    let entries = config.list.entries().iter().map(|entry| &entry.pattern);
+    let named = entries.clone().filter_map(|it| Some((it.exact()?.schema.as_deref()?, it.exact()?.name.as_str())));
+    let (schemas, names): (Vec<&str>, Vec<&str>) = named.unzip();
+    let patterns =
+        entries.filter(|it| it.exact().is_none()).fold("false".to_owned(), |all, it| all + " OR " + &it.sql());
+    let statement = statement!(table_list, survey).replace("{patterns}", &patterns);
+    let recorded = super::recorded_table(client, config).await?;
+    let params: Params<'_> =
+        &[&config.postgres.publication, &recorded.oid, &schemas, &names, &(TABLES_MAX as i64 + 2), &known];
+    let found: Option<(String, Json<Vec<SurveyedTable>>)> =
+        query::read(client, "the tables").first(&statement, params).await?;
+    let Some((digest, Json(mut tables))) = found else { return Ok(None) };
+    for table in &mut tables {
+        table.entry = entry_of(&config.list, &recorded, table.oid, &table.schema, &table.name);
+    }
+    Ok(Some((digest, tables)))
+}
+
+/// A table's entry in the publication.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Member {
+    oid: u32,
+    schema: String,
+    name: String,
+    /// The OID and the `xmin` of the entry, which change whenever the entry does.
+    version: String,
+    /// If this is true, the entry was already part of the recorded fingerprint.
+    #[serde(default, skip_serializing)]
+    is_behind_horizon: bool,
+}
+
+/// The publication as the checkpoint has recorded it, and as it is now.
+#[derive(Debug, Deserialize)]
+pub struct MemberChange {
+    pub recorded: StoredFingerprint,
+    pub current: String,
+    /// The members that belong to `recorded`, unless an earlier release or a recovery has written it.
+    pub stored: Option<Vec<Member>>,
+    pub members: Vec<Member>,
+    #[serde(skip)]
+    pub dropped: Vec<u32>,
+}
+
+/// Compares the publication of a shared slot with its checkpoint. Returns `None` if rows may be missing from the stream.
+///
+/// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings no
+/// longer select were removed. `joining` is a table that the current transaction has added.
+pub async fn harmless_change(
+    client: &Client,
+    version: u32,
+    config: &Config,
+    first: &TableFacts,
+    joining: Option<u32>,
+) -> Result<Option<MemberChange>, QueryError> {
+    let stored = if super::has_current_format(client).await? { statement!(table_list, stored_members) } else { "NULL" };
+    let statement = statement!(table_list, compare)
+        .replace("{stored}", stored)
+        .replace("{fingerprint}", &fingerprint::expression(version));
+    let params: Params<'_> = &[&config.postgres.publication, &first.schema, &first.name, &config.postgres.slot];
+    let Some(mut change): Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?
+    else {
+        return Ok(None);
+    };
+    if change.recorded == change.current {
+        return Ok(Some(change));
+    }
+    let Some(left) = change.tables_that_left(&config.list, first, joining) else { return Ok(None) };
+    let existing = super::tables_with_oids(client, &left).await?;
+    let may_leave = |table: &TableFacts| {
+        let was = change.stored.iter().flatten().find(|was| was.oid == table.oid);
+        was.is_some_and(|was| !is_named(&config.list, was))
+            && entry_of(&config.list, first, table.oid, &table.schema, &table.name).is_none()
+    };
+    let is_harmless = existing.iter().all(may_leave);
+    change.dropped = left.into_iter().filter(|oid| existing.iter().all(|table| table.oid != *oid)).collect();
+    Ok(is_harmless.then_some(change))
+}
+
+fn is_named(list: &TableList, member: &Member) -> bool {
+    list.entries().iter().any(|entry| entry.pattern.exact().is_some_and(|name| name.is(&member.schema, &member.name)))
+}
+
+impl MemberChange {
+    /// Returns the recorded tables that the publication no longer has, or `None` if it has changed in another way.
+    fn tables_that_left(&self, list: &TableList, first: &TableFacts, joining: Option<u32>) -> Option<Vec<u32>> {
+        fingerprint::only_tables_differ(&self.recorded, &self.current).then_some(())?;
+        let mut kept = self.members.iter().filter(|member| Some(member.oid) != joining);
+        if let Some(stored) = &self.stored {
+            let mut left: HashMap<u32, &Member> = stored.iter().map(|was| (was.oid, was)).collect();
+            let is_unchanged = |now: &Member| {
+                left.remove(&now.oid).is_some_and(|was| {
+                    was.version == now.version
+                        && ((&was.schema, &was.name) == (&now.schema, &now.name) || !is_named(list, was))
+                })
+            };
+            return kept.all(is_unchanged).then(|| left.into_keys().collect());
+        }
+        kept.clone().all(|it| entry_of(list, first, it.oid, &it.schema, &it.name).is_some()).then_some(())?;
+        if fingerprint::agree(&self.recorded, &self.current, &["tables", "names"]) {
+            return Some(Vec::new());
+        }
+        let mut left = fingerprint::table_oids(&self.recorded)?;
+        kept.all(|member| member.is_behind_horizon && left.contains(&member.oid)).then_some(())?;
+        left.retain(|oid| self.members.iter().all(|member| member.oid != *oid));
+        Some(left).filter(|left| !left.is_empty())
+    }
+}

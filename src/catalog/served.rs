@@ -1,0 +1,155 @@
+//! Inspects the tables of a relay, with a fixed number of statements for any number of tables.
+
+use std::collections::HashMap;
+
+use serde::Deserialize;
+
+use super::{
+    COLUMN_LISTS, GeneratedKind, PublicationFacts, PublishedTable, RelationName, TableFacts, TableLookup, columns,
+    usable,
+};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
+use crate::postgres::query::Json;
+use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
+
+/// A table with its settings, and the publication as it relates to that table.
+#[derive(Clone, Debug)]
+pub struct InspectedTable {
+    pub config: Config,
+    pub facts: TableFacts,
+    pub publication: Option<PublicationFacts>,
+}
+
+impl InspectedTable {
+    pub fn row_filter(&self) -> Option<&str> {
+        self.publication.as_ref()?.row_filter()
+    }
+
+    /// Returns the reason why a relay cannot stream the table.
+    pub fn problem(&self) -> Option<Diagnosis> {
+        let InspectedTable { config, facts, publication } = self;
+        if let Err(problem) = usable(&facts.table_name(), &TableLookup::Found(Box::new(facts.clone()))) {
+            return Some(problem.diagnosis);
+        }
+        let Some(publication) = publication else {
+            let reason = format!("there is no publication {}", config.postgres.publication);
+            return Some(Diagnosis::new(reason, "run `walpost setup`"));
+        };
+        let problem = publication.problem(facts).or_else(|| columns::unpublished(config, facts, publication));
+        if !config.shares_slot() {
+            return problem;
+        }
+        // A migration of one tenant must not stop the others. Its rows are parked if they lack a message id.
+        let ids = columns::without_own_ids(config, facts).filter(|_| !config.is_pattern_match());
+        ids.or(problem).or(publication.sharing_problem(facts))
+    }
+}
+
+/// Inspects tables of one list, and omits those that no longer exist.
+pub async fn inspect_tables(
+    client: &Client,
+    version: u32,
+    tables: Vec<Config>,
+) -> Result<Vec<InspectedTable>, QueryError> {
+    let Some(first) = tables.first() else { return Ok(Vec::new()) };
+    let mut oids = Vec::from_iter(tables.iter().filter_map(|config| Some(config.list.selected.as_ref()?.oid)));
+    if !first.shares_slot() {
+        oids.push(super::recorded_table(client, first).await?.oid);
+    }
+    let mut found: HashMap<u32, TableFacts> =
+        super::tables_with_oids(client, &oids).await?.into_iter().map(|table| (table.oid, table)).collect();
+    let entries = PublicationEntries::read(client, version, first, &oids).await?;
+    let mut inspected = Vec::with_capacity(tables.len());
+    for (config, oid) in tables.into_iter().zip(oids) {
+        let Some(facts) = found.remove(&oid) else { continue };
+        let publication = entries.of(client, version, &config, Some(&facts)).await?;
+        inspected.push(InspectedTable { config, facts, publication });
+    }
+    Ok(inspected)
+}
+
+/// Reads the publication of `config` as it relates to one table. The relay's other tables do not count as unrelated.
+pub async fn publication_of(
+    client: &Client,
+    version: u32,
+    config: &Config,
+    table: Option<&TableFacts>,
+) -> Result<Option<PublicationFacts>, QueryError> {
+    let oids = Vec::from_iter(table.map(|table| table.oid));
+    PublicationEntries::read(client, version, config, &oids).await?.of(client, version, config, table).await
+}
+
+/// A row of `pg_publication_rel`.
+#[derive(Deserialize)]
+struct PublicationEntry {
+    version: String,
+    columns: Option<Vec<i16>>,
+    row_filter: Option<String>,
+}
+
+/// The publication of a shared slot, with some of its entries by the OIDs of their tables.
+#[derive(Default)]
+struct PublicationEntries {
+    common: Option<PublicationFacts>,
+    entries: HashMap<u32, PublicationEntry>,
+    sends_generated: bool,
+}
+
+impl PublicationEntries {
+    async fn read(client: &Client, version: u32, config: &Config, oids: &[u32]) -> Result<Self, QueryError> {
+        if !config.shares_slot() {
+            return Ok(PublicationEntries::default());
+        }
+        let words = [
+            ("has_schemas", "EXISTS (SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid)", "false"),
+            ("entry_columns", "r.prattrs", "NULL"),
+            ("entry_filter", "pg_get_expr(r.prqual, r.prrelid)", "NULL"),
+        ];
+        let words = words.map(|(word, new, old)| (word, if version >= COLUMN_LISTS { new } else { old }));
+        let statement = fill(statement!(table_list, entries), &words);
+        let found =
+            query::read(client, "the publication").first(&statement, &[&config.postgres.publication, &oids]).await?;
+        let of_row =
+            |(Json(common), Json(entries), sends_generated)| PublicationEntries { common, entries, sends_generated };
+        Ok(found.map(of_row).unwrap_or_default())
+    }
+
+    async fn of(
+        &self,
+        client: &Client,
+        version: u32,
+        config: &Config,
+        table: Option<&TableFacts>,
+    ) -> Result<Option<PublicationFacts>, QueryError> {
+        let mut publication = match &self.common {
+            None if config.shares_slot() => return Ok(None),
+            Some(common) if !common.all_tables && !common.in_schema => common.clone(),
+            _ => return super::publication(client, version, &config.postgres.publication, table).await,
+        };
+        let relation = |it: &TableName| RelationName {
+            oid: 0,
+            schema: it.schema.clone().unwrap_or_default(),
+            name: it.name.clone(),
+        };
+        publication.tables = config.list.strangers.iter().take(50).map(relation).collect();
+        publication.other_tables.clone_from(&publication.tables);
+        if let Some((table, entry)) = table.and_then(|table| Some((table, self.entries.get(&table.oid)?))) {
+            let sent = table.columns.iter().filter(|column| match &entry.columns {
+                Some(listed) => listed.contains(&column.number),
+                None => column.generated == GeneratedKind::No || self.sends_generated,
+            });
+            let columns = Some(Vec::from_iter(sent.map(|column| column.name.clone())))
+                .filter(|sent| sent.len() < table.columns.len());
+            let (schema, name) = (table.schema.clone(), table.name.clone());
+            publication.published =
+                vec![PublishedTable { schema, name, columns, row_filter: entry.row_filter.clone() }];
+            publication.in_itself = true;
+            publication.has_column_list = entry.columns.is_some();
+            publication.entry_version.clone_from(&entry.version);
+        }
+        Ok(Some(publication))
+    }
+}

@@ -1,0 +1,76 @@
+//! Checks the tables of a list that are missing, dropped, or waiting to join.
+
+use super::{CheckResult, CheckSeverity};
+use crate::catalog;
+use crate::commands::connect;
+use crate::config::{Config, TableOrigin, TableState};
+use crate::postgres::{QueryError, SqlSession};
+use crate::relay::joiner::JoinAttempts;
+use crate::store::{definition, table_list};
+use crate::table::joining;
+use crate::units::counted;
+
+/// Returns one table of each entry, apart from the table that is checked together with the slot.
+pub(super) async fn further_tables(config: &Config) -> Vec<Config> {
+    let listed = async {
+        let (_, session) =
+            connect::postgres(Some(config).filter(|it| it.shares_slot())?, "walpost doctor").await.ok()?;
+        definition::apply(&session, config).await.ok()
+    };
+    listed.await.iter().flat_map(Config::sample_tables).skip(1).collect()
+}
+
+pub(super) async fn checks(session: &SqlSession, config: &Config) -> Result<Vec<CheckResult>, QueryError> {
+    const WHY: &str = "these rows do not reach Kafka";
+    let left = table_list::undecided_warning(session, config).await?;
+    let mut checks =
+        Vec::from_iter(left.map(|warning| CheckResult::of(CheckSeverity::Warn, "table.backlog", WHY, warning)));
+    let list = &config.list;
+    for (index, entry) in list.entries().iter().enumerate() {
+        let name = &entry.settings.name;
+        let count = list.tables().iter().filter(|it| it.entry == index && it.state != TableState::Gone).count();
+        checks.extend(match (list.is_pattern(index), count) {
+            (true, 0) => Some(CheckResult::warn(
+                "table.pattern",
+                format!("{name} matches no table"),
+                "a relay publishes nothing for it until a matching table is created",
+                "check the pattern",
+            )),
+            (true, _) => {
+                Some(CheckResult::ok("table.pattern", format!("{name} matches {}", counted(count as u64, "table"))))
+            }
+            (false, 0) => Some(CheckResult::warn(
+                "table.exists",
+                format!("{name}: the table was dropped"),
+                "the other tables continue without it",
+                "remove its section from the settings",
+            )),
+            (false, _) => None,
+        });
+    }
+    if let Some((_, problem)) = JoinAttempts::default().problem(config, true) {
+        checks.push(CheckResult::of(CheckSeverity::Fail, "table.exists", WHY, problem));
+    }
+    let waiting = list
+        .tables()
+        .iter()
+        .filter(|it| matches!(it.state, TableState::Waiting(TableOrigin::New { .. } | TableOrigin::Older)));
+    let version = session.server_version();
+    let first = waiting.clone().take(1).map(|table| config.for_table(table)).collect();
+    for table in catalog::inspect_tables(session, version, first).await? {
+        let names = table_list::some_of(&Vec::from_iter(waiting.clone().map(|table| table.name.to_string())));
+        let saw = format!("waiting to join the publication: {names}");
+        checks.push(match joining::check(session, version, &table).await {
+            Ok(_) => {
+                CheckResult::warn("table.waiting", saw, WHY, "start the relay, or run `walpost setup` as the owner")
+            }
+            Err(error) => CheckResult::fail(
+                "table.waiting",
+                format!("{saw}; {}", error.diagnosis().reason),
+                WHY,
+                &error.diagnosis().remedy,
+            ),
+        });
+    }
+    Ok(checks)
+}

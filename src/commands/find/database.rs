@@ -1,0 +1,290 @@
+//! Collects the wanted events from the tables and from the parked and unsent messages.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use openssl::sha::sha256;
+
+use super::event::{Event, Fate, RelayFacts};
+use super::{EVENTS_MAX, Wanted, warn};
+use crate::catalog::history::ResumeVerdict;
+use crate::catalog::{self, InspectedTable, columns};
+use crate::commands::slot_admin::{inspect, refuse};
+use crate::commands::{CommandError, CommandResult, outbox, shards};
+use crate::config::{AfterPublish, Config, TableState};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::message::outbox::{Field, Mapping};
+use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
+use crate::pgoutput::Row;
+use crate::pgoutput::oid::TIMESTAMPTZ;
+use crate::postgres::query::{Json, Params};
+use crate::postgres::{QueryError, SqlSession, query};
+use crate::status::LeaderStatus;
+use crate::store::leader;
+use crate::store::receipts::{self, ReceiptAccess};
+use crate::table::find::{self, TableRowFacts};
+
+/// How much earlier than its row a record may appear to be, because clocks differ, and if the time has no zone.
+const CLOCK_ERROR_MS: (i64, i64) = (60_000, 15 * 3_600_000);
+
+/// Everything that the command has found so far.
+pub(super) struct Findings {
+    pub events: Vec<Event>,
+    /// The reasons why there may be more events.
+    pub doubts: BTreeSet<String>,
+    pub relay: RelayFacts,
+    /// The templates of the topics in which the records of deleted rows can be.
+    pub templates: BTreeSet<String>,
+    /// Whether every row names its own topic, so that the template says nothing.
+    pub rows_name_topics: bool,
+    /// Whether the bytes of the wanted key determine the partition.
+    pub key_selects_partition: bool,
+    /// Whether a record's message id is the id of its row.
+    pub id_is_message_id: bool,
+}
+
+pub(super) async fn read(
+    session: &SqlSession,
+    config: &Config,
+    table: Option<&str>,
+    wanted: &Wanted,
+) -> CommandResult<Findings> {
+    let relay = relay_facts(session, config).await?;
+    let mut found = Findings {
+        events: Vec::new(),
+        doubts: BTreeSet::new(),
+        relay,
+        templates: BTreeSet::new(),
+        rows_name_topics: false,
+        key_selects_partition: true,
+        id_is_message_id: false,
+    };
+    let tables = match table {
+        Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
+        None => {
+            found.templates.extend(config.list.entries().iter().map(|entry| entry.settings.topic.clone()));
+            found.templates.extend(config.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
+            config.existing_tables()
+        }
+    };
+    for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
+        match found.add_rows(session, table, wanted).await {
+            // A privilege is missing, or a time limit was reached.
+            Err(error) if matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03")) => {
+                _ = found.doubts.insert(error.to_string())
+            }
+            result => result?,
+        }
+    }
+    if let Err(error) = found.add_messages(session, config, wanted).await {
+        found.doubts.insert(error.text());
+    }
+    Ok(found)
+}
+
+async fn relay_facts(session: &SqlSession, config: &Config) -> CommandResult<RelayFacts> {
+    let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
+    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None };
+    for shard in &shards::of(session, config).await? {
+        let database = inspect(session, shard).await?.permitted()?;
+        if !config.shares_slot() {
+            database.usable_table()?;
+        }
+        let slot = &shard.postgres.slot;
+        match database.verdict(shard, None) {
+            ResumeVerdict::NotSetUp(why) => {
+                return refuse(why.reason, "name the relay's slot with --slot, or run `walpost setup`");
+            }
+            ResumeVerdict::Lost(why)
+            | ResumeVerdict::Gap { diagnosis: why, .. }
+            | ResumeVerdict::PublicationChanged(why)
+            | ResumeVerdict::Recovering(why) => relay.waiting = why,
+            _ if database.slot_holder().is_none() => {
+                relay.waiting = Diagnosis::new(format!("no relay is reading slot {slot}"), "start `walpost run`")
+            }
+            _ => {
+                if let Ok(Some(leader)) = leader::read::<LeaderStatus>(session, slot).await
+                    && let Some(remedy) = &leader.remedy
+                {
+                    relay.waiting = Diagnosis::new(leader.to_string(), remedy);
+                }
+            }
+        }
+        let stopped = database.checkpoint.as_ref().filter(|_| database.slot_holder().is_none());
+        let stopped = stopped.map(|it| jiff::Timestamp::now().as_millisecond() - (it.age_seconds * 1000.0) as i64);
+        relay.stopped_ms = relay.stopped_ms.zip(stopped).map(|(one, other)| one.max(other));
+        relay.kafka_cluster_id = database.checkpoint.and_then(|it| it.kafka_cluster_id);
+    }
+    Ok(relay)
+}
+
+impl Findings {
+    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable, wanted: &Wanted) -> CommandResult {
+        let InspectedTable { config, facts, .. } = table;
+        let (name, mapping) = (facts.sql(), columns::mapping(config, facts)?);
+        let mut router = Router::new(config)?;
+        self.templates.extend(router.topic_templates(&facts.relation(), &mapping));
+        self.rows_name_topics |= mapping
+            .column(Field::Topic)
+            .and_then(|index| facts.columns.get(index))
+            .is_some_and(|column| column.not_null);
+        self.key_selects_partition &= config.connect.key.is_none() && mapping.found(Field::Partition).is_none();
+        self.id_is_message_id |=
+            mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
+        let field = if wanted.field == Field::Id && mapping.found(Field::Id).is_none() {
+            Field::MessageId
+        } else {
+            wanted.field
+        };
+        self.id_is_message_id |= field != wanted.field;
+        let Some(is_wanted) = find::is_among(facts, &mapping, field, std::slice::from_ref(&wanted.value)) else {
+            self.doubts.insert(format!("{name} was not searched, because SQL cannot compute columns.{}", field.name()));
+            return Ok(());
+        };
+        let condition = format!("{is_wanted} AND {}", find::is_within(facts, &mapping, &wanted.period));
+        if find::needs_large_scan(session, facts, &condition).await? {
+            let column = mapping.sql(field).unwrap_or_default();
+            warn(&format!(
+                "scanning all of {name} for up to a minute, because no index serves this search; press Ctrl-C to stop, \
+                 and consider CREATE INDEX CONCURRENTLY ON {name} (({column}))"
+            ));
+            let _ = session.batch_execute("SET client_connection_check_interval = '1s'").await;
+        } else if !query::read(session, &name)
+            .one::<bool>(&format!("SELECT EXISTS (SELECT FROM {name} WHERE {condition})"), &[])
+            .await?
+        {
+            return Ok(());
+        }
+        let outbox = outbox::find(session, config).await?;
+        let has_zone = mapping
+            .column(Field::CreatedAt)
+            .and_then(|index| facts.columns.get(index))
+            .is_some_and(|it| it.value_type_oid == TIMESTAMPTZ);
+        for (row, known) in
+            find::rows(session, session.server_version(), &outbox, &condition, EVENTS_MAX as i64 + 1).await?
+        {
+            let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
+            let not_before_ms =
+                known.created_ms.filter(|_| config.connect.timestamp.is_none()).map_or(0, |ms| (ms - error).max(0));
+            self.events.push(Event {
+                table: Some(name.clone()),
+                not_before_ms,
+                ..describe(config, &mut router, &row, known)?
+            });
+        }
+        Ok(())
+    }
+
+    /// Adds what `walpost.parked_messages` and `walpost.unsent_messages` say.
+    async fn add_messages(&mut self, session: &SqlSession, config: &Config, wanted: &Wanted) -> Result<(), QueryError> {
+        let id_of =
+            |event: &Event| String::from_utf8_lossy(event.message_id.as_deref().unwrap_or_default()).into_owned();
+        let wanted_id = self.wanted_id(wanted);
+        let ids = Vec::from_iter(self.events.iter().map(id_of).chain(wanted_id.map(str::to_owned)));
+        let keys = Vec::from_iter((wanted.field == Field::AggregateId).then_some(wanted.value.as_bytes()));
+        let params: Params<'_> =
+            &[&shards::with_parked_messages(session, config).await?, &keys, &ids, &(10 * EVENTS_MAX as i64)];
+        let parked = query::read(session, "walpost.parked_messages")
+            .all::<(i64, String, String, String, Option<Vec<u8>>, _)>(statement!(find, parked), params);
+        for (id, state, error, message_id, key, Json((topic, time_ms))) in parked.await? {
+            let why = match state.as_str() {
+                "waiting" => Diagnosis::new(
+                    "it waits behind an earlier parked message",
+                    "retry or discard that message; see `walpost parked list`",
+                ),
+                "parked" => Diagnosis::new(
+                    error,
+                    format!("fix the cause and run `walpost parked retry {id}`, or run `walpost parked discard {id}`"),
+                ),
+                request => {
+                    Diagnosis::new(format!("the relay has been asked to {request} it"), &self.relay.waiting.remedy)
+                }
+            };
+            let is_wanted = wanted_id == Some(&message_id) || key.as_deref().is_some_and(|key| keys.contains(&key));
+            let (stated, parked_id, key) = (Some((Fate::Parked, why)), Some(id), key.map(Bytes::from));
+            if let Some(event) = self.events.iter_mut().find(|it| it.parked_id.is_none() && id_of(it) == message_id) {
+                (event.stated, event.parked_id) = (stated, parked_id);
+            } else if is_wanted && wanted.period.contains(&time_ms) {
+                self.events.push(Event {
+                    message_id: Some(message_id.into()),
+                    key,
+                    topic,
+                    time_ms: Some(time_ms),
+                    stated,
+                    parked_id,
+                    ..Event::default()
+                });
+            }
+        }
+        if receipts::access(session).await? == ReceiptAccess::Missing {
+            return Ok(());
+        }
+        for event in
+            self.events.iter_mut().filter(|it| it.row.as_ref().is_some_and(|row| row.is_discarded || row.is_withheld))
+        {
+            event.stated =
+                unsent(session, config, &id_of(event)).await?.and_then(|it| it.stated).or(event.stated.take());
+        }
+        if let Some(id) = wanted_id.filter(|_| self.events.is_empty()) {
+            self.events.extend(unsent(session, config, id).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the wanted message id, if the user has given it directly or as the id of its row.
+    pub(super) fn wanted_id<'a>(&self, wanted: &'a Wanted) -> Option<&'a str> {
+        (wanted.field == Field::MessageId || wanted.field == Field::Id && self.id_is_message_id)
+            .then_some(&wanted.value)
+    }
+}
+
+async fn unsent(session: &SqlSession, config: &Config, message_id: &str) -> Result<Option<Event>, QueryError> {
+    let found = query::read(session, "walpost.unsent_messages")
+        .first(statement!(find, unsent), &[&config.postgres.outbox(), &message_id])
+        .await?;
+    Ok(found.map(|(outcome, time_ms): (String, _)| {
+        let (fate, reason) = match outcome.as_str() {
+            "discarded" => (Fate::Discarded, "it was parked, and then discarded"),
+            "dead_letter" => (Fate::DeadLetter, "it could not be sent, and went to the dead-letter topic"),
+            _ => (Fate::Skipped, "it could not be sent, and on_poison was \"skip\""),
+        };
+        let stated = Some((fate, Diagnosis::new(reason, "insert a corrected row if the event is still needed")));
+        Event { message_id: Some(message_id.to_owned().into()), time_ms, stated, ..Event::default() }
+    }))
+}
+
+/// Describes the record that the relay's settings give a row.
+fn describe(config: &Config, router: &mut Router, row: &Row, known: TableRowFacts) -> CommandResult<Event> {
+    let mapping = Mapping::of_stream(&row.relation, config)?;
+    router.bind(&row.relation, &mapping)?;
+    let readable = mapping.readable(row);
+    // A copy does not keep the whole row in memory.
+    let copy = |bytes: Option<&Bytes>| bytes.map(|bytes| Bytes::copy_from_slice(bytes));
+    let mut event = Event {
+        time_ms: known.created_ms,
+        message_id: copy(Some(&readable.message_id)),
+        event_type: copy(readable.event_type.as_ref()),
+        key: copy(router.key(&readable, row).as_ref()),
+        topic: router.topic(&readable, row).ok().map(|topic| topic.to_string()),
+        ..Event::default()
+    };
+    let skipped =
+        |reason| Some((Fate::Skipped, Diagnosis::new(reason, "no action is needed if that setting is intended")));
+    match mapping.message(row).and_then(|message| router.route_from_table(&message, row, TableReadingCommand::Replay)) {
+        Ok(PublishOrSkip::Publish(record)) => {
+            (event.digest, event.partition_hash) =
+                (Some(sha256(record.value.as_deref().unwrap_or_default())), Some(record.partition_hash));
+        }
+        Ok(PublishOrSkip::Skip(_)) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
+        // The relay parks or skips the row when it reads it.
+        Err(_) => {}
+    }
+    if known.is_marked && config.skip_marked_rows && config.after_publish != AfterPublish::Mark {
+        event.stated = skipped("the row is marked as published, and skip_marked_rows is on");
+    }
+    if config.list.selected.as_ref().is_some_and(|table| table.state != TableState::Served) {
+        event.stated =
+            Some((Fate::Pending, Diagnosis::new("its table has not joined the publication", "see `walpost doctor`")));
+    }
+    Ok(Event { row: Some(known), ..event })
+}

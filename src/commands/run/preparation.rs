@@ -1,0 +1,257 @@
+//! What `walpost run` does before a session: it runs the setup, publishes the first rows of tables that it has seen
+//! appear, and in development mode starts over after a reset.
+
+use std::io::{self, Write};
+
+use futures_util::future::LocalBoxFuture;
+
+use super::RunArgs;
+use crate::catalog::history::ResumeVerdict;
+use crate::catalog::neighbors::LogicalReplicas;
+use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
+use crate::catalog::{self, InspectedTable, Inspection, TableLookup, slot};
+use crate::commands::recover::first_rows;
+use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
+use crate::commands::slot_admin::{SlotInUseError, inspect, refuse, require_free};
+use crate::commands::{CommandError, CommandResult, exit, shards};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::postgres::{ErrorKind, QueryError, SqlSession};
+use crate::relay::start::{SetupHook, StartBlocked, held};
+use crate::store::table_list::{Moment, Watches};
+use crate::store::{checkpoint, definition, development, shard_layout, steps};
+use crate::table::joining::ExistingRows;
+
+/// The [`SetupHook`] of one relay.
+pub(super) struct Preparation {
+    config: Config,
+    /// Whether `--setup` has yet to succeed.
+    sets_up: bool,
+    is_brief: bool,
+    /// The moment at which none of the tables existed.
+    without_tables: Option<Moment>,
+}
+
+impl SetupHook for Preparation {
+    fn look<'a>(&'a mut self, session: Option<&'a SqlSession>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            match session {
+                // The next start reports a failure.
+                Some(session) => _ = self.note_missing_tables(session).await,
+                None => self.without_tables = Some(Moment { transaction: 0, time: jiff::Timestamp::now().as_second() }),
+            }
+        })
+    }
+
+    fn prepare<'a>(
+        &'a mut self,
+        session: &'a SqlSession,
+        kafka_cluster: Option<&'a str>,
+    ) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
+        Box::pin(async move {
+            let result = if self.config.is_development {
+                require_development_database(session, &self.config).await?;
+                self.follow_reset(session, kafka_cluster).await
+            } else {
+                self.prepare_ordinary(session).await
+            };
+            result.map_err(|error| blocked(error, &self.config.postgres.slot))
+        })
+    }
+}
+
+impl Preparation {
+    pub(super) fn new(config: Config, args: &RunArgs) -> Preparation {
+        Preparation { config, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
+    }
+
+    async fn prepare_ordinary(&mut self, session: &SqlSession) -> CommandResult {
+        // The relay's own inspection reports a failure in more detail.
+        let _ = self.note_missing_tables(session).await;
+        if self.sets_up {
+            self.set_up(session).await?;
+        }
+        let Some(moment) = self.without_tables else { return Ok(()) };
+        let config = &definition::apply(session, &self.config).await?;
+        for shard in &shards::of(session, config).await? {
+            // The relay's own inspection must not find a table or a slot that has appeared since this one.
+            let database = inspect(session, shard).await?;
+            if !config.shares_slot() {
+                database.usable_table()?;
+            }
+            if let ResumeVerdict::NotSetUp(why) = database.verdict(shard, None) {
+                return refuse(why.reason, why.remedy);
+            }
+            if database.checkpoint.is_none() {
+                self.set_up(session).await?;
+            }
+            let tables = catalog::inspect_tables(session, session.server_version(), shard.tables()).await?;
+            if are_new(session, shard, &tables, moment).await? {
+                first_rows::publish(session, shard, &tables, ExistingRows::Since(moment.time)).await?;
+            }
+        }
+        self.without_tables = None;
+        Ok(())
+    }
+
+    /// Remembers if a relay that has never streamed has no table. With `--setup`, that knowledge outlasts the process.
+    async fn note_missing_tables(&mut self, session: &SqlSession) -> CommandResult {
+        if self.config.is_development
+            || matches!(checkpoint::read(session, &self.config.postgres.slot).await, Ok(Some(it)) if !it.is_unused())
+        {
+            self.without_tables = None;
+            return Ok(());
+        }
+        let watches = Watches::read(session, &self.config).await?;
+        self.without_tables = self.without_tables.or(watches.without_tables());
+        if watches.last_run.is_some() {
+            return Ok(());
+        }
+        let config = &definition::apply(session, &self.config).await?;
+        let database = inspect(session, config).await?;
+        if database.table().is_some() || shard_layout::read(session, &config.postgres.slot).await?.is_divided() {
+            return Ok(());
+        }
+        self.without_tables = Some(watches.now);
+        let is_stored = watches.without_tables().is_some_and(|stored| watches.now.time - stored.time < 3600);
+        if self.is_brief || is_stored {
+            return Ok(());
+        }
+        if self.sets_up && matches!(database.lookup, TableLookup::Missing { .. }) {
+            create_schema(session, config, &database).await?;
+        }
+        Ok(watches.store_without_tables(session, config, watches.now).await?)
+    }
+
+    async fn set_up(&mut self, client: &SqlSession) -> CommandResult {
+        // A column list would make Postgres refuse some of a developer's migrations.
+        let args = &SetupArgs { at_start: true, all_columns: self.config.is_development, ..SetupArgs::default() };
+        let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.config).await;
+        // The relay's own startup checks report these problems in more detail.
+        let is_reported =
+            |error: &CommandError| error.exit_code() == exit::DECISION || error.cause::<SlotInUseError>().is_some();
+        result.or_else(|error| if is_reported(&error) { Ok(()) } else { Err(error) })?;
+        self.sets_up = false;
+        Ok(())
+    }
+
+    async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> CommandResult {
+        let config = &definition::apply(session, &self.config).await?;
+        let database = inspect(session, config).await?.permitted()?;
+        if !config.shares_slot() {
+            database.usable_table()?;
+        }
+        require_free(database.slot.as_ref())?;
+        if let ResumeVerdict::Refused(why) = database.verdict(config, None) {
+            return refuse(why.reason, why.remedy);
+        }
+        let is_intact = matches!(
+            database.verdict(config, kafka_cluster),
+            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }
+        );
+        if !is_intact {
+            if let Some(why) = database.publication.as_ref().and_then(|publication| publication.unusable()) {
+                return refuse(why.reason, why.remedy);
+            }
+            if database.slot.is_some() {
+                tracing::info!("the database has been reset, so walpost discards its slot and its parked messages");
+                slot::drop(session, &config.postgres.slot).await?;
+            }
+            development::forget(session, &config.postgres.slot).await?;
+            self.sets_up = true;
+        }
+        if self.sets_up {
+            self.set_up(session).await?;
+        }
+        if !development::note(session, config).await? {
+            self.sets_up = true;
+            return refuse("--dev needs the schema walpost", "connect as the owner of the database");
+        }
+        let config = &definition::apply(session, &self.config).await?;
+        let tables = catalog::inspect_tables(session, session.server_version(), config.tables()).await?;
+        first_rows::publish(session, config, &tables, ExistingRows::Unmarked).await
+    }
+}
+
+async fn are_new(
+    session: &SqlSession,
+    config: &Config,
+    tables: &[InspectedTable],
+    moment: Moment,
+) -> CommandResult<bool> {
+    let watches = Watches::read(session, config).await?;
+    for table in tables {
+        if !watches.is_new(session, &table.facts, moment).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Creates the schema `walpost`, unless the setup would first have to warn about its effect on a logical replica.
+async fn create_schema(session: &SqlSession, config: &Config, database: &Inspection) -> CommandResult {
+    let plan = setup_plan::plan(&DesiredState::new(config, &database.table_name), &database.present());
+    let Some(step) = plan.steps.iter().find(|step| step.kind == SetupObjectKind::Schema && !step.done) else {
+        return Ok(());
+    };
+    if !LogicalReplicas::read(session, config).await?.may_exist() {
+        steps::run(session, step, None).await?;
+    }
+    Ok(())
+}
+
+async fn require_development_database(session: &SqlSession, config: &Config) -> Result<(), StartBlocked> {
+    let because = match development::ordinary_slot(session).await? {
+        Some(slot) => format!("an ordinary relay has served it through slot {slot}"),
+        None if shard_layout::read(session, &config.postgres.slot).await?.is_divided() => {
+            "its outbox is sharded".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(StartBlocked::Refused(Diagnosis::new(
+        format!("--dev refuses this database, because {because}, and development mode discards unpublished events"),
+        "omit --dev, or, if this really is a development database, run `walpost teardown` first",
+    )))
+}
+
+fn blocked(error: CommandError, slot: &str) -> StartBlocked {
+    let holder = error.cause().map(|it: &RelayLacksTableError| &it.holder);
+    if let Some(holder) = holder.or(error.cause().map(|it: &SlotInUseError| &it.holder)) {
+        return held(slot, holder);
+    }
+    match error.exit_code() {
+        _ if matches!(error.cause(), Some(QueryError::TooManyTables)) => StartBlocked::Refused(error.diagnosis),
+        exit::TEMPORARY => {
+            let remedy = "walpost retries automatically, so no action is needed unless the error persists";
+            StartBlocked::Transient(ErrorKind::Other, Diagnosis::new(error.to_string(), remedy))
+        }
+        _ if error.diagnosis.remedy.is_empty() => {
+            StartBlocked::Misconfigured(error.with_remedy("see `walpost doctor`").diagnosis)
+        }
+        _ => StartBlocked::Misconfigured(error.diagnosis),
+    }
+}
+
+/// A writer that logs each line as soon as it is complete, so that a step is visible while it waits.
+#[derive(Default)]
+struct WriteToLogAdapter {
+    partial_line: Vec<u8>,
+}
+
+impl Write for WriteToLogAdapter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.partial_line.extend_from_slice(bytes);
+        while let Some(end) = self.partial_line.iter().position(|&byte| byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
+            let line = String::from_utf8_lossy(&line);
+            if !line.trim().is_empty() {
+                tracing::info!("setup: {}", line.trim_end());
+            }
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

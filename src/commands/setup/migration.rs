@@ -1,0 +1,94 @@
+//! `walpost setup --print --without-slot` prints SQL for a framework's migration. It does not depend on what the
+//! database already has, and each statement can run in the framework's transaction and again after a reset.
+
+use std::io::Write;
+
+use super::print::comment;
+use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
+use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
+use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns};
+use crate::commands::{CommandResult, connect};
+use crate::config::{Config, Preset};
+use crate::message::outbox::Field;
+use crate::names::{TablePattern, quote_ident, quote_literal};
+use crate::sql::fill;
+
+impl SetupArgs {
+    pub(super) async fn print_migration(&self, config: &Config, out: &mut (dyn Write + Send)) -> CommandResult {
+        let session = connect::postgres(config, APPLICATION_NAME).await.ok();
+        let name = TablePattern::parse(&config.postgres.table)?.literal();
+        let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(config, &name) };
+        // An earlier version stands for any state of the schema, and gives its roles the privileges on added tables.
+        let mut steps =
+            setup_plan::plan(&wanted, &CurrentState { schema_version: Some(0), ..CurrentState::default() }).steps;
+        steps.retain(|step| step.kind != SetupObjectKind::Slot);
+        for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
+            step.sql = block(statement!(setup, publication_if_missing), config, &[("creation", &step.sql)]);
+        }
+        for config in config.tables().iter().filter(|config| !config.is_pattern_match()) {
+            let name = TablePattern::parse(&config.postgres.table)?.literal();
+            let found = match &session {
+                Some((_, session)) => catalog::table(session, &name).await?.found().cloned(),
+                None => None,
+            };
+            let preset = setup_plan::preset_table(config.preset.unwrap_or(Preset::Walpost));
+            let schema = name.schema.unwrap_or_else(|| "public".to_owned());
+            let is_found = found.is_some() && !self.create_table;
+            steps.extend(self.table_steps(
+                config,
+                &found.unwrap_or(TableFacts { schema, name: name.name, ..preset }),
+                is_found,
+            )?);
+        }
+        comment(out, "The objects that walpost needs. `walpost setup` or `walpost run --setup` creates the slot.")?;
+        for step in steps {
+            writeln!(out)?;
+            comment(out, &step.title)?;
+            writeln!(out, "{}", step.sql.trim_end())?;
+        }
+        Ok(())
+    }
+
+    fn table_steps(&self, config: &Config, table: &TableFacts, is_found: bool) -> CommandResult<Vec<SetupStep>> {
+        let name = table.sql();
+        let present = CurrentState { table: is_found.then_some(table), ..CurrentState::default() };
+        let mut steps = self.plan_for(config, &table.table_name(), &present, None)?.steps;
+        steps.retain(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot));
+        // Any other column list would only make Postgres refuse later migrations.
+        let all = Vec::from_iter(
+            table.columns.iter().filter(|it| it.generated != catalog::GeneratedKind::Virtual).map(|it| it.name.clone()),
+        );
+        let needs_list =
+            columns::mapped_columns(config, table).is_ok_and(|mapped| columns::has_generated(table, &mapped));
+        let mut entry = setup_plan::table_entry(&name, needs_list.then_some(&all), COLUMN_LISTS);
+        if !config.route.row_filter.is_empty() {
+            entry += &setup_plan::filter_clause(&config.route.row_filter);
+        }
+        for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
+            let words = [("outbox_messages", &*name), ("table_text", &quote_literal(&name)), ("table_entry", &entry)];
+            step.sql = block(statement!(setup, entry_if_missing), config, &words);
+        }
+        for object in self.install.iter().filter(|_| config.entry().0 == 0) {
+            let mapping = columns::mapping(config, table)?;
+            let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
+            let mut step = object.step(config, &name, mapping.preset(), payload)?;
+            if *object == OptionalObject::Record {
+                step.sql += &format!("\n{}", setup_plan::sequence_rights(&name));
+            }
+            steps.push(step);
+        }
+        Ok(steps)
+    }
+}
+
+/// Returns a DO block on one line, because some migration tools split statements at a semicolon that ends a line.
+fn block(statement: &str, config: &Config, words: &[(&str, &str)]) -> String {
+    let publication = &config.postgres.publication;
+    let own = [("publication_text", &*quote_literal(publication)), ("publication_name", &quote_ident(publication))];
+    let body = fill(&statement.replace('\n', " "), &[&own, words].concat());
+    if body.contains("$walpost$") {
+        format!("DO {};", quote_literal(&body))
+    } else {
+        format!("DO $walpost$ {body} $walpost$;")
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads parts of topics for `walpost find`, and says what it could not read. Every function blocks.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use rdkafka::Offset;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+
+use super::offsets;
+use crate::config::Config;
+use crate::kafka::context::LastErrorContext;
+use crate::kafka::credentials::{AuthenticatedClient, Credentials};
+use crate::kafka::properties;
+use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
+use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
+use crate::kafka::sample::SampleError;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// The records to read from one topic.
+#[derive(Clone, Debug)]
+pub struct SearchRange<'a> {
+    pub topic: &'a str,
+    pub partitions: Vec<i32>,
+    /// The timestamps of the records, in milliseconds.
+    pub period: Range<i64>,
+    pub max_records: u64,
+    /// Whether the newest records are read, rather than the oldest, if there are too many.
+    pub prefers_newest: bool,
+}
+
+/// What a search has covered.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Coverage {
+    pub records: u64,
+    pub is_limited: bool,
+    /// If Kafka has deleted records of the period, this is the time from which it has all of them.
+    pub retained_from: Option<i64>,
+}
+
+/// A consumer that joins no group and commits nothing.
+pub struct TopicSearch {
+    consumer: AuthenticatedClient<Consumer>,
+    /// The number of partitions of each topic that the principal can see.
+    pub topics: HashMap<String, u32>,
+}
+
+impl TopicSearch {
+    pub fn connect(config: &Config) -> Result<TopicSearch, SampleError> {
+        let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
+        let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
+        let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();
+        Ok(TopicSearch { consumer, topics })
+    }
+
+    pub fn cluster_id(&self) -> Option<String> {
+        self.consumer.client().fetch_cluster_id(TIMEOUT)
+    }
+
+    /// Returns zero if the topic does not exist.
+    pub fn partitions(&self, topic: &str) -> Result<u32, SampleError> {
+        if let Some(count) = self.topics.get(topic) {
+            return Ok(*count);
+        }
+        let metadata = self.consumer.fetch_metadata(Some(topic), TIMEOUT)?;
+        match metadata.topics().first().map(|found| (found.error().map(Code::from), found.partitions().len())) {
+            Some((None, count)) => Ok(count as u32),
+            Some((Some(code), _)) if !is_missing(code) => Err(failure(code)),
+            _ => Ok(0),
+        }
+    }
+
+    /// Passes each record of a range to `visit`, until that returns false.
+    pub fn read(
+        &self,
+        range: &SearchRange<'_>,
+        mut visit: impl FnMut(ConsumedRecord) -> bool,
+    ) -> Result<Coverage, SampleError> {
+        let partitions = Vec::from_iter(range.partitions.iter().map(|number| (range.topic, *number)));
+        let fetch = |which| {
+            let mut found = offsets::fetch(&self.consumer, &partitions, which, Instant::now() + TIMEOUT);
+            partitions
+                .iter()
+                .filter_map(|it| found.remove(it))
+                .collect::<Result<Vec<i64>, _>>()
+                .map_err(|problem| failure(problem.code))
+        };
+        let (firsts, lasts) = (fetch(Offset::Beginning)?, fetch(Offset::End)?);
+        let starts = if range.period.start > 0 { fetch(Offset::Offset(range.period.start))? } else { firsts.clone() };
+        let ends = if range.period.end < i64::MAX { fetch(Offset::Offset(range.period.end))? } else { lasts.clone() };
+        let wanted = (0..partitions.len()).map(|index| starts[index].min(lasts[index])..ends[index].min(lasts[index]));
+        let total: i64 = wanted.clone().map(|offsets| (offsets.end - offsets.start).max(0)).sum();
+        let share = (range.max_records as f64 / total.max(1) as f64).min(1.0);
+        let mut coverage = Coverage { is_limited: total.unsigned_abs() > range.max_records, ..Coverage::default() };
+        let (mut open, mut trimmed) = (HashMap::new(), HashMap::new());
+        for ((number, Range { start, end }), first) in range.partitions.iter().zip(wanted).zip(firsts) {
+            if first > 0 && start <= first {
+                trimmed.insert(*number, i64::MAX);
+            }
+            if let count @ 1.. = ((end - start) as f64 * share) as i64 {
+                open.insert(*number, if range.prefers_newest { end - count..end } else { start..start + count });
+            }
+        }
+        self.consumer
+            .assign(&positions(open.iter().map(|(number, it)| (range.topic, *number, Offset::Offset(it.start))))?)?;
+        let mut read_at = Instant::now();
+        while !open.is_empty() {
+            let finished = match self.consumer.poll(POLL_EVERY) {
+                Some(Ok(message)) => {
+                    let record = ConsumedRecord::of(&message);
+                    let Some(end) =
+                        open.get(&record.partition).filter(|_| record.topic == range.topic).map(|it| it.end)
+                    else {
+                        continue;
+                    };
+                    let finished = (record.offset + 1 >= end).then_some(record.partition);
+                    trimmed
+                        .entry(record.partition)
+                        .and_modify(|from| *from = record.timestamp.unwrap_or(i64::MAX).min(*from));
+                    (read_at, coverage.records) = (Instant::now(), coverage.records + 1);
+                    if !visit(record) {
+                        break;
+                    }
+                    finished
+                }
+                Some(Err(KafkaError::PartitionEOF(number))) => Some(number),
+                Some(Err(error))
+                    if !is_unreachable(code_of(&error)) && code_of(&error) != Code::GroupAuthorizationFailed =>
+                {
+                    return Err(error.into());
+                }
+                _ if read_at.elapsed() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
+                _ => None,
+            };
+            open.retain(|number, _| Some(*number) != finished);
+        }
+        Ok(Coverage { retained_from: trimmed.into_values().max(), ..coverage })
+    }
+}
+
+fn failure(code: Code) -> SampleError {
+    if is_denied(code) { SampleError::Denied } else { SampleError::Failed(code) }
+}

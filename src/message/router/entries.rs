@@ -1,0 +1,38 @@
+//! Selects the router for a table if the settings have several entries, each with its own template and formats.
+
+use std::collections::BTreeMap;
+
+use super::{Router, TemplateError};
+use crate::config::{Config, TableList};
+use crate::pgoutput::Relation;
+use crate::pgoutput::logical::MESSAGES_OID;
+
+/// One router for each entry of a [`TableList`].
+#[derive(Debug)]
+pub(super) struct EntryRouters {
+    list: TableList,
+    routers: Vec<Router>,
+    /// The entry of each bound relation, by OID.
+    assigned: BTreeMap<u32, usize>,
+}
+
+impl EntryRouters {
+    /// Returns `None` if the configuration describes only one table.
+    pub(super) fn new(config: &Config) -> Result<Option<Box<EntryRouters>>, TemplateError> {
+        if !config.shares_slot() || config.list.selected.is_some() {
+            return Ok(None);
+        }
+        let routers = (0..config.list.entries().len()).map(|entry| Router::new(&config.for_entry(entry)));
+        let routers = routers.collect::<Result<_, _>>()?;
+        Ok(Some(Box::new(EntryRouters { list: config.list.clone(), routers, assigned: BTreeMap::new() })))
+    }
+
+    pub(super) fn assign(&mut self, relation: &Relation) {
+        let entry = self.list.entry_of(&relation.schema, &relation.name).filter(|_| relation.oid != MESSAGES_OID);
+        self.assigned.insert(relation.oid, entry.unwrap_or(0));
+    }
+
+    pub(super) fn of(&mut self, relation: &Relation) -> &mut Router {
+        &mut self.routers[self.assigned.get(&relation.oid).copied().unwrap_or(0)]
+    }
+}

@@ -1,0 +1,86 @@
+//! Notices the tables that appear, join and disappear during a session.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::catalog::{self, InspectedTable, TableFacts};
+use crate::config::{Config, ListedTable, TableState};
+use crate::postgres::{QueryError, SqlSession};
+use crate::relay::joiner::{Joiner, TableProblem};
+use crate::relay::receipts::ReceiptPolicy;
+use crate::store::definition;
+use crate::store::table_list::{self, Watches};
+use crate::units::Lsn;
+
+/// The stored time of the last look must be accurate to well within a day.
+const STORE_TIME_EVERY: Duration = Duration::from_secs(3600);
+
+/// The result of a check of the publication and of the list of tables.
+#[derive(Debug)]
+pub struct TableNews {
+    /// The check began after the WAL had reached this position.
+    pub checked_to: Lsn,
+    pub change: Option<ListChange>,
+    pub problem: TableProblem,
+}
+
+/// A new list, with the tables that are new or have changed.
+#[derive(Debug)]
+pub struct ListChange {
+    pub config: Arc<Config>,
+    pub tables: Vec<TableFacts>,
+    pub policies: Vec<Arc<ReceiptPolicy>>,
+}
+
+/// Keeps the list of one session up to date.
+pub struct ListWatch {
+    config: Arc<Config>,
+    first: TableFacts,
+    joiner: Joiner,
+    has_receipts: bool,
+    stored_at: Instant,
+}
+
+impl ListWatch {
+    /// `first` is the [`catalog::recorded_table`] with which the session computes the fingerprint.
+    pub fn new(config: Arc<Config>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
+        joiner.set_tables(config.clone());
+        ListWatch { config, first, joiner, has_receipts, stored_at: Instant::now() }
+    }
+
+    pub(super) fn problem(&self) -> TableProblem {
+        self.joiner.problem()
+    }
+
+    /// See [`table_list::follow`].
+    pub(super) async fn follow(&self, session: &SqlSession) -> Result<bool, QueryError> {
+        table_list::follow(session, session.server_version(), &self.config, &self.first, None).await
+    }
+
+    /// A table is inspected while it is still waiting, because its rows can arrive before its joining is visible.
+    pub(super) async fn poll(
+        &mut self,
+        session: &SqlSession,
+    ) -> Result<Option<(ListChange, Vec<InspectedTable>)>, QueryError> {
+        let Some(config) = definition::refresh(session, &self.config).await?.map(Arc::new) else {
+            if self.stored_at.elapsed() >= STORE_TIME_EVERY {
+                self.stored_at = Instant::now();
+                Watches::read(session, &self.config).await?.store(session, &self.config, true).await?;
+            }
+            return Ok(None);
+        };
+        let has_changed = |now: &ListedTable| {
+            matches!(now.state, TableState::Served | TableState::Waiting(_))
+                && self.config.list.with_oid(now.oid).is_none_or(|was| !std::ptr::eq(&**was, now))
+        };
+        let changed =
+            catalog::inspect_tables(session, session.server_version(), config.tables_where(has_changed)).await?;
+        let policies = if self.has_receipts { ReceiptPolicy::read_all(session, &changed).await? } else { Vec::new() };
+        self.config = config.clone();
+        self.joiner.set_tables(config.clone());
+        let tables = changed.iter().map(|table| table.facts.clone()).collect();
+        Ok(Some((ListChange { config, tables, policies }, changed)))
+    }
+}

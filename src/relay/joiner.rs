@@ -1,0 +1,141 @@
+//! Lets waiting tables join while the relay streams. The task has its own connection, which is open only while it works.
+//! It outlives a session, because the transaction of a large table can itself make the relay switch the protocol.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::catalog::history::RECOVER_ALL;
+use crate::config::{Config, ListedTable, TableOrigin, TableState};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::postgres::Connector;
+use crate::status::State;
+use crate::store::table_list::some_of;
+use crate::table::joining::{self, ExistingRows, JoinError, Joined};
+use crate::units::counted;
+
+const APPLICATION_NAME: &str = "walpost tables";
+/// The pause after a failure grows by the first value each time, up to the second.
+const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// The first attempts may find a table in the middle of its migration, so their failures are not reported.
+const QUIET_ATTEMPTS: u32 = 3;
+
+/// The reason why some tables are not streamed, with the state that reports it.
+pub type TableProblem = Option<(State, Diagnosis)>;
+
+/// The failed attempts of one table.
+#[derive(Clone, Debug)]
+struct Failure {
+    error: JoinError,
+    attempts: u32,
+    retry_at: Instant,
+}
+
+/// The failures of the waiting tables, by OID.
+#[derive(Clone, Debug, Default)]
+pub struct JoinAttempts(BTreeMap<u32, Failure>);
+
+impl JoinAttempts {
+    /// Makes one attempt for each waiting table that is due.
+    pub async fn run(&mut self, connector: &Connector, config: &Config) {
+        self.0.retain(|oid, _| config.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
+        let mut session = None;
+        for table in config.list.tables() {
+            let TableState::Waiting(origin) = table.state else { continue };
+            let is_due = self.0.get(&table.oid).is_none_or(|failure| failure.retry_at <= Instant::now());
+            let Some(rows) = ExistingRows::of(origin, config).filter(|_| is_due) else { continue };
+            let connected = match session.take() {
+                Some(connected) => connected,
+                None => connector.sql(APPLICATION_NAME).await,
+            };
+            let result = match session.insert(connected) {
+                Ok(session) => joining::join(session, &config.for_table(table), rows).await,
+                Err(error) => Err(JoinError::temporary(error.text())),
+            };
+            let attempts = self.0.remove(&table.oid).map_or(0, |failure| failure.attempts) + 1;
+            match result {
+                Ok(None) => {}
+                Ok(Some(Joined { rows, left })) => {
+                    let name = some_of(&[table.name.to_string()]);
+                    tracing::info!("table {name} has joined the publication with {}", counted(rows, "existing row"));
+                    left.iter().for_each(|warning| tracing::warn!("{warning}"));
+                }
+                Err(error) => {
+                    let retry_at = Instant::now() + (RETRY_AFTER.0 * attempts).min(RETRY_AFTER.1);
+                    self.0.insert(table.oid, Failure { error, attempts, retry_at });
+                }
+            }
+        }
+    }
+
+    /// Describes the tables that need attention. Unless it `is_final`, it omits failures that may soon pass.
+    pub fn problem(&self, config: &Config, is_final: bool) -> TableProblem {
+        let failure = |table: &ListedTable| {
+            let Failure { error, attempts, .. } =
+                self.0.get(&table.oid).filter(|_| matches!(table.state, TableState::Waiting(_)))?;
+            (is_final || *attempts > QUIET_ATTEMPTS || matches!(error, JoinError::NotPermitted(_))).then_some(error)
+        };
+        let names = |wanted: &dyn Fn(&ListedTable) -> bool| {
+            let names =
+                Vec::from_iter(config.list.tables().iter().filter(|it| wanted(it)).map(|it| it.name.to_string()));
+            (!names.is_empty()).then(|| some_of(&names))
+        };
+        let is_replaced = |it: &ListedTable| matches!(it.state, TableState::Waiting(TableOrigin::Replaces(_)));
+        if let Some(tables) = names(&is_replaced).filter(|_| !config.is_development) {
+            let reason = format!(
+                "the rows of {tables} are not published, because a table that is recreated may hold a restored \
+                 history; the other tables continue"
+            );
+            return Some((State::PublicationChanged, Diagnosis::new(reason, RECOVER_ALL)));
+        }
+        let why = if let Some(error) = config.list.tables().iter().find_map(|table| failure(table)) {
+            let (tables, Diagnosis { reason, remedy }) = (names(&|it| failure(it) == Some(error))?, error.diagnosis());
+            Diagnosis::new(
+                format!("the rows of {tables} are waiting, while the other tables continue: {reason}"),
+                remedy,
+            )
+        } else {
+            let tables = names(&|it| it.state == TableState::Missing)?;
+            let remedy = "run the migration that creates it, or correct its name in the settings";
+            Diagnosis::new(format!("there is no table {tables}; the other tables continue"), remedy)
+        };
+        Some((State::Stalled, why))
+    }
+}
+
+/// A handle to the task, which ends after the last handle has been dropped.
+#[derive(Clone)]
+pub struct Joiner {
+    tables: watch::Sender<Arc<Config>>,
+    attempts: watch::Receiver<JoinAttempts>,
+}
+
+impl Joiner {
+    pub fn start(connector: Connector, config: Arc<Config>) -> Joiner {
+        let (tables, mut wanted) = watch::channel(config);
+        let (results, attempts) = watch::channel(JoinAttempts::default());
+        tokio::spawn(async move {
+            let mut attempts = JoinAttempts::default();
+            loop {
+                let config = wanted.borrow_and_update().clone();
+                attempts.run(&connector, &config).await;
+                results.send_replace(attempts.clone());
+                if let Ok(Err(_)) = timeout(RETRY_AFTER.0, wanted.changed()).await {
+                    return;
+                }
+            }
+        });
+        Joiner { tables, attempts }
+    }
+
+    pub fn set_tables(&self, config: Arc<Config>) {
+        self.tables.send_replace(config);
+    }
+
+    pub fn problem(&self) -> TableProblem {
+        self.attempts.borrow().problem(&self.tables.borrow(), false)
+    }
+}

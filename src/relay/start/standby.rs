@@ -1,0 +1,30 @@
+//! Lets a standby relay wait without inspecting every table each time that it checks the slot.
+
+use std::time::Duration;
+
+use super::{SessionStarter, StartBlocked, held};
+use crate::catalog::slot;
+use crate::postgres::SqlSession;
+use crate::store::leader;
+
+/// A full inspection at this interval shows whether the standby could take over.
+const INSPECT_EVERY: Duration = Duration::from_secs(60);
+
+impl SessionStarter {
+    /// Fails if another relay was streaming at the last inspection, and the slot is still in use.
+    pub(super) async fn remain_standby(&mut self, client: &SqlSession) -> Result<(), StartBlocked> {
+        let Some(since) = self.standby_since.take().filter(|since| since.elapsed() < INSPECT_EVERY) else {
+            return Ok(());
+        };
+        let name = &self.config.postgres.slot;
+        let slot = slot::facts(client, name).await?;
+        let Some(holder) =
+            slot.as_ref().filter(|slot| slot.confirmed_flush_lsn.is_some()).and_then(slot::SlotFacts::held_by)
+        else {
+            return Ok(());
+        };
+        self.leader_status = leader::read(client, name).await?;
+        (self.slot_facts, self.standby_since) = (Some(slot), Some(since));
+        Err(held(name, &holder))
+    }
+}

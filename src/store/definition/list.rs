@@ -1,0 +1,143 @@
+//! Finds the tables of a list in the database, decides the state of each, and gives each its stored definition.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use super::settings::DefinitionRow;
+use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, apply_to_table};
+use crate::catalog::members::{self, SurveyedTable};
+use crate::catalog::{self, InspectedTable, columns};
+use crate::config::{Config, ListedTable, StoredColumnFacts, TABLES_MAX, TableList, TableOrigin, TableState};
+use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
+use crate::postgres::query::{self, Json, Params};
+use crate::postgres::{Client, ErrorKind, QueryError};
+use crate::store::table_list::Watches;
+
+/// The number of dropped tables whose definitions are loaded. The rows of older ones are mapped by the settings alone.
+const DROPPED_MAX: i64 = 500;
+
+/// The stored definitions with the OIDs of their tables, by [`TableList::label`].
+type Definitions = HashMap<String, (u32, StoredTableDefinition)>;
+
+async fn read(client: &Client, config: &Config, labels: &[String], oids: &[u32]) -> Result<Definitions, QueryError> {
+    if !catalog::has_own_table(client, "definitions").await? {
+        return Ok(Definitions::new());
+    }
+    let params: Params<'_> = &[&config.postgres.outbox(), &labels, &oids, &DROPPED_MAX];
+    match query::read(client, WHAT).all::<DefinitionRow>(statement!(definition, listed), params).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Definitions::new()),
+        rows => Ok(rows?.into_iter().map(|(label, oid, Json(definition))| (label, (oid, definition))).collect()),
+    }
+}
+
+pub(super) async fn resolve(client: &Client, config: &Config) -> Result<Config, QueryError> {
+    Ok(find(client, config, &TableList::default()).await?.unwrap_or_else(|| config.clone()))
+}
+
+/// Returns the settings with the current tables, or `None` if nothing has changed. An unchanged table keeps its
+/// [`ListedTable`].
+pub async fn refresh(client: &Client, config: &Config) -> Result<Option<Config>, QueryError> {
+    find(client, config, &config.list).await
+}
+
+async fn find(client: &Client, config: &Config, known: &TableList) -> Result<Option<Config>, QueryError> {
+    let Some((digest, found)) = members::survey(client, config, &known.digest).await? else { return Ok(None) };
+    let watches = Watches::read(client, config).await?;
+    let list = &config.list;
+    if watches.last_run.is_none() && found.iter().filter(|table| table.entry.is_some()).count() > TABLES_MAX {
+        return Err(QueryError::TooManyTables);
+    }
+    let named = list.entries().iter().map(|entry| entry.settings.name.clone());
+    let labels = Vec::from_iter(found.iter().map(|table| table.table_name().to_string()).chain(named));
+    let stored = read(client, config, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
+    let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
+    let validates_json = catalog::server_version(client).await? >= IS_JSON;
+    let mut tables = Vec::new();
+    for table in classify(list, &found, &stored, &watches) {
+        let unchanged = known.with_oid(table.oid).filter(|it| (&it.name, it.state) == (&table.name, table.state));
+        if let Some(unchanged) = unchanged {
+            tables.push(unchanged.clone());
+            continue;
+        }
+        let mut table = Arc::new(table);
+        let mut own = config.for_table(&table);
+        let definition = by_oid.get(&table.oid);
+        let has_past = !own.is_pattern_match() || stored.contains_key(&own.postgres.table);
+        if own.connect.is_used() || definition.is_none() && has_past {
+            apply_to_table(client, &mut own).await?;
+        } else {
+            let facts = definition.map(|it| it.column_facts(&own, true)).unwrap_or_default();
+            own.columns.stored = StoredColumnFacts { validates_json, table: Some(table.name.clone()), ..facts };
+            own.columns.inferred = definition.filter(|_| !config.is_development).map(|it| it.mapping.clone());
+        }
+        Arc::make_mut(&mut table).columns = own.columns;
+        tables.push(table);
+    }
+    let mut list = list.with_tables(tables);
+    list.strangers = found.iter().filter(|it| list.with_oid(it.oid).is_none()).map(SurveyedTable::table_name).collect();
+    list.digest = digest;
+    Ok(Some(config.with_list(list)))
+}
+
+/// Returns the existing tables in the order of their entries, and then those that are gone or missing.
+fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, watches: &Watches) -> Vec<ListedTable> {
+    let served_before: HashSet<u32> = stored.values().map(|(oid, _)| *oid).collect();
+    let existing = |found: &SurveyedTable| {
+        let table = list.table(found.entry?, found.oid, found.table_name());
+        let since = watches.of(&list.entries()[table.entry].settings.name);
+        let state = match stored.get(&list.label(&table)) {
+            _ if found.is_published || watches.last_run.is_none() || served_before.contains(&found.oid) => {
+                TableState::Served
+            }
+            Some((earlier, _)) => TableState::Waiting(TableOrigin::Replaces(*earlier)),
+            None if watches.is_after(found.created_by, since) => {
+                TableState::Waiting(TableOrigin::New { absent_at: since.time })
+            }
+            None if list.is_pattern(table.entry) => TableState::Waiting(TableOrigin::Older),
+            None => TableState::Served,
+        };
+        Some(ListedTable { state, ..table })
+    };
+    let mut tables = Vec::from_iter(found.iter().filter_map(existing));
+    tables.sort_by_key(|table| table.entry);
+    let current: HashSet<u32> = tables.iter().map(|table| table.oid).collect();
+    let gone = stored.iter().filter(|(_, (oid, _))| !current.contains(oid)).filter_map(|(label, (oid, _))| {
+        let name = TableName::parse(label).ok()?;
+        let first = (list.entries()[0].settings.name == *label).then_some(0);
+        let entry = first.or_else(|| list.entry_of(name.schema.as_ref()?, &name.name))?;
+        let is_renamed = found.iter().any(|table| table.oid == *oid);
+        (list.is_pattern(entry) || !is_renamed)
+            .then(|| ListedTable { state: TableState::Gone, ..list.table(entry, *oid, name) })
+    });
+    tables.extend(gone);
+    let used: HashSet<usize> = tables.iter().map(|table| table.entry).collect();
+    for (index, entry) in list.entries().iter().enumerate().filter(|(index, _)| !used.contains(index)) {
+        let missing = entry.pattern.exact().map(|name| list.table(index, 0, name.clone()));
+        tables.extend(missing.map(|table| ListedTable { state: TableState::Missing, ..table }));
+    }
+    tables
+}
+
+/// Does what [`super::store`] does for each table and stores the settings, without a statement for an unchanged match of
+/// a pattern.
+pub async fn store_all(
+    client: &Client,
+    config: &Config,
+    tables: &[InspectedTable],
+) -> Result<Option<Diagnosis>, QueryError> {
+    let writer = DefinitionWriter::Relay;
+    let oids = Vec::from_iter(tables.iter().filter(|it| it.config.is_pattern_match()).map(|it| it.facts.oid));
+    let stored = if oids.is_empty() { Definitions::new() } else { read(client, config, &[], &oids).await? };
+    for InspectedTable { config, facts, .. } in tables {
+        let stored =
+            stored.get(&config.postgres.table).filter(|(oid, _)| *oid == facts.oid && config.is_pattern_match());
+        let is_unchanged = stored.zip(columns::mapping(config, facts).ok()).is_some_and(|((_, old), mapping)| {
+            *old == StoredTableDefinition::new(config, facts, &mapping, writer, stored)
+        });
+        if !is_unchanged && let Some(refusal) = super::store(client, config, facts, writer).await? {
+            return Ok(Some(refusal));
+        }
+    }
+    super::store_settings(client, config, writer).await.map(|()| None)
+}

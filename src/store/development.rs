@@ -1,0 +1,41 @@
+//! The stored state of `walpost run --dev`, which discards an outbox's state whenever the database is reset.
+
+use super::{backlog, checkpoint, interval, notes, receipts, take_over};
+use crate::catalog::has_own_table;
+use crate::config::Config;
+use crate::postgres::{Client, QueryError, query};
+
+const PARKED: &str = "walpost.parked_messages";
+
+/// Records whether the checkpoint belongs to a relay in development mode.
+pub async fn note(client: &Client, config: &Config) -> Result<bool, QueryError> {
+    notes::write(client, &config.postgres.slot, "development", &config.is_development).await
+}
+
+/// Returns a slot of this database that an ordinary relay has served.
+pub async fn ordinary_slot(client: &Client) -> Result<Option<String>, QueryError> {
+    match query::checkpoint(client, "read").first(statement!(development, ordinary_slot), &[]).await {
+        Err(QueryError::NotSetUp { .. }) => Ok(None),
+        found => found,
+    }
+}
+
+/// Deletes everything that is stored for an outbox, including its parked messages.
+pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+    if has_own_table(client, "receipts").await? {
+        receipts::forget(client, slot, false).await?;
+    }
+    interval::end(client, slot, None).await?;
+    backlog::forget(client, slot).await?;
+    take_over::forget(client, slot).await?;
+    if has_own_table(client, "parked_messages").await? {
+        query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
+        checkpoint::end(client, slot).await?;
+    }
+    Ok(())
+}
+
+/// Makes the running relay discard the parked messages of a table that has been replaced.
+pub async fn discard_parked(client: &Client, slot: &str, table_oid: u32) -> Result<(), QueryError> {
+    query::write(client, PARKED).execute(statement!(development, discard_parked), &[&slot, &table_oid]).await.map(drop)
+}

@@ -1,0 +1,209 @@
+//! `walpost.table_lists` stores what a relay must remember to tell a new table from an older one, and a dropped table
+//! from a change that has cost rows.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::backlog::{self, SlotCreationSnapshot};
+use super::checkpoint;
+use crate::catalog::{TableFacts, has_current_format, members};
+use crate::config::{Config, TableState};
+use crate::diagnosis::Diagnosis;
+use crate::postgres::query::Params;
+use crate::postgres::{Client, QueryError, query};
+use crate::units::counted;
+
+const WHAT: &str = "walpost.table_lists";
+/// The key of the moment at which none of the outbox's tables existed. It is removed when a relay first streams.
+const NO_TABLES: &str = "";
+/// The catalog's 32-bit transaction ids are trusted up to this age.
+const RECENT: i64 = 1_000_000_000;
+
+/// A moment at which walpost knew all tables of a name or a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moment {
+    /// A table that this or a later transaction has created is new.
+    pub transaction: i64,
+    /// The latest Unix time at which no table was waiting to join.
+    pub time: i64,
+}
+
+/// The moments after which the tables of each entry are new.
+#[derive(Debug)]
+pub struct Watches {
+    stored: BTreeMap<String, Moment>,
+    /// The moment for an entry that has been added to the settings, or `None` if the slot has no checkpoint.
+    pub last_run: Option<Moment>,
+    pub now: Moment,
+    next_transaction: i64,
+}
+
+impl Watches {
+    pub async fn read(client: &Client, config: &Config) -> Result<Watches, QueryError> {
+        let table = query::read(client, WHAT);
+        let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
+            table.one(statement!(table_list, now), &[&config.postgres.publication]).await?;
+        let mut watches =
+            Watches { stored: BTreeMap::new(), last_run: None, now: Moment { transaction, time }, next_transaction };
+        if has_current_format(client).await? {
+            let stored: Option<_> =
+                table.json(statement!(table_list, read_watches), &[&config.postgres.outbox()]).await?;
+            watches.stored = stored.unwrap_or_default();
+        }
+        let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
+            Err(error) if error.is_absent() || matches!(error, QueryError::Unversioned | QueryError::TooNew { .. }) => {
+                None
+            }
+            checkpoint => checkpoint?,
+        };
+        // The first horizon comes from the oldest slot of the server, and can precede walpost's own setup.
+        let earliest = publication.and_then(|id| watches.widened(id)).unwrap_or(0);
+        watches.last_run = checkpoint.map(|checkpoint| Moment {
+            transaction: checkpoint.horizon.map_or(transaction, u64::cast_signed).max(earliest),
+            time: time - checkpoint.age_seconds as i64,
+        });
+        Ok(watches)
+    }
+
+    /// Returns the 64-bit form of a recent transaction that had committed when the watches were read.
+    fn widened(&self, id: u32) -> Option<i64> {
+        let age = (self.next_transaction - i64::from(id)).rem_euclid(1 << 32);
+        (age < RECENT).then_some(self.next_transaction - age)
+    }
+
+    pub fn is_after(&self, created_by: Option<u32>, moment: Moment) -> bool {
+        created_by.and_then(|id| self.widened(id)).is_some_and(|id| id >= moment.transaction)
+    }
+
+    /// Returns whether a table that was found before the watches were read did not exist at `moment`.
+    pub async fn is_new(&self, client: &Client, table: &TableFacts, moment: Moment) -> Result<bool, QueryError> {
+        let created_by =
+            query::read(client, "the table").first(statement!(table_list, created_by), &[&table.oid]).await?;
+        Ok(self.is_after(created_by, moment))
+    }
+
+    pub fn of(&self, entry: &str) -> Moment {
+        // Transaction ids go back if a dump is restored on another server.
+        let stored = self.stored.get(entry).filter(|it| it.transaction <= self.next_transaction);
+        stored.copied().or(self.last_run).unwrap_or(self.now)
+    }
+
+    /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
+    pub fn expect(&self, config: &Config) -> bool {
+        config.list.entries().iter().all(|entry| self.stored.contains_key(&entry.settings.name))
+    }
+
+    /// Returns the moment at which a relay that has not streamed yet found none of its tables.
+    pub fn without_tables(&self) -> Option<Moment> {
+        self.stored.get(NO_TABLES).copied()
+    }
+
+    pub async fn store_without_tables(
+        &self,
+        client: &Client,
+        config: &Config,
+        moment: Moment,
+    ) -> Result<(), QueryError> {
+        self.write(client, config, BTreeMap::from([(NO_TABLES.to_owned(), moment)])).await
+    }
+
+    /// Stores a watch for each entry of the settings, and removes the others.
+    pub async fn store(&self, client: &Client, config: &Config, is_streaming: bool) -> Result<(), QueryError> {
+        let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
+        let watches = config.list.entries().iter().map(|entry| {
+            let moment = self.of(&entry.settings.name);
+            (entry.settings.name.clone(), if has_waiting { moment } else { Moment { time: self.now.time, ..moment } })
+        });
+        let kept = self.without_tables().filter(|_| !is_streaming).map(|moment| (NO_TABLES.to_owned(), moment));
+        self.write(client, config, watches.chain(kept).collect()).await
+    }
+
+    async fn write(
+        &self,
+        client: &Client,
+        config: &Config,
+        watches: BTreeMap<String, Moment>,
+    ) -> Result<(), QueryError> {
+        if watches != self.stored && has_current_format(client).await? {
+            let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string()];
+            query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Updates the checkpoint of a shared slot for a [`members::harmless_change`]. Returns false if rows may be missing.
+pub async fn follow(
+    client: &Client,
+    version: u32,
+    config: &Config,
+    first: &TableFacts,
+    joining: Option<u32>,
+) -> Result<bool, QueryError> {
+    while config.shares_slot()
+        && let Some(change) = members::harmless_change(client, version, config, first, joining).await?
+    {
+        let stores_members = change.stored.is_some() || has_current_format(client).await?;
+        if change.recorded == change.current && change.stored.is_some() == stores_members {
+            return Ok(true);
+        }
+        let members = serde_json::json!(change.members).to_string();
+        let params: Params<'_> =
+            &[&config.postgres.slot, &&*change.recorded, &change.current, &first.oid, &members, &change.dropped];
+        let statement = if stores_members { statement!(table_list, follow_with_members) } else { "{follow}" };
+        if checkpoint::execute(client, &statement.replace("{follow}", statement!(table_list, follow)), params).await? {
+            for table in change.dropped.iter().filter_map(|oid| config.list.with_oid(*oid)) {
+                tracing::info!("table {} was dropped, and the others continue", table.name);
+            }
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Records that a table is served without some of its existing rows, and returns the warning.
+pub async fn leave_rows(client: &Client, config: &Config, table: &TableFacts) -> Result<Diagnosis, QueryError> {
+    backlog::note(client, &config.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
+    query::write(client, WHAT)
+        .execute(statement!(table_list, add_undecided), &[&config.postgres.outbox(), &table.oid])
+        .await?;
+    Ok(left_rows(&table.sql()))
+}
+
+/// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
+pub async fn undecided(client: &Client, config: &Config) -> Result<Vec<(u32, String)>, QueryError> {
+    if !has_current_format(client).await? {
+        return Ok(Vec::new());
+    }
+    query::read(client, WHAT).all(statement!(table_list, undecided), &[&config.postgres.outbox()]).await
+}
+
+pub async fn undecided_warning(client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
+    let names = Vec::from_iter(undecided(client, config).await?.into_iter().map(|(_, name)| name));
+    Ok((!names.is_empty()).then(|| left_rows(&some_of(&names))))
+}
+
+/// Ends the warning about the tables of [`undecided`], and returns their names.
+pub async fn decide(client: &Client, config: &Config) -> Result<Vec<String>, QueryError> {
+    let tables = undecided(client, config).await?;
+    if !tables.is_empty() {
+        query::write(client, WHAT).execute(statement!(table_list, decide), &[&config.postgres.outbox()]).await?;
+    }
+    Ok(tables.into_iter().map(|(_, name)| name).collect())
+}
+
+fn left_rows(tables: &str) -> Diagnosis {
+    Diagnosis::new(
+        format!("walpost does not publish the older rows of {tables}, because they may have been published elsewhere"),
+        "to publish them, stop the relay and run `walpost backfill --where-unpublished`; to leave them, run \
+         `walpost setup --accept-gap`",
+    )
+}
+
+/// Lists the first few of some tables for a message, without control characters.
+pub fn some_of(names: &[String]) -> String {
+    let (shown, rest) = names.split_at(names.len().min(5));
+    let shown = shown.join(", ").replace(char::is_control, "?");
+    if rest.is_empty() { shown } else { format!("{shown} and {}", counted(rest.len() as u64, "more table")) }
+}

@@ -1,0 +1,145 @@
+//! Reads the rows that `walpost find` asks for, with what Postgres knows about each. This changes nothing.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::evidence::{InspectedOutbox, created_at};
+use super::unsent::UnsentKind;
+use super::{order, recovery};
+use crate::catalog::TableFacts;
+use crate::message::outbox::{Field, Mapping};
+use crate::names::{quote_ident, quote_literal};
+use crate::pgoutput::oid::INTEGERS;
+use crate::pgoutput::{Row, Value};
+use crate::postgres::Client;
+use crate::postgres::query::{self, Json, QueryError};
+use crate::sql::fill;
+use crate::store::backlog;
+
+/// The planner's cost of a sequential scan of about 50,000 narrow rows.
+const LARGE_SCAN_COST: f64 = 1_000.0;
+const UUID_OID: u32 = 2950;
+
+/// Returns a condition that a field has one of these values, or `None` if SQL cannot compute the field. A column is
+/// compared in its own type, so that an index can be used.
+pub fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
+    let is_message_id = field == Field::MessageId;
+    let field = if is_message_id && mapping.found(field).is_none() { Field::Id } else { field };
+    let reader = mapping.found(field)?;
+    let column = mapping.column(field).and_then(|index| table.columns.get(index));
+    let column = column.filter(|it| reader.alternatives().count() == 1 && (it.not_null || !is_message_id));
+    let is_uuid = |text: &str| {
+        text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && text.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-')
+    };
+    let (expression, sql_type, is_valid): (_, _, fn(&str) -> bool) = match column.map(|column| column.value_type_oid) {
+        Some(UUID_OID) => (reader.sql()?, "uuid", is_uuid),
+        Some(oid) if INTEGERS.contains(&oid) => (reader.sql()?, "int8", |text| text.parse::<i64>().is_ok()),
+        None if is_message_id => (mapping.message_id_sql()?, "text", |_| true),
+        _ => (reader.first_value_sql("text")?, "text", |_| true),
+    };
+    let is_binary = column.is_some_and(|column| column.type_name == "bytea");
+    let text = |value: &String| {
+        if is_binary && !value.starts_with("\\x") { format!("\\x{}", hex::encode(value)) } else { value.clone() }
+    };
+    let literals =
+        Vec::from_iter(values.iter().filter(|value| is_valid(value)).map(|value| quote_literal(&text(value))));
+    Some(format!("{expression} = ANY (ARRAY[{}]::{sql_type}[])", literals.join(", ")))
+}
+
+/// Returns a condition that a row was created in this period of milliseconds, or has no creation time.
+pub fn is_within(table: &TableFacts, mapping: &Mapping, period: &Range<i64>) -> String {
+    let Some(time) = created_at(table, mapping) else { return "true".to_owned() };
+    let limits = [(">=", period.start), ("<", period.end)].into_iter().filter(|(_, ms)| ![0, i64::MAX].contains(ms));
+    let within =
+        limits.fold("true".to_owned(), |all, (is, ms)| format!("{all} AND {time} {is} to_timestamp({ms} / 1000.0)"));
+    format!("({within} OR {time} IS NULL)")
+}
+
+/// Returns whether Postgres would read much of a large table to evaluate a condition.
+pub async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &str) -> Result<bool, QueryError> {
+    let name = table.sql();
+    let plan: Vec<String> =
+        query::read(client, &name).all(&format!("EXPLAIN SELECT FROM {name} WHERE {condition}"), &[]).await?;
+    let cost =
+        |line: &String| line.split_once("Seq Scan")?.1.rsplit_once("..")?.1.split(' ').next()?.parse::<f64>().ok();
+    Ok(plan.iter().filter_map(cost).sum::<f64>() >= LARGE_SCAN_COST)
+}
+
+/// What Postgres knows about a row. None of it proves that its record is in Kafka.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct TableRowFacts {
+    pub created_ms: Option<i64>,
+    pub id: Option<String>,
+    pub is_marked: bool,
+    /// Whether the publication would pass the row with its current values.
+    pub is_passed: bool,
+    pub is_before_slot: bool,
+    /// Whether the row existed when the slot was set up, its table joined, or a gap was accepted.
+    pub is_before_interval: bool,
+    /// Whether the relay has certainly read past the row.
+    pub is_confirmed: bool,
+    pub is_discarded: bool,
+    /// Whether the message was skipped or sent as a dead letter.
+    pub is_withheld: bool,
+}
+
+/// Reads up to `limit` of the newest rows that meet a condition, as the stream would send them.
+pub async fn rows(
+    client: &Client,
+    version: u32,
+    outbox: &InspectedOutbox,
+    condition: &str,
+    limit: i64,
+) -> Result<Vec<(Row, TableRowFacts)>, QueryError> {
+    let InspectedOutbox { table, mapping, .. } = outbox;
+    let name = table.sql();
+    let columns = recovery::columns(client, table.oid).await?;
+    let publication = outbox.publications.iter().find_map(|it| it.facts.clone()).unwrap_or_default();
+    let relation = Arc::new(recovery::streamed_relation(table, &columns, &publication, version));
+    let values = relation.columns.iter().map(|column| {
+        fill(
+            statement!(find, value),
+            &[("column_name", &quote_ident(&column.name)), ("stream_encoding", statement!(receipts, encoding))],
+        )
+    });
+    let is_confirmed = outbox.horizon(client, false).await?.ok().map(|evidence| evidence.is_confirmed);
+    let before_slot = backlog::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
+    let before_interval =
+        outbox.scope.first_id.as_ref().map(|(column, first)| format!("{} < {first}", quote_ident(column)));
+    let ordering = order::of_old_rows(client, table, mapping, &columns, condition).await?;
+    let words = [
+        ("outbox_messages", &*name),
+        ("is_selected", condition),
+        ("column_values", &Vec::from_iter(values).join(", ")),
+        ("ordering", ordering.as_deref().unwrap_or(recovery::BY_AGE)),
+        ("row_created_at", &created_at(table, mapping).unwrap_or_else(|| "NULL::timestamptz".to_owned())),
+        ("row_id", &mapping.sql(Field::Id).unwrap_or_else(|| "NULL".to_owned())),
+        ("row_mark", mapping.mark().map_or("NULL", |mark| &mark.value)),
+        ("row_passes", &outbox.passes()),
+        ("row_before_slot", before_slot.as_deref().unwrap_or("false")),
+        ("row_before_interval", before_interval.as_deref().unwrap_or("false")),
+        ("row_confirmed", is_confirmed.as_deref().unwrap_or("false")),
+        ("row_discarded", &outbox.is_discarded()),
+        ("row_withheld", &outbox.is_unsent(&[UnsentKind::Withheld])),
+    ];
+    let row = |(Json(facts), texts): (_, Vec<Option<Vec<u8>>>)| {
+        let mut frame = Vec::new();
+        let values = texts.into_iter().map(|text| {
+            text.map_or(Value::Null, |text| {
+                let start = frame.len();
+                frame.extend(text);
+                Value::Text(start..frame.len())
+            })
+        });
+        (Row { values: values.collect(), frame: frame.into(), relation: relation.clone() }, facts)
+    };
+    Ok(query::read(client, &name)
+        .all(&fill(statement!(find, rows), &words), &[&limit])
+        .await?
+        .into_iter()
+        .map(row)
+        .collect())
+}

@@ -1,0 +1,355 @@
+//! Adds a table to the publication of an existing slot, together with the rows that it already holds.
+//!
+//! One transaction copies those rows into `walpost.joining_rows`, which is in the publication only during that
+//! transaction, and then adds the table. The copies therefore reach the relay through the slot, before any later row of
+//! the table, and a crash leaves nothing half done. Writers are blocked only while the last rows are copied.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::evidence::created_at;
+use super::{order, recovery};
+use crate::catalog::setup_plan::{WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry};
+use crate::catalog::{self, InspectedTable, PublicationFacts, TableFacts, columns};
+use crate::config::{Config, ListedTable, TABLES_MAX, TableOrigin, TableState};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::message::outbox::{MARK, Mapping};
+use crate::names::{quote_ident, quote_literal};
+use crate::postgres::query::{self, QueryError};
+use crate::postgres::{Client, ErrorKind};
+use crate::sql::fill;
+use crate::store::definition::{self, DefinitionWriter};
+use crate::store::table_list::{self, Watches};
+use crate::store::{checkpoint, development, interval};
+
+/// The schema and the name of the table that carries the rows.
+pub const CARRIER: (&str, &str) = ("walpost", "joining_rows");
+/// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
+const LOADED_AFTER_SECONDS: i64 = 86_400;
+const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
+const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publication and the schema walpost; the \
+                        relay can keep running, and no row is lost in the meantime";
+
+/// Which of a table's existing rows are published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingRows {
+    None,
+    /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
+    Since(i64),
+    Unmarked,
+    All,
+}
+
+impl ExistingRows {
+    /// Returns `None` if an operator must decide.
+    pub fn of(origin: TableOrigin, config: &Config) -> Option<ExistingRows> {
+        match origin {
+            _ if config.is_development => Some(ExistingRows::Unmarked),
+            TableOrigin::New { absent_at } => Some(ExistingRows::Since(absent_at)),
+            TableOrigin::Older => Some(ExistingRows::None),
+            TableOrigin::Replaces(_) => None,
+        }
+    }
+
+    pub fn conditions(self, config: &Config, table: &TableFacts, mapping: &Mapping) -> RowConditions {
+        // A column that every new row has set is no mark.
+        let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(table));
+        let mark = mark.filter(|_| self != ExistingRows::All || config.skip_marked_rows);
+        let filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
+        RowConditions {
+            is_unpublished: format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value)),
+            is_wanted: match (self, created_at(table, mapping)) {
+                (ExistingRows::Since(time), Some(created_at)) => {
+                    format!("(({created_at} < to_timestamp({})) IS NOT TRUE)", time - LOADED_AFTER_SECONDS)
+                }
+                _ => (self != ExistingRows::None).to_string(),
+            },
+        }
+    }
+}
+
+/// The SQL form of [`ExistingRows`]. An unpublished row that is not wanted needs a decision.
+#[derive(Clone, Debug)]
+pub struct RowConditions {
+    pub is_unpublished: String,
+    pub is_wanted: String,
+}
+
+impl RowConditions {
+    fn fill(&self, statement: &str, table: &TableFacts, words: &[(&str, &str)]) -> String {
+        let own = [
+            ("outbox_messages", &*table.sql()),
+            ("is_unpublished", &self.is_unpublished),
+            ("is_wanted", &self.is_wanted),
+        ];
+        fill(statement, &[&own, words].concat())
+    }
+
+    /// Returns whether the table has rows to publish, and whether it has rows that need a decision.
+    pub async fn has_rows(&self, client: &Client, table: &TableFacts) -> Result<(bool, bool), QueryError> {
+        query::read(client, &table.sql()).one(&self.fill(statement!(joining, has_rows), table, &[]), &[]).await
+    }
+}
+
+/// Returns whether a table has rows that are marked or old, as after a restore.
+pub async fn has_history(client: &Client, table: &TableFacts, mapping: &Mapping) -> Result<bool, QueryError> {
+    let (name, mark) = (table.sql(), mapping.mark().map_or("NULL", |mark| &mark.value));
+    let time = created_at(table, mapping).unwrap_or_else(|| "now()".to_owned());
+    let is_history = format!("{mark} IS NOT NULL OR {time} < now() - interval '{LOADED_AFTER_SECONDS} s'");
+    query::read(client, &name).one(&format!("SELECT EXISTS (SELECT FROM {name} WHERE {is_history})"), &[]).await
+}
+
+/// The reason why a table has not joined. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinError {
+    #[error("{0}")]
+    NotPermitted(Diagnosis),
+    #[error("{0}")]
+    Unsuitable(Diagnosis),
+    #[error("{0}")]
+    Temporary(Diagnosis),
+}
+
+impl JoinError {
+    pub fn temporary(reason: impl Into<String>) -> JoinError {
+        JoinError::Temporary(Diagnosis::new(reason, "a running relay retries automatically, and loses no row"))
+    }
+
+    pub fn diagnosis(&self) -> &Diagnosis {
+        let (JoinError::NotPermitted(why) | JoinError::Unsuitable(why) | JoinError::Temporary(why)) = self;
+        why
+    }
+}
+
+impl From<QueryError> for JoinError {
+    fn from(error: QueryError) -> JoinError {
+        match error.kind() {
+            Some(ErrorKind::NotPermitted) => JoinError::NotPermitted(Diagnosis::new(error.text(), AS_OWNER)),
+            _ => JoinError::temporary(error.text()),
+        }
+    }
+}
+
+/// What a table has brought.
+#[derive(Debug, Default)]
+pub struct Joined {
+    pub rows: u64,
+    /// The warning about the rows that it has left.
+    pub left: Option<Diagnosis>,
+}
+
+/// Lets the table of `config` join. Returns `None` if it has already joined or was dropped. The client must not be in a
+/// transaction.
+pub async fn join(client: &Client, config: &Config, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
+    let version = catalog::server_version(client).await?;
+    let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
+    check(client, version, &table).await?;
+    wait_for_writers(client, &table.facts).await?;
+    let first = catalog::recorded_table(client, config).await?;
+    table_list::follow(client, version, config, &first, None).await?;
+    let (session, name) = (query::to(client, "change", "the publication"), table.facts.sql());
+    let transaction = async {
+        session.batch(&format!("BEGIN; SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE")).await?;
+        // The lock keeps migrations and other relays away from here on.
+        let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
+        if table.facts.sql() != name {
+            return Err(JoinError::temporary("it was renamed"));
+        }
+        let mapping = check(client, version, &table).await?;
+        Joining { client, version, config, table: &table.facts, mapping, copied: None }
+            .run(rows, &first)
+            .await
+            .map(Some)
+    };
+    let result = transaction.await;
+    session.batch(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await?;
+    if matches!(result, Ok(Some(Joined { rows: 1.., .. }))) {
+        // If this fails, the next table deletes the copies.
+        let _ = session.batch("DELETE FROM walpost.joining_rows").await;
+    }
+    result
+}
+
+async fn still_waiting(client: &Client, version: u32, config: &Config) -> Result<Option<InspectedTable>, QueryError> {
+    let table = catalog::inspect_tables(client, version, vec![config.clone()]).await?.pop();
+    Ok(table.filter(|table| table.publication.as_ref().is_some_and(|publication| !publication.in_itself)))
+}
+
+/// Checks that a table is suitable and that this role can add it, without changing anything.
+pub async fn check(client: &Client, version: u32, table: &InspectedTable) -> Result<Mapping, JoinError> {
+    let InspectedTable { config, facts, publication } = table;
+    let unsuitable =
+        |reason: String| JoinError::Unsuitable(Diagnosis::new(reason, "correct the table or the settings"));
+    let is_ahead = |it: &&Arc<ListedTable>| {
+        it.state == TableState::Served || matches!(it.state, TableState::Waiting(_)) && it.oid < facts.oid
+    };
+    if config.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
+        return Err(unsuitable(QueryError::TooManyTables.to_string()));
+    }
+    let mapped = columns::mapped_columns(config, facts).map_err(|error| unsuitable(error.text()))?;
+    if let Some(column) = columns::not_sent(facts, &mapped, version).first() {
+        return Err(unsuitable(format!("Postgres does not replicate the generated column {column}")));
+    }
+    let joined = InspectedTable {
+        publication: publication.clone().map(|it| PublicationFacts { in_itself: true, ..it }),
+        ..table.clone()
+    };
+    columns::without_own_ids(config, facts)
+        .or(joined.problem())
+        .map_or(Ok(()), |why| Err(JoinError::Unsuitable(why)))?;
+    let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
+    if !owns_table || publication.as_ref().is_some_and(|it| !it.owned) || !catalog::has_current_format(client).await? {
+        return Err(JoinError::NotPermitted(Diagnosis::new(
+            "only an owner can add a table to the publication",
+            AS_OWNER,
+        )));
+    }
+    columns::mapping(config, facts).map_err(|error| unsuitable(error.text()))
+}
+
+/// Waits without a lock for the current writers, so that the application does not queue behind a futile attempt.
+async fn wait_for_writers(client: &Client, table: &TableFacts) -> Result<(), JoinError> {
+    let (locks, params): (_, query::Params<'_>) = (query::read(client, "pg_locks"), &[&table.oid]);
+    let writers = || locks.all::<(String, Option<i32>)>(statement!(joining, writers), params);
+    let deadline = Instant::now() + WRITERS_END_WITHIN;
+    let mut open = writers().await?;
+    while let Some((_, pid)) = open.first() {
+        if Instant::now() >= deadline {
+            let writer =
+                pid.map_or("a prepared transaction".to_owned(), |pid| format!("the transaction of process {pid}"));
+            return Err(JoinError::temporary(format!("{writer} has written to the table and is still open")));
+        }
+        sleep(WRITERS_END_WITHIN / 10).await;
+        let now = writers().await?;
+        open.retain(|writer| now.contains(writer));
+    }
+    Ok(())
+}
+
+/// The open transaction of [`join`].
+struct Joining<'a> {
+    client: &'a Client,
+    version: u32,
+    config: &'a Config,
+    table: &'a TableFacts,
+    mapping: Mapping,
+    /// The number of copied rows, once [`CARRIER`] is in the publication.
+    copied: Option<u64>,
+}
+
+impl Joining<'_> {
+    async fn run(mut self, rows: ExistingRows, first: &TableFacts) -> Result<Joined, JoinError> {
+        let Joining { client, version, config, table, .. } = self;
+        let (name, slot) = (table.sql(), &config.postgres.slot);
+        if let Some(refusal) = definition::store(client, config, table, DefinitionWriter::Join).await? {
+            return Err(JoinError::Unsuitable(refusal));
+        }
+        self.remove_predecessor().await?;
+        let watches = Watches::read(client, config).await?;
+        let mut conditions = rows.conditions(config, table, &self.mapping);
+        let oldest: Option<i64> = query::read(client, &name)
+            .one(&conditions.fill(statement!(joining, oldest_writer), table, &[]), &[])
+            .await?;
+        let described = recovery::columns(client, table.oid).await?;
+        let ordering = order::of_old_rows(client, table, &self.mapping, &described, "true").await?;
+        let mapped = columns::mapped_columns(config, table).unwrap_or_default();
+        let sent = Vec::from_iter(
+            described.iter().filter(|it| it.generated == catalog::GeneratedKind::No || mapped.contains(&it.name)),
+        );
+        let values = sent.iter().map(|it| {
+            let words = [
+                ("column_name", &*quote_literal(&it.name)),
+                ("column_type", &it.type_oid.to_string()),
+                ("column_value", &quote_ident(&it.name)),
+            ];
+            fill(statement!(joining, value), &words)
+        });
+        let source = conditions.fill(statement!(joining, source), table, &[]);
+        let words = [
+            ("row_values", &*Vec::from_iter(values).join(", ")),
+            ("row_source", &source),
+            ("ordering", ordering.as_deref().unwrap_or(recovery::BY_AGE)),
+        ];
+        let mut has_left = self.copy(&conditions, &words).await?;
+
+        query::to(client, "lock", &name).batch(&lock_briefly(&name, "SHARE")).await?;
+        conditions.is_unpublished +=
+            &format!(" AND {}", recovery::written_since(watches.now.transaction.unsigned_abs()));
+        if self.copied.is_some() {
+            conditions.is_unpublished += &format!(" AND {}", fill(statement!(joining, is_not_copied), &words));
+        }
+        if !has_left || rows != ExistingRows::None {
+            has_left |= self.copy(&conditions, &words).await?;
+        }
+        if self.copied.is_some() {
+            self.alter("DROP TABLE walpost.joining_rows").await?;
+        }
+        // A column list would make Postgres refuse the later steps of the table's migration.
+        let listed =
+            columns::has_generated(table, &mapped).then(|| Vec::from_iter(sent.iter().map(|it| it.name.clone())));
+        let filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
+        self.alter(&format!(
+            "ADD TABLE {}{}",
+            table_entry(&name, listed.as_deref(), version),
+            filter.unwrap_or_default()
+        ))
+        .await?;
+        interval::restart(client, config, table, &self.mapping).await?;
+        let horizon = self.copied.map(|_| oldest.unwrap_or(i64::MAX).min(watches.now.transaction));
+        if !checkpoint::execute(client, statement!(joining, hold_horizon), &[slot, &horizon]).await?
+            || !table_list::follow(client, version, config, first, Some(table.oid)).await?
+        {
+            return Err(JoinError::temporary(format!("slot {slot} needs a recovery first")));
+        }
+        if !Watches::read(client, config).await?.expect(config) {
+            return Err(JoinError::temporary("the relay has other settings, and does not know the table"));
+        }
+        let left = if has_left { Some(table_list::leave_rows(client, config, table).await?) } else { None };
+        Ok(Joined { rows: self.copied.unwrap_or(0), left })
+    }
+
+    async fn alter(&self, action: &str) -> Result<(), QueryError> {
+        let statement = format!("ALTER PUBLICATION {} {action}", quote_ident(&self.config.postgres.publication));
+        query::to(self.client, "change", "the publication").batch(&statement).await
+    }
+
+    /// Copies the wanted rows, and returns whether there are others that need a decision.
+    async fn copy(&mut self, conditions: &RowConditions, words: &[(&str, &str)]) -> Result<bool, QueryError> {
+        let (has_wanted, has_left) = conditions.has_rows(self.client, self.table).await?;
+        if has_wanted {
+            let carrier = query::write(self.client, "walpost.joining_rows");
+            if self.copied.is_none() {
+                carrier
+                    .batch("LOCK walpost.joining_rows IN SHARE UPDATE EXCLUSIVE MODE; DELETE FROM walpost.joining_rows")
+                    .await?;
+                self.alter("ADD TABLE walpost.joining_rows").await?;
+            }
+            let TableFacts { oid, schema, name, .. } = self.table;
+            let rows = carrier
+                .execute(&conditions.fill(statement!(joining, copy), self.table, words), &[oid, schema, name])
+                .await?;
+            *self.copied.get_or_insert(0) += rows;
+        }
+        Ok(has_left)
+    }
+
+    /// Handles the table that had this name before, which is still published if it was renamed.
+    async fn remove_predecessor(&self) -> Result<(), QueryError> {
+        let Config { list, postgres, is_development, .. } = self.config;
+        let Some(TableState::Waiting(TableOrigin::Replaces(oid))) = list.selected.as_ref().map(|it| it.state) else {
+            return Ok(());
+        };
+        if list.with_oid(oid).is_some_and(|earlier| earlier.state != TableState::Gone) {
+            return Ok(());
+        }
+        if *is_development {
+            development::discard_parked(self.client, &postgres.slot, oid).await?;
+        }
+        let name: Option<String> = query::read(self.client, "the publication")
+            .first(statement!(joining, published_name), &[&postgres.publication, &oid])
+            .await?;
+        if let Some(name) = name { self.alter(&format!("DROP TABLE {name}")).await } else { Ok(()) }
+    }
+}

@@ -1,0 +1,86 @@
+//! `walpost find` says `published` only for a record that it has read, and otherwise gives the reason.
+
+use serde_json::Value;
+
+use crate::kit::*;
+
+fn events(output: &CommandOutput) -> Vec<Value> {
+    output.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
+/// Returns the fate of each event, with its offset if it has one.
+fn fates(outbox: &ShortPayloadOutbox, arguments: &str) -> String {
+    let fate =
+        |event: &Value| format!("{}@{}", event["fate"].as_str().expect("a fate"), event["offset"]).replace("@null", "");
+    Vec::from_iter(events(&outbox.run(&format!("find --json {arguments}"))).iter().map(fate)).join(" ")
+}
+
+#[test]
+fn each_event_has_its_fate_also_after_cleanup() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    outbox.add("before");
+    outbox.set("AFTER_PUBLISH", "delete").set("ROUTE_ROW_FILTER", "aggregate_id <> 'hidden'").run("setup");
+    outbox.add("one two");
+    let message_id = outbox.sql.value("select message_id from outbox_messages where payload = 'two'");
+    outbox.add_too_large();
+    outbox
+        .sql
+        .execute("insert into outbox_messages (aggregate_id, payload) values ('large', 'behind'), ('hidden', 'x')");
+    outbox.catch_up();
+    outbox.add("unread");
+    assert_eq!(outbox.in_table("aggregate_id = 'k'"), "before unread");
+    assert_eq!(fates(&outbox, "--key k"), "before_slot published@0 published@1 pending");
+    assert_eq!(fates(&outbox, "--key k --since 1h"), "published@0 published@1");
+    assert_eq!(fates(&outbox, &format!("--message-id {message_id}")), "published@1");
+    assert_eq!(fates(&outbox, "--key large"), "parked parked");
+    assert_eq!(fates(&outbox, "--id 6"), "filtered");
+    outbox.refuses("find --key nothing", 1);
+    outbox.refuses("find --message-id no-uuid", 1);
+    assert!(outbox.refuses("find --id 2", 75).contains("use --key"));
+    outbox.refuses("find --key k --since soon", 2);
+}
+
+#[test]
+fn retention_and_the_limit_are_named_and_a_recurring_id_is_not_mistaken() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1 2 3");
+    outbox.catch_up();
+    Kafka::shared().add_partitions(&outbox.name, 7);
+    assert_eq!(fates(&outbox, "--id 3"), "published@2");
+    outbox.sql.execute(
+        "delete from outbox_messages where id = 2; insert into outbox_messages (id, payload) values (2, 'new')",
+    );
+    assert_eq!(fates(&outbox, "--id 2"), "pending");
+
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1 2 3");
+    outbox.catch_up();
+    assert!(outbox.run("find --id 3 --max-records 1").stdout.contains("the limit of 1 records"));
+    Kafka::shared().delete_records(&outbox.name, 0, 1);
+    assert_eq!(fates(&outbox, "--key k"), "unknown published@1 published@2");
+    assert!(outbox.run("find --id 1").stdout.contains("retention"));
+}
+
+#[test]
+fn a_large_scan_is_announced_and_text_never_controls_the_terminal() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox
+        .sql
+        .execute("insert into outbox_messages (aggregate_id) select n from generate_series(1, 100000) n; analyze");
+    outbox.run("setup");
+    let key = "\u{1b}[2J\u{9b}\u{7f}\r\u{202e}";
+    outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, payload) values ('{key}', 'x')"));
+    for arguments in ["find --id 100001", "find --id 100001 --json"] {
+        let output = outbox.run(arguments);
+        assert!(output.stdout.chars().all(|it| it.is_ascii_graphic() || " \n".contains(it)), "{output:?}");
+        assert!(!output.stderr.contains("no index"), "{output:?}");
+    }
+    let output = outbox.walpost("find --json --key").arg(key).succeeds(seconds(60));
+    assert!(output.stderr.contains("no index"), "{output:?}");
+    assert_eq!(events(&output)[0]["key"], key);
+}

@@ -1,0 +1,160 @@
+//! walpost fits the habits of frameworks: any start order, migrations, resets and loaded fixtures.
+
+use crate::kit::*;
+
+const TABLE: &str = "create table outbox_messages (id bigserial primary key, aggregate_id text default 'k', \
+    payload text, created_at timestamptz default now(), published_at timestamptz)";
+
+fn migrate(outbox: &ShortPayloadOutbox, seed: &str) {
+    outbox.sql.execute(&format!(
+        "drop table if exists outbox_messages; {TABLE}; insert into outbox_messages (payload) values ('{seed}')"
+    ));
+}
+
+#[test]
+fn a_relay_that_started_before_the_migration_publishes_the_first_rows_even_after_a_crash() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, "");
+    let relay = outbox.walpost("run --setup").spawn();
+    relay.wait_log("there is no table", seconds(40));
+    relay.kill9();
+    migrate(&outbox, "first");
+    outbox.sql.execute("insert into outbox_messages (payload, created_at) values ('loaded', '2020-01-01')");
+    assert!(outbox.run("run --setup --until-caught-up").stderr.contains("walpost backfill"));
+    outbox.add("second");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "first second");
+    outbox.run("backfill --where-unpublished --yes");
+    assert_eq!(outbox.published(), "first second loaded");
+}
+
+#[test]
+fn a_relay_that_owns_nothing_publishes_the_first_rows_after_the_owner_has_run_setup() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, "");
+    let (role, url) = outbox.role(&postgres);
+    let relay = outbox.walpost("run").env("WALPOST_DATABASE_URL", url).spawn();
+    relay.wait_log("there is no table", seconds(40));
+    migrate(&outbox, "first");
+    outbox.run(&format!("setup --grants {role}"));
+    outbox.add("second");
+    outbox.wait_published("first second");
+}
+
+#[test]
+fn development_mode_follows_every_reset_and_refuses_a_served_database() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    let (name, relay) = (outbox.name.clone(), outbox.walpost("run --dev").spawn());
+    migrate(&outbox, "1");
+    outbox.wait_published("1");
+    outbox.sql.execute("insert into outbox_messages default values");
+    wait_for(seconds(40), "a parked message", || {
+        outbox.sql.number("select count(*) from walpost.parked_messages") == 1
+    });
+    migrate(&outbox, "2");
+    outbox.wait_published("1 2");
+    let wait_leader = |sql: &Sql| {
+        wait_for(seconds(40), "streaming", || {
+            sql.is_true("select exists (select from walpost.checkpoint where leader_status ->> 'state' = 'streaming')")
+        })
+    };
+    wait_leader(&outbox.sql);
+    outbox.sql.execute("drop schema walpost cascade");
+    outbox.wait_published("1 2 2");
+    wait_leader(&outbox.sql);
+    let server = postgres.sql("postgres");
+    wait_for(seconds(40), "the database to be dropped", || {
+        server.execute("select pg_terminate_backend(active_pid, 5000) from pg_replication_slots");
+        server.try_execute(&format!("drop database {name} with (force)")).is_ok()
+    });
+    outbox.sql = postgres.create_database(&name);
+    migrate(&outbox, "3");
+    outbox.wait_published("1 2 2 3");
+    wait_leader(&outbox.sql);
+    relay.stop();
+
+    outbox.add("4");
+    outbox.run("run --dev --until-caught-up");
+    outbox.catch_up();
+    assert!(outbox.refuses("run --dev", 78).contains("an ordinary relay"));
+    assert_eq!(outbox.walpost("run --dev").slot("another").output(seconds(60)).code, 78);
+    assert_eq!(outbox.published(), "1 2 2 3 4");
+}
+
+#[test]
+fn the_first_remedy_for_a_replaced_table_works_with_and_without_shards() {
+    let postgres = Postgres::start_major(MAJOR);
+    for setup in ["setup", "setup --shards 2"] {
+        let outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+        outbox.run(setup);
+        let relay = outbox.walpost("run").spawn();
+        outbox.add("old");
+        outbox.wait_published("old");
+        migrate(&outbox, "seed");
+        relay.wait_state("publication_changed", seconds(40));
+        let remedy = relay.status()["remedy"].to_string();
+        assert_eq!(remedy.split('`').nth(1), Some("walpost recover --all-rows"), "{remedy}");
+        outbox.run("recover --all-rows --dry-run");
+        assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 0);
+        outbox.run("recover --all-rows --yes");
+        outbox.add("later");
+        outbox.wait_published("old seed later");
+    }
+}
+
+#[test]
+fn the_printed_migration_runs_in_a_transaction_after_a_reset_and_in_a_test_database() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+    outbox.run("setup");
+    let migration = format!("begin; {} commit", outbox.run("setup --print --without-slot").stdout);
+    outbox.sql.execute(&migration);
+    outbox.catch_up();
+    let test = ShortPayloadOutbox::with(&postgres, "");
+    for seed in ["1", "2"] {
+        migrate(&test, seed);
+        test.sql.execute(&migration);
+    }
+    assert_eq!(test.sql.value("select string_agg(tablename, ' ') from pg_publication_tables"), "outbox_messages");
+    assert_eq!(test.sql.value("select version || ' ' || format from walpost.schema_version"), "2 6");
+    assert_eq!(test.sql.number("select count(*) from pg_replication_slots"), 1);
+}
+
+#[test]
+fn marked_rows_are_published_with_a_warning_or_skipped() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "status text default 'NEW'");
+    outbox.set("COLUMNS_PUBLISHED_AT", "status = 'SENT'").run("setup");
+    for (skips, expected) in [("false", "loaded new"), ("true", "loaded new new")] {
+        let relay = outbox.set("SKIP_MARKED_ROWS", skips).walpost("run").spawn();
+        outbox.sql.execute("insert into outbox_messages (payload, status) values ('loaded', 'SENT'), ('new', default)");
+        outbox.wait_published(expected);
+        relay.wait_log("with status already set", seconds(10));
+        assert_eq!(relay.metric("walpost_rows_inserted_marked_total", ""), Some(1.0));
+        relay.stop();
+    }
+}
+
+#[test]
+fn a_history_that_was_restored_under_an_existing_slot_is_not_recovered_unasked() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+    outbox.run("setup");
+    outbox.sql.execute("drop publication walpost; delete from walpost.checkpoint");
+    migrate(&outbox, "history");
+    outbox.sql.execute("update outbox_messages set created_at = '2020-01-01'; create publication walpost");
+    outbox.sql.execute("alter publication walpost add table outbox_messages");
+    assert!(outbox.refuses("recover --yes", 100).contains("--all-rows"));
+}
+
+#[test]
+fn a_template_that_names_the_topic_column_applies_to_every_row() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text not null default 'text'");
+    assert!(outbox.run("setup").stdout.contains("has no effect"));
+    let template = outbox.name.replace("text", "{topic}");
+    outbox.set("TOPIC", &template).add("staged");
+    assert!(!outbox.catch_up().stderr.contains("has no effect"));
+    assert_eq!(outbox.published(), "staged");
+}
