@@ -52,6 +52,9 @@ pub struct SetupArgs {
     /// Set by `run --setup`.
     #[arg(skip)]
     pub at_start: bool,
+    /// Whether the relay goes on to publish the rows that precede the slot.
+    #[arg(skip)]
+    pub publishes_first_rows: bool,
     /// Set by `take-over`, which is responsible for the rows that are older than the slot. It is saved before the slot
     /// is created, so that no relay can start without those rows.
     #[arg(skip)]

@@ -1,4 +1,6 @@
 //! The SQL in the manual and the programs in `examples/` work as they are written.
 
 mod examples;
+mod guides;
+mod production;
 mod sql_blocks;

@@ -157,7 +157,14 @@ impl Search<'_> {
                     max_records,
                     prefers_newest: true,
                 };
-                self.read(&range, None)
+                let coverage = self.read(&range, None)?;
+                match hash.filter(|_| count > 1 && self.found.events.is_empty() && !coverage.is_limited) {
+                    Some(hash) => {
+                        let is_limited = self.read_former_partitions(range, hash, count)?.is_limited;
+                        Ok(Coverage { is_limited, ..coverage })
+                    }
+                    None => Ok(coverage),
+                }
             });
             let doubt = self.doubt(topic, &result, self.wanted.period.start);
             self.found
@@ -167,6 +174,34 @@ impl Search<'_> {
         if !by_key && !self.found.events.is_empty() {
             self.found.doubts.clear();
         }
+    }
+
+    /// Reads the partitions that a key had if the topic once had fewer than `count`. That time ended no later than with
+    /// the first record of the last partition, so a topic that never grew costs almost nothing.
+    fn read_former_partitions(
+        &mut self,
+        mut range: SearchRange<'_>,
+        hash: u32,
+        count: u32,
+    ) -> Result<Coverage, SampleError> {
+        let last = SearchRange {
+            topic: range.topic,
+            partitions: vec![(count - 1).cast_signed()],
+            period: 0..i64::MAX,
+            max_records: u64::MAX,
+            prefers_newest: false,
+        };
+        self.kafka.read(&last, |first| {
+            range.period.end = range.period.end.min(first.timestamp.unwrap_or(i64::MAX));
+            false
+        })?;
+        let former = BTreeSet::from_iter((1..count).map(|fewer| hash % fewer).filter(|it| *it != hash % count));
+        range.partitions = former.into_iter().map(u32::cast_signed).collect();
+        range.max_records = range.max_records.min(self.records_left());
+        if range.partitions.is_empty() || range.period.is_empty() {
+            return Ok(Coverage::default());
+        }
+        self.read(&range, None)
     }
 
     /// Looks for the records of the rows that have none yet, either where they should be or `anywhere` in their topics.

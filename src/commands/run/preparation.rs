@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::relay::start::{SetupHook, StartBlocked, held};
+use crate::status::State;
 use crate::store::table_list::{Moment, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
 use crate::table::joining::ExistingRows;
@@ -55,7 +56,11 @@ impl SetupHook for Preparation {
             } else {
                 self.prepare_ordinary(session).await
             };
-            result.map_err(|error| blocked(error, &self.config.postgres.slot))
+            result.map_err(|error| match error.exit_code() {
+                // A relay that keeps running tries again, because the row can still be corrected in the table.
+                exit::DECISION if self.is_brief => StartBlocked::DecisionRequired(State::Recovering, error.diagnosis),
+                _ => blocked(error, &self.config.postgres.slot),
+            })
         })
     }
 }
@@ -125,7 +130,12 @@ impl Preparation {
 
     async fn set_up(&mut self, client: &SqlSession) -> CommandResult {
         // A column list would make Postgres refuse some of a developer's migrations.
-        let args = &SetupArgs { at_start: true, all_columns: self.config.is_development, ..SetupArgs::default() };
+        let args = &SetupArgs {
+            at_start: true,
+            publishes_first_rows: self.config.is_development,
+            all_columns: self.config.is_development,
+            ..SetupArgs::default()
+        };
         let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.config).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =

@@ -78,6 +78,9 @@ impl Setup<'_> {
         backlog: &SlotCreationSnapshot,
         remedy: &str,
     ) -> CommandResult {
+        if self.args.publishes_first_rows {
+            return Ok(());
+        }
         let name = table.sql();
         let line = match (backlog.count(self.client, config, table).await, backlog::mark(config, table)) {
             (Some(..=0), _) => return Ok(()),

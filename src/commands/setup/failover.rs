@@ -46,10 +46,7 @@ impl Setup<'_> {
         let provider = server.provider();
         let name = provider.name().unwrap_or("the provider");
         match provider.standby_settings("standby_1") {
-            None => writeln!(
-                out,
-                "failover is managed by {name}; docs/providers.md describes what happens to slots"
-            )?,
+            None => writeln!(out, "failover is managed by {name}; docs/providers.md describes what happens to slots")?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
                 let phantoms = standby::phantoms(&server, config.postgres.wait_until_visible);
                 checks.extend(phantoms.filter(|check| check.outcome != CheckSeverity::Ok));

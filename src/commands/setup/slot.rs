@@ -60,11 +60,11 @@ impl Setup<'_> {
             }
             created => created?,
         };
-        writeln!(
-            out,
-            "slot {name}: created; it streams the rows that commit after {lsn}. Existing rows of {table} are not \
-             published"
-        )?;
+        write!(out, "slot {name}: created; it streams the rows that commit after {lsn}")?;
+        if !self.args.publishes_first_rows {
+            write!(out, ". Existing rows of {table} are not published")?;
+        }
+        writeln!(out)?;
         let limit = match server.slot_wal_limit_bytes() {
             None => "without a limit (max_slot_wal_keep_size = -1)".to_owned(),
             Some(bytes) => {

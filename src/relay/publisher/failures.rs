@@ -9,6 +9,7 @@ use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::kafka::admin_commands::AdminCommands;
+use crate::message::outbox::REPLACE_ROW;
 use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
@@ -104,7 +105,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                  this row with WALPOST_ON_POISON=skip walpost run --until-caught-up, and start it again as before",
             )),
             (OnPoison::Stop, RowSource::Table(_)) => self.stop(Diagnosis::new(
-                bad.to_string(),
+                bad.to_string().replace(REPLACE_ROW, "correct the value"),
                 "correct the row in the table, or change the setting that the reason names; or skip the row by \
                  running this command with WALPOST_ON_POISON=skip",
             )),

@@ -54,6 +54,8 @@ fn retention_and_the_limit_are_named_and_a_recurring_id_is_not_mistaken() {
         "delete from outbox_messages where id = 2; insert into outbox_messages (id, payload) values (2, 'new')",
     );
     assert_eq!(fates(&outbox, "--id 2"), "pending");
+    outbox.sql.execute("delete from outbox_messages");
+    assert_eq!(fates(&outbox, "--key k"), "published@0 published@1 published@2");
 
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");

@@ -158,3 +158,17 @@ fn a_template_that_names_the_topic_column_applies_to_every_row() {
     assert!(!outbox.catch_up().stderr.contains("has no effect"));
     assert_eq!(outbox.published(), "staged");
 }
+
+#[test]
+fn a_bad_first_row_fails_a_pipeline_until_it_is_corrected() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text");
+    outbox.sql.execute("insert into outbox_messages (payload, topic) values ('1', 'bad topic')");
+    let said = outbox.set("ON_POISON", "stop").refuses("run --dev --until-caught-up", 100);
+    for misleading in ["not published", "not be published", "insert a corrected row"] {
+        assert!(!said.contains(misleading), "{said}");
+    }
+    outbox.sql.execute("update outbox_messages set topic = null");
+    outbox.run("run --dev --until-caught-up");
+    assert_eq!(outbox.published(), "1");
+}
