@@ -147,6 +147,8 @@ baseline ?= $$(scripts/previous-release $(previous_release) --release)
 bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report
+	$(comparison) costs
+	$(comparison) tenants
 
 bench-short: ## only the goals and the production conditions, with shorter runs
 	@$(MAKE) --no-print-directory bench form=short

@@ -23,6 +23,7 @@ WITH entries AS MATERIALIZED (
     SELECT coalesce(json_agg(json_build_object(
         'oid', c.oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace), 'name', c.relname,
         'kind', c.relkind, 'is_published', is_published,
+        'is_child', c.oid IN (SELECT inhrelid FROM pg_inherits JOIN selected s ON s.oid = inhparent WHERE s.is_published),
         'created_by', (SELECT xmin::text::int8 FROM pg_attribute WHERE NOT is_published AND attrelid = c.oid AND attnum = -1))
         ORDER BY c.oid), '[]')::text AS tables
     FROM selected JOIN pg_class c USING (oid)

@@ -19,6 +19,8 @@ pub struct SurveyedTable {
     pub name: String,
     pub kind: RelationKind,
     pub is_published: bool,
+    /// Whether it inherits from another table of the survey, whose inspection then reports it.
+    pub is_child: bool,
     /// The transaction that created the table. It is read only if the table is not published.
     pub created_by: Option<u32>,
     /// The entry of the settings that selects the table.

@@ -236,7 +236,12 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
-        steps.push(SetupStep::todo(SetupObjectKind::Grants, format!("relay privileges for role {role}"), sql));
+        let on_table = if wanted.without_table { String::new() } else { format!(" on {table}") };
+        steps.push(SetupStep::todo(
+            SetupObjectKind::Grants,
+            format!("relay privileges for role {role}{on_table}"),
+            sql,
+        ));
         notes.push(replication_note(&role));
     }
     let title = format!("slot {}", wanted.slot);

@@ -100,7 +100,11 @@ impl FindArgs {
             (true, true) => Err(CommandError::new(
                 exit::CHECK_FAILED,
                 "there is no such event in the table, among the parked messages or in Kafka",
-                "check the value, and whether the application's transaction has committed",
+                format!(
+                    "check the value, and whether the application's transaction has committed. A row that was \
+                     deleted before the relay read it is only in the WAL; in that case, {}",
+                    relay.waiting.remedy
+                ),
             )),
             (true, false) => {
                 Err(CommandError::new(exit::TEMPORARY, "no event was found, but the search was incomplete", ""))

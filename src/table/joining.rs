@@ -29,8 +29,8 @@ pub const CARRIER: (&str, &str) = ("walpost", "joining_rows");
 /// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
 const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
-const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publication and the schema walpost; the \
-                        relay can keep running, and no row is lost in the meantime";
+const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publication and the schema walpost, and add \
+                        --grants with the relay's role; the relay can keep running, and no row is lost in the meantime";
 
 /// Which of a table's existing rows are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ pub(super) fn check(leader: &LeaderStatus) -> CheckResult {
         return CheckResult::fail(
             NAME,
             leader.to_string(),
-            "no rows are published, and a standby does not take over",
+            "the affected rows are not published, and a standby does not take over",
             remedy,
         );
     }

@@ -58,7 +58,7 @@ impl SetupHook for Preparation {
             };
             result.map_err(|error| match error.exit_code() {
                 // A relay that keeps running tries again, because the row can still be corrected in the table.
-                exit::DECISION if self.is_brief => StartBlocked::DecisionRequired(State::Recovering, error.diagnosis),
+                exit::DECISION if self.is_brief => StartBlocked::DecisionRequired(State::Stopped, error.diagnosis),
                 _ => blocked(error, &self.config.postgres.slot),
             })
         })

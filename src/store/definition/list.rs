@@ -75,7 +75,11 @@ async fn find(client: &Client, config: &Config, known: &TableList) -> Result<Opt
         tables.push(table);
     }
     let mut list = list.with_tables(tables);
-    list.strangers = found.iter().filter(|it| list.with_oid(it.oid).is_none()).map(SurveyedTable::table_name).collect();
+    list.strangers = found
+        .iter()
+        .filter(|it| !it.is_child && list.with_oid(it.oid).is_none())
+        .map(SurveyedTable::table_name)
+        .collect();
     list.digest = digest;
     Ok(Some(config.with_list(list)))
 }

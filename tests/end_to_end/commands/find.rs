@@ -35,7 +35,7 @@ fn each_event_has_its_fate_also_after_cleanup() {
     assert_eq!(fates(&outbox, &format!("--message-id {message_id}")), "published@1");
     assert_eq!(fates(&outbox, "--key large"), "parked parked");
     assert_eq!(fates(&outbox, "--id 6"), "filtered");
-    outbox.refuses("find --key nothing", 1);
+    assert!(outbox.refuses("find --key nothing", 1).contains("only in the WAL; in that case, start `walpost run`"));
     outbox.refuses("find --message-id no-uuid", 1);
     assert!(outbox.refuses("find --id 2", 75).contains("use --key"));
     outbox.refuses("find --key k --since soon", 2);
