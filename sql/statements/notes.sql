@@ -18,10 +18,12 @@ FROM unnest($2::oid[], $3::text[]) given (table_oid, last_row)
 WHERE set_config('synchronous_commit', 'off', true) IS NOT NULL
 ON CONFLICT (slot_name, table_oid) DO UPDATE SET last_row = excluded.last_row
 
--- name: read_last_row
--- $1 slot, $2 the table's oid. Format 5 kept the row in the checkpoint's notes.
-SELECT coalesce((SELECT last_row FROM walpost.last_rows WHERE slot_name = $1::text AND table_oid = $2::oid),
-                (SELECT notes -> ('last_row ' || $2::oid) FROM walpost.checkpoint WHERE slot_name = $1::text), 'null')::text
+-- name: read_last_rows
+-- $1 slot, $2 the tables' oids. Format 5 kept the rows in the checkpoint's notes.
+SELECT jsonb_agg(coalesce((SELECT last_row FROM walpost.last_rows WHERE slot_name = $1::text AND table_oid = given.oid),
+                          (SELECT notes -> ('last_row ' || given.oid) FROM walpost.checkpoint WHERE slot_name = $1::text))
+                 ORDER BY n)::text
+FROM unnest($2::oid[]) WITH ORDINALITY given (oid, n)
 
 -- name: set_due
 -- Stores when cleanup deletes a last row, unless a relay has stored another row. $1 slot, $2 the table's oid, $3 the

@@ -12,7 +12,7 @@ use crate::config::{Config, TableState};
 use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
-use crate::table::last_row::LastRowWatch;
+use crate::table::last_row::{self, LastRowWatch};
 use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
@@ -220,7 +220,7 @@ async fn expect_deletion(session: &SqlSession, config: &Config, cleaner: &Cleane
     for publication in &cleaner.outbox.publications {
         let mut last_row = LastRowWatch::new(config, &cleaner.outbox.table);
         (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));
-        if let Err(error) = last_row.expect_cleanup(session).await {
+        if let Err(error) = last_row::expect_cleanup(session, &mut [last_row]).await {
             tracing::debug!("a relay may take this command for another program that deletes rows: {error}");
         }
     }

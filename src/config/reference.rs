@@ -58,7 +58,10 @@ Each entry on this page gives a setting's key and its default, followed in paren
 const GROUPS: &[(&str, &[&str])] = &[
     ("Postgres", &["postgres."]),
     ("Kafka and topics", &["kafka.", "topics.", "route."]),
-    ("Columns and headers", &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "messages."]),
+    (
+        "Columns and headers",
+        &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "skip_marked_rows", "messages."],
+    ),
     ("Debezium's formats", &["connect."]),
     ("Unsendable messages", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
     ("Row retention", &["after_publish", "prune."]),

@@ -65,16 +65,6 @@ impl LastRowWatch {
         }
     }
 
-    async fn stored(&self, client: &Client) -> Result<Option<LastRow>, QueryError> {
-        if !notes::is_available(client).await? {
-            return Ok(None);
-        }
-        let row: Option<LastRow> = query::checkpoint(client, "read")
-            .json(statement!(notes, read_last_row), &[&self.slot, &self.table.oid])
-            .await?;
-        Ok(row.filter(|row| row.key_columns == self.identity.signature()))
-    }
-
     fn sql(&self, statement: &str, row: &LastRow) -> String {
         let key = hex::decode(&row.key).unwrap_or_default();
         let columns = self.identity.columns.iter().filter_map(|column| self.table.column(&column.name));
@@ -108,12 +98,7 @@ impl LastRowWatch {
         }
     }
 
-    /// Stores that cleanup will delete the last row. This must precede a cleanup with new settings.
-    pub async fn expect_cleanup(&mut self, client: &Client) -> Result<(), QueryError> {
-        if self.deletes_after.is_none() {
-            return Ok(());
-        }
-        let Some(row) = self.stored(client).await? else { return Ok(()) };
+    async fn expect_cleanup_of(&mut self, client: &Client, row: LastRow) -> Result<(), QueryError> {
         self.previous_due_at = row.due_at;
         if row.due_at == Some(0) {
             return Ok(());
@@ -129,7 +114,7 @@ impl LastRowWatch {
     pub async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
         let name = self.table.sql();
         let table = query::read(client, &name);
-        let Some(row) = self.stored(client).await? else {
+        let Some(row) = stored(client, std::slice::from_ref(self)).await?.pop().flatten() else {
             let statement = self.sql(statement!(notes, has_deletions), &LastRow::default());
             let has_deletions: bool = table.one_with(QUICK, &statement, &[&self.table.oid]).await?;
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
@@ -141,6 +126,34 @@ impl LastRowWatch {
             format!("another program may have deleted the last published row of {name}, so later rows may be gone too")
         }))
     }
+}
+
+/// Reads the last row of each of a slot's tables. The result is empty if the schema cannot hold them.
+async fn stored(client: &Client, tables: &[LastRowWatch]) -> Result<Vec<Option<LastRow>>, QueryError> {
+    if tables.is_empty() || !notes::is_available(client).await? {
+        return Ok(Vec::new());
+    }
+    let oids = Vec::from_iter(tables.iter().map(|watch| watch.table.oid));
+    let rows: Vec<Option<LastRow>> =
+        query::checkpoint(client, "read").json(statement!(notes, read_last_rows), &[&tables[0].slot, &oids]).await?;
+    Ok(rows
+        .into_iter()
+        .zip(tables)
+        .map(|(row, watch)| row.filter(|row| row.key_columns == watch.identity.signature()))
+        .collect())
+}
+
+/// Stores that cleanup will delete the last rows of a slot's tables. This must precede a cleanup with new settings.
+pub async fn expect_cleanup(client: &Client, tables: &mut [LastRowWatch]) -> Result<(), QueryError> {
+    if tables.iter().all(|watch| watch.deletes_after.is_none()) {
+        return Ok(());
+    }
+    for (row, watch) in stored(client, tables).await?.into_iter().zip(tables) {
+        if let Some(row) = row.filter(|_| watch.deletes_after.is_some()) {
+            watch.expect_cleanup_of(client, row).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Stores the last rows of some of a slot's tables. This must precede the receipts of these rows.

@@ -47,9 +47,7 @@ impl RecoveryNoteWriter {
                 return Ok(());
             }
             self.unwritten = None;
-            for table in &mut self.tables {
-                table.expect_cleanup(client).await?;
-            }
+            last_row::expect_cleanup(client, &mut self.tables).await?;
         }
         self.topics.write(client, &self.slot).await?;
         last_row::store(client, &mut self.tables, last_rows).await

@@ -2,22 +2,31 @@
 
 use std::cell::Cell;
 
-use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::postgres::SqlSession;
+
+/// At most this many tables keep their inspection in memory between passes.
+const KEPT_INSPECTIONS: usize = 200;
 
 /// The cleanup session. Only the holder of the [`Turn`] may run statements.
 pub(super) struct SharedSession {
     pub session: SqlSession,
     /// The time at which the last turn began.
     pub progress: Cell<Instant>,
+    pub kept_inspections: Semaphore,
     queue: Mutex<()>,
 }
 
 impl SharedSession {
     pub(super) fn new(session: SqlSession) -> SharedSession {
-        SharedSession { session, progress: Cell::new(Instant::now()), queue: Mutex::new(()) }
+        SharedSession {
+            session,
+            progress: Cell::new(Instant::now()),
+            kept_inspections: Semaphore::new(KEPT_INSPECTIONS),
+            queue: Mutex::new(()),
+        }
     }
 
     pub(super) async fn turn(&self) -> Turn<'_> {
@@ -29,7 +38,7 @@ impl SharedSession {
 
 /// The exclusive use of a [`SharedSession`].
 pub(super) struct Turn<'a> {
-    shared: &'a SharedSession,
+    pub shared: &'a SharedSession,
     guard: Cell<Option<MutexGuard<'a, ()>>>,
 }
 

@@ -171,11 +171,18 @@ impl TableWorker {
         if call.is_gone.get() {
             return Ok(None);
         }
-        self.config = definition::apply(session, &self.config).await?;
-        let table = outbox::find_table(session, &self.config).await?;
-        let is_by_day = days::is_by_day(session, &table).await?;
-        if self.modes.is_empty() && !is_by_day && !has_receipts(&outbox::find(session, &self.config).await?) {
-            return Ok((table.kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
+        // This future exists once for every table, so it must not contain large futures or values.
+        self.config = Box::pin(definition::apply(session, &self.config)).await?;
+        let (kind, is_by_day, has_work) = Box::pin(async {
+            let table = outbox::find_table(session, &self.config).await?;
+            let is_by_day = days::is_by_day(session, &table).await?;
+            let has_work =
+                !self.modes.is_empty() || is_by_day || has_receipts(&outbox::find(session, &self.config).await?);
+            CommandResult::<_>::Ok((table.kind, is_by_day, has_work))
+        })
+        .await?;
+        if !has_work {
+            return Ok((kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
         }
         // The lock is held until this session ends.
         let slot = &self.config.postgres.slot;
@@ -190,49 +197,12 @@ impl TableWorker {
         let mut inspected: Option<Box<InspectedTable>> = None;
         while !call.is_gone.get() {
             let is_last_pass = self.last_pass.is_asked();
-            // Partitions are created first, because inserts depend on them and the remaining steps may fail.
-            if is_by_day && self.days_at <= Instant::now() {
-                self.days_at = Instant::now() + self.create_partitions(session).await?;
-            }
-            let table = match inspected.take().filter(|table| table.at.elapsed() < INSPECT_EVERY) {
-                Some(table) => table,
-                None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
-            };
-            let outbox = &table.outbox;
-            let name = &self.config.postgres.table;
-            if self.modes.contains(&CleanupMode::Mark) {
-                let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
-                self.status
-                    .cleanup
-                    .oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
-            }
-            let context = JobContext {
-                turn,
-                session,
-                lacks_index: table.lacks_index,
-                config: &self.config,
-                outbox,
-                metrics: &self.status.cleanup,
-                name: self.config.entry().1,
-                is_by_day,
-            };
-            if let Some(cleaner) = &table.after_publish {
-                self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(outbox::with_grant_hint)?;
-            }
-            if !self.modes.is_empty() || has_receipts(outbox) {
-                self.prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
-            }
-            if !self.modes.is_empty() {
-                self.status.cleanup.set_failure(name, None);
-            }
-            self.is_retrying_quietly = false;
-            if self.warned.take().is_some() {
-                tracing::info!("marking or deleting published rows has resumed");
-            }
+            let table = Box::pin(self.pass(turn, inspected.take(), is_by_day, is_last_pass)).await?;
             if is_last_pass {
                 return Ok(None);
             }
-            inspected = Some(table);
+            let permit = turn.shared.kept_inspections.try_acquire();
+            inspected = permit.is_ok().then_some(table);
             let mut called = pin!(async {
                 tokio::select! {
                     () = call.bell.notified() => {}
@@ -243,12 +213,62 @@ impl TableWorker {
                 if timeout(INSPECT_EVERY, &mut called).await.is_err() {
                     // An idle table keeps no outdated inspection in memory.
                     inspected = None;
+                    drop(permit);
                     called.await;
                 }
             })
             .await;
         }
         Ok(None)
+    }
+
+    /// Makes one pass, and returns the inspection that it has used.
+    async fn pass(
+        &mut self,
+        turn: &Turn<'_>,
+        inspected: Option<Box<InspectedTable>>,
+        is_by_day: bool,
+        is_last_pass: bool,
+    ) -> CommandResult<Box<InspectedTable>> {
+        let session = turn.session();
+        // Partitions are created first, because inserts depend on them and the remaining steps may fail.
+        if is_by_day && self.days_at <= Instant::now() {
+            self.days_at = Instant::now() + self.create_partitions(session).await?;
+        }
+        let table = match inspected.filter(|table| table.at.elapsed() < INSPECT_EVERY) {
+            Some(table) => table,
+            None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
+        };
+        let outbox = &table.outbox;
+        let name = &self.config.postgres.table;
+        if self.modes.contains(&CleanupMode::Mark) {
+            let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
+            self.status.cleanup.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
+        }
+        let context = JobContext {
+            turn,
+            session,
+            lacks_index: table.lacks_index,
+            config: &self.config,
+            outbox,
+            metrics: &self.status.cleanup,
+            name: self.config.entry().1,
+            is_by_day,
+        };
+        if let Some(cleaner) = &table.after_publish {
+            self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(outbox::with_grant_hint)?;
+        }
+        if !self.modes.is_empty() || has_receipts(outbox) {
+            self.prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
+        }
+        if !self.modes.is_empty() {
+            self.status.cleanup.set_failure(name, None);
+        }
+        self.is_retrying_quietly = false;
+        if self.warned.take().is_some() {
+            tracing::info!("marking or deleting published rows has resumed");
+        }
+        Ok(table)
     }
 
     async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> CommandResult<InspectedTable> {
