@@ -51,6 +51,7 @@ fn a_replica_of_all_tables_continues_after_the_remedy_and_through_an_upgrade() {
     // This is the schema of the previous release, which a relay would otherwise extend.
     for sql in [&outbox.sql, &replica] {
         sql.execute("alter table walpost.checkpoint drop notes; alter table walpost.first_rows drop id_column");
+        sql.execute("drop table walpost.table_lists, walpost.joining_rows, walpost.last_rows");
     }
     assert!(outbox.catch_up().stderr.contains("is not upgraded"));
     arrives("b");

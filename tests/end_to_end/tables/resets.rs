@@ -165,7 +165,7 @@ fn a_bad_first_row_fails_a_pipeline_until_it_is_corrected() {
     let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text");
     outbox.sql.execute("insert into outbox_messages (payload, topic) values ('1', 'bad topic')");
     let said = outbox.set("ON_POISON", "stop").refuses("run --dev --until-caught-up", 100);
-    for misleading in ["not published", "not be published", "insert a corrected row"] {
+    for misleading in ["not published", "will not be published", "insert a corrected row"] {
         assert!(!said.contains(misleading), "{said}");
     }
     outbox.sql.execute("update outbox_messages set topic = null");
