@@ -34,7 +34,7 @@ pub(super) struct ReadState {
 }
 
 impl ReadState {
-    /// Returns whether reading may continue. [`ReadPauseReasons::may_stop`] explains `parked_passed`.
+    /// Returns whether reading may continue. [`ReadState::may_stop`] explains `parked_passed`.
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
         let is_done = match self.ending {
             None => false,
