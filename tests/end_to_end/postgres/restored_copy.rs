@@ -109,7 +109,12 @@ fn tokens_of_parked_messages_ascend_when_the_epoch_advances() {
     });
     postgres.stop(ShutdownMode::Fast, seconds(30));
     postgres.start();
-    let relay = outbox.fixture.walpost("run").env("WALPOST_ON_NULL_PAYLOAD", "tombstone").spawn();
+    let relay = outbox
+        .fixture
+        .walpost("run")
+        .env("WALPOST_ON_NULL_PAYLOAD", "tombstone")
+        .env("WALPOST_LOG_LEVEL", "debug")
+        .spawn();
     relay.wait_log("new tokens have epoch", seconds(40));
     outbox.fixture.walpost("parked retry --all").succeeds(seconds(30));
     wait_for(seconds(60), "the queue to be published", || kafka.count(&[&outbox.topic]) == 3);
