@@ -22,5 +22,8 @@ CREATE TABLE IF NOT EXISTS walpost.last_rows (
     PRIMARY KEY (slot_name, table_oid)
 ) WITH (fillfactor = 20);
 
+-- Finds the requests of `walpost parked` without reading the other parked messages.
+CREATE INDEX IF NOT EXISTS parked_messages_requested ON walpost.parked_messages (slot_name) WHERE state IN ('retry', 'discard');
+
 -- The version changes only if earlier releases can no longer use the schema. The format changes with every addition.
 ALTER TABLE walpost.schema_version ADD COLUMN IF NOT EXISTS format integer NOT NULL DEFAULT 6;

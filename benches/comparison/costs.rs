@@ -68,10 +68,16 @@ fn measure(postgres: &Postgres, binaries: &Binaries, id: &str, size: u64) -> Vec
     let ids = outbox
         .sql
         .value(&format!("select string_agg(id::text, ' ') from walpost.parked_messages where id <= {EVENTS}"));
-    count("Start, and retry 500 messages", &|| {
+    let retry = || {
+        let relay = outbox.walpost("run").env("WALPOST_ON_NULL_PAYLOAD", "tombstone").spawn();
+        relay.wait_streaming();
+        let began = Instant::now();
         outbox.run(&format!("parked retry {ids}"));
-        outbox.walpost("run --until-caught-up").env("WALPOST_ON_NULL_PAYLOAD", "tombstone").succeeds(seconds(60));
-    });
+        relay.wait_published(EVENTS, seconds(60));
+        pace(began + seconds(10));
+        relay.stop();
+    };
+    count("The same, with a retry of 500 messages", &retry);
     costs
 }
 

@@ -56,50 +56,53 @@ SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM aske
 SELECT pg_current_wal_flush_lsn()::text
 
 -- name: actionable
--- Lists the messages that the relay may process, which are those ahead of the first undecided message in their queue.
+-- Finds the messages that the relay may process, which are those ahead of the first undecided message in their queue.
 -- The oldest come first, and messages from another server's WAL precede those of this one. $1 slot, $2 system
--- identifier, $3 the maximum number, $4 the maximum size of the values, which the first message may exceed.
---
--- Each branch reads an index in order and stops at its limit, so a long queue is not sorted for each batch. The first
--- undecided message of each queue is looked up in a JSON object, which leaves the planner no join to get wrong.
-WITH placed AS NOT MATERIALIZED (
-    SELECT *, CASE WHEN length(key) > 0 THEN topic || ' ' || md5(key) END AS queue,
-           concat((system_identifier = $2::text)::int, lpad((commit_lsn - '0/0')::text, 20, '0'),
-               lpad(ordinal::text, 19, '0'),
-                  lpad(id::text, 19, '0')) COLLATE "C" AS rank
+-- identifier. Unless $3 is true, it reads only the queues that have a request, and those with the topics $4 and the keys
+-- $5. Returns the ids, a number for the queue of each, and the position of the last message.
+WITH own AS NOT MATERIALIZED (
+    SELECT id, topic, key, state, system_identifier = $2::text AS is_current, commit_lsn, ordinal,
+           (topic IS NOT NULL AND length(key) > 0) IS TRUE AS has_queue
     FROM walpost.parked_messages WHERE slot_name = $1::text
-), heads AS MATERIALIZED (
-    SELECT jsonb_object_agg(queue, rank) AS ranks
-    FROM (SELECT queue, min(rank) AS rank FROM placed
-        WHERE state = 'parked' AND queue IS NOT NULL GROUP BY queue) undecided
-), open AS NOT MATERIALIZED (
-    SELECT id, system_identifier, commit_lsn, ordinal, value_bytes FROM placed
-    WHERE state <> 'parked' AND (rank > (SELECT ranks FROM heads) ->> queue) IS NOT TRUE
-), oldest AS (
-    SELECT id, value_bytes, row_number() OVER in_order AS place, sum(value_bytes) OVER in_order AS total
-    FROM ((SELECT * FROM open WHERE system_identifier < $2::text
-               AND (SELECT min(system_identifier) FROM placed) < $2::text
-           ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
-          UNION ALL
-          (SELECT * FROM open WHERE system_identifier > $2::text
-               AND (SELECT max(system_identifier) FROM placed) > $2::text
-           ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
-          UNION ALL
-          (SELECT * FROM open WHERE system_identifier = $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)) found
-    WINDOW in_order AS (ORDER BY system_identifier = $2::text, commit_lsn, ordinal, id)
+), requested AS (
+    SELECT * FROM own WHERE NOT $3::bool AND state IN ('retry', 'discard')
+), searched AS (
+    SELECT * FROM own WHERE $3::bool
+    UNION ALL
+    SELECT * FROM requested WHERE NOT has_queue
+    UNION ALL
+    SELECT m.*
+    FROM (SELECT topic, key FROM requested WHERE has_queue UNION SELECT * FROM unnest($4::text[], $5::bytea[])) q,
+         LATERAL (SELECT * FROM own WHERE topic = q.topic AND md5(key) = md5(q.key) AND key = q.key OFFSET 0) m
+    WHERE NOT $3::bool
+), placed AS (
+    SELECT id, is_current, commit_lsn, ordinal, first_value(id) OVER queue AS queue,
+           bool_or(state = 'parked') OVER queue AS is_blocked
+    FROM searched
+    WINDOW queue AS (PARTITION BY topic, key, CASE WHEN NOT has_queue THEN id END ORDER BY is_current, commit_lsn, ordinal, id)
 )
-SELECT p.id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state,
-    p.value_bytes
-FROM oldest, LATERAL (SELECT * FROM walpost.parked_messages WHERE id = oldest.id OFFSET 0) p
-WHERE place <= $3::int8 AND total - oldest.value_bytes < $4::int8
+SELECT array_agg(id ORDER BY is_current, commit_lsn, ordinal, id), array_agg(queue ORDER BY is_current, commit_lsn, ordinal, id),
+       max(commit_lsn) FILTER (WHERE is_current)::text,
+       (array_agg(ordinal ORDER BY is_current DESC, commit_lsn DESC, ordinal DESC))[1]
+FROM placed WHERE NOT is_blocked HAVING count(*) > 0
+
+-- name: batch
+-- Reads messages in the order of their ids in $2, and omits those that are undecided. $1 slot, $3 the maximum size of the
+-- values, which the first message may exceed.
+SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state
+FROM (SELECT p.*, place, sum(value_bytes) OVER (ORDER BY place) AS total
+      FROM unnest($2::int8[]) WITH ORDINALITY AS wanted (id, place),
+           LATERAL (SELECT * FROM walpost.parked_messages WHERE id = wanted.id OFFSET 0) p
+      WHERE slot_name = $1::text AND state <> 'parked') found
+WHERE total - value_bytes < $3::int8
 ORDER BY place
 
 -- name: changes
--- Returns how many messages were ever updated or deleted, or NULL if the server keeps no statistics. A session reports
+-- Returns how many messages were ever updated and deleted, or no row if the server keeps no statistics. A session reports
 -- its changes within seconds of its commit, and at the latest when it ends.
-SELECT CASE WHEN current_setting('track_counts')::bool
-            THEN pg_stat_get_tuples_updated(parked) + pg_stat_get_tuples_deleted(parked) END
+SELECT pg_stat_get_tuples_updated(parked), pg_stat_get_tuples_deleted(parked)
 FROM to_regclass('walpost.parked_messages') parked
+WHERE parked IS NOT NULL AND current_setting('track_counts')::bool
 
 -- name: settle
 -- Deletes the messages that were published or discarded, and parks those that were rejected again. $1 slot, $2 the ids

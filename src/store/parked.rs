@@ -22,7 +22,7 @@ pub mod recognition;
 mod watch;
 
 pub use misrouted::TopicCorrection;
-pub use watch::{RequestWatch, changes};
+pub use watch::{ChangeCounts, RequestWatch, changes};
 
 /// The first version of the schema `walpost` that has this table.
 pub const SINCE_VERSION: i32 = 2;
@@ -31,8 +31,8 @@ pub const SINCE_VERSION: i32 = 2;
 const BATCH_MESSAGES: i64 = 500;
 const BATCH_BYTES: i64 = 8 << 20;
 
-/// A queue changes faster than its statistics, and with stale statistics the planner would read or sort all of it.
-const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off";
+/// A queue changes faster than its statistics, and with stale statistics the planner would read all of it.
+const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 
 /// Gives one relay access to its parked messages.
 #[derive(Clone, Debug)]
@@ -166,20 +166,6 @@ impl ParkedStore {
         }
         let added = ParkedSize { messages: messages.unsigned_abs(), bytes: bytes.unsigned_abs() };
         Ok((added, write(client).one(statement!(parked, flushed), &[]).await?))
-    }
-
-    /// Returns the oldest messages that have no unresolved message ahead of them in their queue. Values that stayed in
-    /// the outbox are read from there.
-    pub async fn resolved(&self, client: &Client) -> Result<Vec<ActionableMessage>, QueryError> {
-        let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
-        read(client).batch(BEGIN).await?;
-        let messages = read(client).all(statement!(parked, actionable), params).await;
-        let mut messages = read(client).batch("ROLLBACK").await.and(messages)?;
-        in_table::shorten(&mut messages);
-        for message in messages.iter_mut().filter(|message| message.resolution == ParkedAction::Publish) {
-            in_table::complete(client, message).await?;
-        }
-        Ok(messages)
     }
 
     /// Writes the outcome. Returns the size of the deleted messages and, from the same transaction, which of their

@@ -83,7 +83,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     store.park(&database.client, &messages).await.unwrap();
     let lsns =
         |work: &[parked::ActionableMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
-    assert_eq!(lsns(&store.resolved(&database.client).await.unwrap()), [0; 0]);
+    assert_eq!(lsns(&parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap()), [0; 0]);
 
     let slots = [store.slot.clone()];
     let listed = parked::list(&database.client, &slots, false, 100).await.unwrap();
@@ -93,7 +93,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     let first = id("a-100-0");
     assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
     assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
-    let work = store.resolved(&database.client).await.unwrap();
+    let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
     assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (ParkedAction::Publish, 7, Some(scope("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
@@ -115,7 +115,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
 
     let all = parked::wish(&database.client, &slots, "discard", &[], true).await.unwrap();
     assert_eq!(all.len(), 4, "messages that are only queued need no decision");
-    let work = store.resolved(&database.client).await.unwrap();
+    let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
     assert_eq!(work.iter().filter(|work| work.resolution == ParkedAction::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
@@ -165,7 +165,7 @@ async fn a_referenced_value_is_read_from_the_outbox_or_reported_missing() {
         by_reference.row = ParkedRow::parse(reference::to_json(&reference).to_string());
         store.park(&database.client, &[by_reference]).await.unwrap();
         parked::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true).await.unwrap();
-        let work = store.resolved(&database.client).await.unwrap();
+        let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
         assert_eq!(work.len(), 1, "referenced values are read one at a time");
         let done = RetryBatchResults { done: vec![work[0].id], ..RetryBatchResults::default() };
         store.settle(&database.client, &done, None).await.unwrap();
@@ -266,4 +266,34 @@ async fn a_message_that_joins_an_emptied_queue_is_found() {
     watch.on_parking(&messages);
     store.park(client, &messages).await.unwrap();
     assert_eq!(watch.resolved(client, &store).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn later_batches_of_a_queue_wait_behind_a_message_that_is_parked_meanwhile() {
+    let database = TestDatabase::new("batches").await;
+    let (store, client) = (store(&database).await, &database.client);
+    let queue = |key| Vec::from_iter((1..=600).map(|ordinal| parked_message(100, ordinal, key, false)));
+    for (key, left) in [("open", 100), ("rejected", 0), ("preceded", 0), ("updated", 0)] {
+        let mut watch = parked::RequestWatch::default();
+        store.park(client, &queue(key)).await.unwrap();
+        let done = Vec::from_iter(watch.resolved(client, &store).await.unwrap().iter().map(|message| message.id));
+        let next = done[499] + 1;
+        let mut outcome = RetryBatchResults { done, scopes: vec![scope(key)], ..RetryBatchResults::default() };
+        match key {
+            "rejected" => outcome.failed.push((outcome.done.pop().unwrap(), "too_large".into(), String::new())),
+            "preceded" => {
+                let earlier = [parked_message(100, 0, key, true)];
+                watch.on_parking(&earlier);
+                store.park(client, &earlier).await.unwrap();
+            }
+            "updated" => {
+                _ = parked::wish(client, std::slice::from_ref(&store.slot), "parked", &[next], false).await.unwrap()
+            }
+            _ => {}
+        }
+        watch.on_settled(&outcome, &store.settle(client, &outcome, None).await.unwrap().1);
+        assert_eq!(watch.resolved(client, &store).await.unwrap().len(), left, "{key}");
+        client.batch_execute("TRUNCATE walpost.parked_messages").await.unwrap();
+    }
+    database.clean_up().await;
 }

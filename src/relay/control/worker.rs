@@ -284,12 +284,12 @@ impl ControlWorker {
                     ControlConnectionEvent::Resolved(within(self.parked_requests.resolved(session, store)).await?)
                 }
                 (ControlConnectionRequest::Settle(outcome), Some(store)) => {
-                    self.parked_requests = RequestWatch::default();
                     // The receipts of these messages may still be queued.
                     self.write_receipts(session).await?;
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = within(store.settle(session, outcome, self.receipts.as_ref())).await?;
                     self.uncertain = before;
+                    self.parked_requests.on_settled(outcome, &empty);
                     ControlConnectionEvent::Settled { gone, empty }
                 }
                 // Without a store, nothing about parking is requested.

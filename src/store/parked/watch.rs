@@ -1,61 +1,158 @@
-//! Avoids searching the parked messages while none of them can have become actionable.
+//! Finds the parked messages that the relay may publish or discard. It reads only the queues that can have changed, and
+//! one search yields all batches of a long queue.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use super::{ActionableMessage, ParkedStore, read};
+use super::{
+    ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BEGIN, ParkedAction, ParkedStore, RetryBatchResults, in_table,
+    position, read,
+};
 use crate::postgres::QueryError;
-use crate::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause};
+use crate::postgres::query::{FromRow, Params};
+use crate::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
+use crate::units::Lsn;
 
-/// Statistics can be lost, so the search is repeated at this interval regardless.
+/// Statistics can be lost, so all queues are searched at this interval regardless.
 const SEARCH_EVERY: Duration = Duration::from_secs(300);
 
-/// Returns a number that changes soon after any parked message was updated or deleted, if the server counts that.
-pub async fn changes(client: &Client) -> Result<Option<i64>, QueryError> {
-    read(client).one(statement!(parked, changes), &[]).await
+/// How many parked messages were ever updated and deleted. The numbers follow a commit within seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChangeCounts {
+    updated: i64,
+    deleted: i64,
 }
 
-/// Remembers that a search for actionable messages has found nothing.
+/// Returns `None` if the server keeps no statistics.
+pub async fn changes(client: &Client) -> Result<Option<ChangeCounts>, QueryError> {
+    let counts = read(client).first(statement!(parked, changes), &[]).await?;
+    Ok(counts.map(|(updated, deleted)| ChangeCounts { updated, deleted }))
+}
+
+/// The result of the last search, and what has happened since. The default value searches all queues.
 #[derive(Default)]
 pub struct RequestWatch {
-    /// The [`changes`] before that search, and its time.
-    empty_search: Option<(i64, Instant)>,
-    /// The queues to which this relay has added. If a search has found nothing since, they are blocked.
+    /// The ids of the actionable messages that are left, in order, each with a number for its queue.
+    found: VecDeque<(i64, i64)>,
+    /// The position of the last of them, unless they all come from another server.
+    found_to: Option<StreamPosition>,
+    /// The time of the last search of all queues.
+    complete_at: Option<Instant>,
+    /// The counts before the last search, unless another search is due.
+    searched: Option<ChangeCounts>,
+    /// The deletions before the last complete search, plus this relay's own since. Any other can have opened a queue.
+    known_deletions: i64,
+    /// The queues that may be open without a request.
+    changed: HashSet<OrderingScope>,
+    /// The queues to which this relay has added since it last worked on them. Adding more changes nothing.
     extended: HashSet<OrderingScope>,
 }
 
 impl RequestWatch {
-    /// Returns the result of [`ParkedStore::resolved`].
+    /// Returns the oldest messages that have no undecided message ahead of them in their queue. Values that stayed in
+    /// the outbox are read from there.
     pub async fn resolved(
         &mut self,
         client: &Client,
         store: &ParkedStore,
     ) -> Result<Vec<ActionableMessage>, QueryError> {
-        let changes = changes(client).await?;
-        if self.empty_search.is_some_and(|(seen, at)| changes != Some(seen) || at.elapsed() >= SEARCH_EVERY) {
+        let mut messages = loop {
+            if self.found.is_empty() {
+                self.search(client, store).await?;
+            }
+            let ids = Vec::from_iter(self.found.iter().take(BATCH_MESSAGES as usize).map(|(id, _)| *id));
+            if ids.is_empty() {
+                return Ok(Vec::new());
+            }
+            let batch: Vec<ActionableMessage> =
+                by_index(client, statement!(parked, batch), &[&store.slot, &ids, &BATCH_BYTES]).await?;
+            if !batch.is_empty() && batch.iter().zip(ids).all(|(message, id)| message.id == id) {
+                break batch;
+            }
+            // Another session has changed one of these messages.
             *self = RequestWatch::default();
-        }
-        if self.empty_search.is_some() {
-            return Ok(Vec::new());
-        }
-        let messages = store.resolved(client).await?;
-        match messages.is_empty() {
-            true => self.empty_search = changes.map(|changes| (changes, Instant::now())),
-            false => self.extended.clear(),
+        };
+        in_table::shorten(&mut messages);
+        for message in messages.iter_mut().filter(|message| message.resolution == ParkedAction::Publish) {
+            in_table::complete(client, message).await?;
         }
         Ok(messages)
+    }
+
+    async fn search(&mut self, client: &Client, store: &ParkedStore) -> Result<(), QueryError> {
+        let counts = changes(client).await?;
+        let is_complete = self.complete_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY)
+            || counts.is_none_or(|counts| counts.deleted > self.known_deletions);
+        if !is_complete && counts == self.searched && self.changed.is_empty() {
+            return Ok(());
+        }
+        let (topics, keys): (Vec<&str>, Vec<&[u8]>) = self.changed.iter().map(|it| (&*it.topic, &*it.key)).unzip();
+        let params: Params<'_> = &[&store.slot, &store.system_identifier, &is_complete, &topics, &keys];
+        let found =
+            by_index::<(Vec<i64>, Vec<i64>, Option<Lsn>, Option<i64>)>(client, statement!(parked, actionable), params);
+        let (ids, queues, lsn, ordinal) = found.await?.pop().unwrap_or_default();
+        self.found = ids.into_iter().zip(queues).collect();
+        self.found_to = lsn.zip(ordinal).map(position);
+        self.searched = counts;
+        self.changed.clear();
+        if is_complete {
+            self.complete_at = Some(Instant::now());
+            self.known_deletions = counts.map_or(0, |counts| counts.deleted);
+            self.extended.clear();
+        }
+        Ok(())
+    }
+
+    /// Notes the committed outcome of a batch. `empty` are the queues that it has emptied.
+    pub fn on_settled(&mut self, outcome: &RetryBatchResults, empty: &[OrderingScope]) {
+        if outcome.done.is_empty() && outcome.failed.is_empty() {
+            // A relay that has stopped can only discard, so it must see new requests.
+            *self = RequestWatch::default();
+            return;
+        }
+        let batch = Vec::from_iter(self.found.drain(..self.found.len().min(BATCH_MESSAGES as usize)));
+        let mut blocked = HashSet::new();
+        for (id, queue) in batch.into_iter().rev() {
+            if outcome.failed.iter().any(|(failed, ..)| *failed == id) {
+                blocked.insert(queue);
+            } else if !outcome.done.contains(&id) {
+                self.found.push_front((id, queue));
+            }
+        }
+        if !blocked.is_empty() {
+            self.found.retain(|(_, queue)| !blocked.contains(queue));
+        }
+        for scope in &outcome.scopes {
+            self.extended.remove(scope);
+            self.changed.extend(Some(scope.clone()).filter(|scope| !empty.contains(scope)));
+        }
+        self.known_deletions += outcome.done.len() as i64;
+        self.searched = None;
     }
 
     /// Notes messages that are about to be parked. One that waits is actionable if its queue has just been emptied.
     pub fn on_parking(&mut self, messages: &[ParkedMessage]) {
         for message in messages {
+            if self.found_to.is_some_and(|last| message.position <= last) {
+                // The messages that were found may have to wait behind this one.
+                *self = RequestWatch::default();
+            }
+            let waits = matches!(message.state, ParkingCause::Waiting);
             // A key can be a slice of the stream's buffer, all of which it would keep in memory.
-            let scope = message.scope().map(|scope| OrderingScope { key: scope.key.to_vec().into(), ..scope });
-            let is_first = scope.is_none_or(|scope| self.extended.insert(scope));
-            self.empty_search.take_if(|_| is_first && matches!(message.state, ParkingCause::Waiting));
+            match message.scope().map(|scope| OrderingScope { key: scope.key.to_vec().into(), ..scope }) {
+                Some(scope) if waits && self.extended.insert(scope.clone()) => _ = self.changed.insert(scope),
+                None if waits => self.complete_at = None,
+                _ => {}
+            }
         }
     }
+}
+
+async fn by_index<T: FromRow>(client: &Client, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
+    read(client).batch(BEGIN).await?;
+    let rows = read(client).all(statement, params).await;
+    read(client).batch("ROLLBACK").await.and(rows)
 }

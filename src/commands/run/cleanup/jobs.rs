@@ -94,7 +94,7 @@ pub(super) struct AfterPublishJob {
     /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
     parked: (i64, i64),
     /// The [`parked::changes`] before they were last counted.
-    parked_changes: Option<i64>,
+    parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
     next_at: Option<Instant>,
     columns: Vec<ColumnFacts>,
