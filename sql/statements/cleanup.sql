@@ -133,7 +133,23 @@ SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDAT
  WHERE translate(lower(key), '_- ', '') IN (names) ORDER BY ordinality DESC LIMIT 1)
 
 -- name: json
--- An expression: `document` as JSON, or NULL if it fails is_json. Postgres accepts the escape of a zero byte and half of
+-- An expression: `document` as JSON, or NULL unless is_json holds. Postgres accepts the escape of a zero byte and half of
 -- a surrogate pair in a json value, but then cannot extract any of its fields, so these escapes are removed.
-(CASE WHEN document is_json THEN regexp_replace(document,
+(CASE WHEN is_json THEN regexp_replace(document,
     E'(\\\\\\\\|\\\\ud[89ab]..\\\\ud[c-f]..)|\\\\u(0000|d[89a-f]..)', E'\\1', 'gi')::json END)
+
+-- name: is_json
+-- The predicate `document IS JSON` for Postgres 14 and 15. It empties every valid string, and then replaces the innermost
+-- valid arrays and objects with a number until nothing changes. A single value must remain.
+(WITH RECURSIVE walpost_reduced (rest, previous) AS (
+    SELECT regexp_replace(document COLLATE "C", $re$"(?:[^"\\\u0001-\u001f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*"$re$, '""', 'g'), '' COLLATE "C"
+    UNION ALL
+    SELECT regexp_replace(rest, $re$(?x) \[ (?: json_scalar (?: , json_scalar )* | json_space ) \]
+        | \{ (?: json_space "" json_space : json_scalar (?: , json_space "" json_space : json_scalar )* | json_space ) \}$re$, ' 0 ', 'g'), rest
+    FROM walpost_reduced WHERE rest <> previous)
+ SELECT bool_or(rest ~ $re$^json_scalar$$re$) FROM walpost_reduced)
+
+-- name: utf8
+-- An expression: the bytea `document` as text, or NULL if it is not UTF-8 or has a zero byte.
+(CASE WHEN encode(document, 'hex') ~ '(?x) ^(?: 0[^0] | [1-7]. | (?: c[^01] | d. | e0[ab]. | ed[89]. | e[^0d][89ab].
+    | (?: f0[9ab] | f[123][89ab] | f48 ).[89ab]. ) [89ab]. )*$' THEN convert_from(document, 'UTF8') END)

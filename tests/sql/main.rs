@@ -5,6 +5,7 @@ mod catalog;
 mod doctor;
 mod failover;
 mod database;
+mod json;
 mod parked;
 mod checkpoint;
 mod recovery;

@@ -143,10 +143,12 @@ impl Findings {
         };
         let condition = format!("{is_wanted} AND {}", find::is_within(facts, &mapping, &wanted.period));
         if find::needs_large_scan(session, facts, &condition).await? {
-            let column = mapping.sql(field).unwrap_or_default();
+            let column = mapping.column(field).and(mapping.sql(field));
+            let remedy = column
+                .map_or("--since".to_owned(), |column| format!("CREATE INDEX CONCURRENTLY ON {name} (({column}))"));
             warn(&format!(
                 "scanning all of {name} for up to a minute, because no index serves this search; press Ctrl-C to stop, \
-                 and consider CREATE INDEX CONCURRENTLY ON {name} (({column}))"
+                 and consider {remedy}"
             ));
             let _ = session.batch_execute("SET client_connection_check_interval = '1s'").await;
         } else if !query::read(session, &name)

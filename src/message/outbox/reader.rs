@@ -12,11 +12,14 @@ use super::json::member;
 use super::whole_row::whole_row;
 use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
+use crate::pgoutput::oid::{JSON, JSONB};
 use crate::pgoutput::{Relation, Row};
 use crate::sql::fill;
 
-/// Before Postgres 16, SQL can only check that a text begins and ends like an object or an array.
-const LOOKS_LIKE_JSON: &str = "~ '^[[:space:]]*([{].*[}]|[[].*[]])[[:space:]]*$'";
+/// The regular expressions for whitespace, and for a value in which only empty strings remain.
+const JSON_SPACE: &str = r"[ \t\n\r]*";
+const JSON_SCALAR: &str =
+    r#"[ \t\n\r]*(?:""|true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)[ \t\n\r]*"#;
 
 /// A column expression that was resolved against one relation, and that reads one value from each of its rows.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +28,8 @@ pub struct FieldReader {
     index: Option<usize>,
     column: Arc<str>,
     is_bytea: bool,
+    /// Whether the type of the column admits only valid JSON.
+    is_json: bool,
     path: Vec<PathStep>,
     as_json: bool,
     filters: Vec<Filter>,
@@ -42,7 +47,8 @@ impl FieldReader {
         let (index, column) = relation.columns.iter().enumerate().find(|(_, column)| column.name == name)?;
         let index = Some(index);
         let is_bytea = column.type_oid == BYTEA_OID;
-        Some(FieldReader { index, column: name.into(), is_bytea, name: name.into(), ..FieldReader::default() })
+        let is_json = [JSON, JSONB].contains(&column.type_oid);
+        Some(FieldReader { index, column: name.into(), is_bytea, is_json, name: name.into(), ..FieldReader::default() })
     }
 
     /// Returns a reader of the column with this name, or else parses `text` as an expression. Returns `None` if the
@@ -123,11 +129,24 @@ impl FieldReader {
     pub fn sql(&self) -> Option<String> {
         self.index.filter(|_| self.filters.is_empty())?;
         let name = quote_ident(&self.column);
-        let document = if self.is_bytea { format!("convert_from({name}, 'UTF8')") } else { format!("{name}::text") };
-        let is_json = if self.validates_json { "IS JSON" } else { LOOKS_LIKE_JSON };
-        let json = fill(statement!(cleanup, json), &[("document", &document), ("is_json", is_json)]);
+        if self.path.is_empty() {
+            return Some(name);
+        }
+        let document = if self.is_bytea {
+            fill(statement!(cleanup, utf8), &[("document", &name)])
+        } else {
+            format!("{name}::text")
+        };
+        let is_json = match self {
+            FieldReader { is_json: true, .. } => "true".to_owned(),
+            FieldReader { validates_json: true, .. } => format!("{document} IS JSON"),
+            _ => fill(
+                statement!(cleanup, is_json),
+                &[("document", &document), ("json_scalar", JSON_SCALAR), ("json_space", JSON_SPACE)],
+            ),
+        };
+        let json = fill(statement!(cleanup, json), &[("document", &document), ("is_json", &is_json)]);
         Some(match self.path.as_slice() {
-            [] => name,
             [parent @ .., PathStep::Like(names)] => {
                 let parent = format!("{json}{}", PathSql(parent, true));
                 let names = format!("'{}'", names.join("', '"));
@@ -271,10 +290,7 @@ mod tests {
         let value = format!("\\x{}", hex::encode(r#"{"a": "b"}"#));
         assert_eq!(reader.read(&row(&relation, &[("body", value.as_bytes())])), Ok(Some("b".into())));
         let sql = reader.sql().unwrap();
-        assert!(
-            sql.contains("regexp_replace(convert_from(body, 'UTF8'),") && sql.ends_with("::json END)->>'a')"),
-            "{sql}"
-        );
+        assert!(sql.contains("convert_from(body, 'UTF8')") && sql.ends_with("::json END)->>'a')"), "{sql}");
         assert!(reader.read(&row(&relation, &[("body", b"{}")])).unwrap_err().contains("bytea_output"));
     }
 

@@ -114,7 +114,8 @@ fn a_parked_message_does_not_stand_for_the_same_event_in_another_topic() {
 
 #[test]
 fn json_that_sql_cannot_read_stops_neither_pruning_nor_a_replay() {
-    for (major, broken) in [(MAJORS[0], "{\"key\": "), (MAJOR, "{broken}")] {
+    let broken = "{broken}";
+    for major in [MAJORS[0], MAJOR] {
         let postgres = Postgres::start_major(major);
         let mut outbox = ShortPayloadOutbox::new(&postgres, "");
         outbox.set("COLUMNS_AGGREGATE_ID", "payload->>'key'").set("COLUMNS_PAYLOAD", "payload->'value'");
