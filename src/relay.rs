@@ -341,6 +341,10 @@ impl Relay {
                 RETRY_DELAY_MIN
             }
             SessionEnd::Stopped(why) => return Err(CatchUpError::Decision(why)),
+            SessionEnd::KafkaUnreachable => {
+                let error = self.sink.connection().1.unwrap_or_else(|| Diagnosis::new("the connections were lost", ""));
+                return Err(CatchUpError::Unreachable(crate::kafka::no_broker(error)));
+            }
             SessionEnd::Failed(error) => match self.unreadable.clone() {
                 Some(why) if self.until_caught_up => return Err(CatchUpError::Decision(why)),
                 Some(why) => self.reconnect("session", error.text(), State::Stalled, why).max(UNREADABLE_EVERY),

@@ -279,7 +279,7 @@ impl RelayProcess {
         self.resume_state.keep(left, most);
         match end {
             SessionEnd::Drained(drained) => Err(drained),
-            SessionEnd::Failed(_) | SessionEnd::Stopped(_) => Ok(self.next_pause()),
+            SessionEnd::Failed(_) | SessionEnd::Stopped(_) | SessionEnd::KafkaUnreachable => Ok(self.next_pause()),
             // The simulation has no shards.
             SessionEnd::ParkedFirst | SessionEnd::Closed => Ok(PAUSE.0),
             SessionEnd::SwitchesProtocol(_) => Ok(Duration::ZERO),

@@ -4,6 +4,7 @@ use tokio::time::Instant;
 
 use super::{DrainResult, Session, SessionEnd};
 use crate::postgres::replication::stream::Transport;
+use crate::relay::PATIENCE;
 use crate::relay::ending::Ending;
 
 impl<S: Transport> Session<'_, S> {
@@ -54,6 +55,13 @@ impl<S: Transport> Session<'_, S> {
             Some(Ending::Drain { deadline, may_read }) if is_stuck || is_delivered && !may_read || now >= deadline => {
                 let stopped = publisher.stopped().is_some();
                 SessionEnd::Drained(DrainResult { undelivered, confirmed: false, stopped })
+            }
+            None if goal.until.is_some()
+                && undelivered > 0
+                && now - publisher.last_delivery() > PATIENCE
+                && !publisher.sink().connection().0 =>
+            {
+                SessionEnd::KafkaUnreachable
             }
             ending => {
                 self.read_state.ending = ending;

@@ -74,6 +74,8 @@ pub enum SessionEnd {
     PublicationChanged(Diagnosis),
     /// A manual decision is required. This ends the session only with `--until-caught-up`.
     Stopped(Diagnosis),
+    /// No broker has answered for too long. This also ends the session only with `--until-caught-up`.
+    KafkaUnreachable,
     /// The parking limits were reached, and a retry or a discard may now make space.
     ParkedFirst,
     /// Other shards have taken over, and everything that this slot had to send is confirmed.

@@ -87,3 +87,17 @@ fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
         outbox.run("teardown --yes");
     }
 }
+
+#[test]
+fn a_run_gives_up_if_kafka_goes_away_and_the_next_one_publishes_its_rows() {
+    let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("TOPICS_CREATE", "never").run("setup");
+    outbox.add("waiting");
+    let job = outbox.walpost("run --until-caught-up").kafka(&kafka).spawn();
+    job.wait_state("waiting_for_topic", seconds(60));
+    kafka.kill9();
+    assert_eq!(job.wait_exit(seconds(90)), 69, "{}", job.log());
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "waiting");
+}
