@@ -70,3 +70,49 @@ fn doctor_names_the_index_that_cleanup_lacks() {
     outbox.sql.execute(&outbox.run("doctor --json").check("table.index").remedy);
     assert!(!outbox.run("doctor --json").stdout.contains("table.index"));
 }
+
+#[test]
+fn a_request_reads_only_its_own_parked_queue() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_id, payload)
+         select n / 2, case when n % 2 = 1 then 'w' || n end from generate_series(0, 1999) n",
+    );
+    outbox.catch_up();
+    // The cost of the start is the same in both runs.
+    let mut published = Vec::new();
+    let [one, four] = [1..2, 2..6].map(|keys| {
+        let before = rows_read(&outbox, "parked_messages");
+        let relay = outbox.walpost("run").spawn();
+        for key in keys {
+            outbox.run(&format!("parked discard {} --yes", 2 * key + 1));
+            published.push(format!("w{}", 2 * key + 1));
+            outbox.wait_published(&published.join(" "));
+        }
+        relay.stop();
+        rows_read(&outbox, "parked_messages") - before
+    });
+    assert!(four - one < 200, "one request read {one} rows, and four read {four}");
+}
+
+/// There are more tables than can be in a pass or keep their inspections.
+#[test]
+fn cleanup_reaches_each_of_many_tables() {
+    let postgres = Postgres::start_major(MAJOR);
+    let each = |statement: &str, between| {
+        Vec::from_iter((0..210).map(|n| statement.replace('#', &n.to_string()))).join(between)
+    };
+    let create = format!("create table outbox_# (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &each(&create, ";"));
+    outbox.set("TABLE", "public.outbox_*").set("AFTER_PUBLISH", "delete").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    let rows = format!("select count(*) from ({}) rows", each("select from outbox_#", " union all "));
+    for round in 1..=2 {
+        outbox.sql.execute(&each("insert into outbox_# (payload) values ('x')", ";"));
+        wait_for(seconds(240), "cleanup", || outbox.sql.number(&rows) == 0);
+        assert_eq!(outbox.records().len(), 210 * round);
+    }
+    relay.stop();
+}

@@ -177,20 +177,23 @@ impl ScheduledTables {
             let settings = &list.entries()[entry].settings;
             let is_immediate = settings.after_publish != AfterPublish::Keep;
             let started = self.started.get(oid);
-            let begins_at_once = !list.is_pattern(entry)
-                || table.kind == RelationKind::Partitioned
-                || settings.prune.older_than.is_some();
+            let begins_at_once = !list.is_pattern(entry) || table.kind == RelationKind::Partitioned;
             if started.is_none() && begins_at_once {
                 due.push(*oid);
             } else if is_immediate || started.is_none() && is_surveyed {
                 watched.push(*oid);
             }
-            if started.map_or(is_immediate, |table| table.call.is_working.get()) {
+            if started.map_or(is_immediate || settings.prune.older_than.is_some(), |table| table.call.is_working.get())
+            {
                 in_turn.push(*oid);
             }
         }
         if !watched.is_empty() && access(session).await? == ReceiptAccess::Writable {
             due.extend(receipts::pending(session, self.config.postgres.outbox(), &watched).await?);
+        }
+        if self.turn.0 == 0 && in_turn.len() >= MANY {
+            // The turns begin at an arbitrary table, so that a relay that restarts often still reaches all of them.
+            self.turn.0 = in_turn[jiff::Timestamp::now().as_millisecond() as usize % in_turn.len()];
         }
         if (in_turn.len() < MANY || self.turn.1.elapsed() >= IDLE_TURN_EVERY)
             && let Some(next) = in_turn.iter().find(|oid| **oid > self.turn.0).or(in_turn.first())

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
+use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::postgres::SqlSession;
@@ -10,12 +10,16 @@ use crate::postgres::SqlSession;
 /// At most this many tables keep their inspection in memory between passes.
 const KEPT_INSPECTIONS: usize = 200;
 
+/// At most this many tables are in the middle of a pass, during which each needs its inspection.
+const CONCURRENT_PASSES: usize = 20;
+
 /// The cleanup session. Only the holder of the [`Turn`] may run statements.
 pub(super) struct SharedSession {
     pub session: SqlSession,
     /// The time at which the last turn began.
     pub progress: Cell<Instant>,
     pub kept_inspections: Semaphore,
+    passes: Semaphore,
     queue: Mutex<()>,
 }
 
@@ -25,6 +29,7 @@ impl SharedSession {
             session,
             progress: Cell::new(Instant::now()),
             kept_inspections: Semaphore::new(KEPT_INSPECTIONS),
+            passes: Semaphore::new(CONCURRENT_PASSES),
             queue: Mutex::new(()),
         }
     }
@@ -45,6 +50,15 @@ pub(super) struct Turn<'a> {
 impl Turn<'_> {
     pub(super) fn session(&self) -> &SqlSession {
         &self.shared.session
+    }
+
+    /// Waits until the table may begin a pass, which lasts until the result is dropped.
+    pub(super) async fn begin_pass(&self) -> Option<SemaphorePermit<'_>> {
+        let mut permit = self.shared.passes.try_acquire().ok();
+        if permit.is_none() {
+            self.pause(async { permit = self.shared.passes.acquire().await.ok() }).await;
+        }
+        permit
     }
 
     /// Leaves the session to the other tables, at least until `wait` has ended. No transaction may be open.

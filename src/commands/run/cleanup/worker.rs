@@ -168,6 +168,7 @@ impl TableWorker {
     /// which that may change, or `None` if it cannot.
     async fn clean(&mut self, turn: &Turn<'_>, call: &TableCall) -> CommandResult<Option<Duration>> {
         let session = turn.session();
+        let mut pass = turn.begin_pass().await;
         if call.is_gone.get() {
             return Ok(None);
         }
@@ -201,6 +202,7 @@ impl TableWorker {
             if is_last_pass {
                 return Ok(None);
             }
+            drop(pass);
             let permit = turn.shared.kept_inspections.try_acquire();
             inspected = permit.is_ok().then_some(table);
             let mut called = pin!(async {
@@ -218,6 +220,7 @@ impl TableWorker {
                 }
             })
             .await;
+            pass = turn.begin_pass().await;
         }
         Ok(None)
     }
