@@ -230,7 +230,12 @@ impl ReceiptIssuer {
     }
 
     fn unsettled(&mut self, ticket: Ticket) -> Option<&mut RowInFlight> {
-        let index = self.in_flight.binary_search_by_key(&ticket, |(own, _)| *own).ok()?;
+        // Tickets are usually consecutive, which saves the cache misses of a search.
+        let guess = ticket.0.checked_sub(self.in_flight.front()?.0.0)?;
+        let index = match self.in_flight.get(guess) {
+            Some((own, _)) if *own == ticket => guess,
+            _ => self.in_flight.binary_search_by_key(&ticket, |(own, _)| *own).ok()?,
+        };
         self.in_flight.get_mut(index).map(|(_, row)| row).filter(|row| !row.is_settled)
     }
 
@@ -239,12 +244,16 @@ impl ReceiptIssuer {
         let row = self.unsettled(ticket)?;
         row.is_settled = true;
         let receipt = row.receipt.take();
+        let mut last: Option<RowKey> = None;
+        let pass_on =
+            |key: Option<RowKey>| key.into_iter().zip(&self.queue).for_each(|(key, queue)| queue.set_last_row(key));
         while self.in_flight.front().is_some_and(|(_, row)| row.is_settled) {
-            if let Some((key, queue)) = self.in_flight.pop_front().and_then(|(_, row)| row.key).zip(self.queue.as_ref())
-            {
-                queue.set_last_row(key);
+            if let Some(key) = self.in_flight.pop_front().and_then(|(_, row)| row.key) {
+                let table = key.columns().table_oid;
+                pass_on(last.replace(key).filter(|earlier| earlier.columns().table_oid != table));
             }
         }
+        pass_on(last);
         receipt
     }
 
