@@ -272,7 +272,10 @@ impl Joining<'_> {
             ("row_source", &source),
             ("ordering", ordering.as_deref().unwrap_or(recovery::BY_AGE)),
         ];
+        let began = Instant::now();
         let mut has_left = self.copy(&conditions, &words).await?;
+        // Writers must not wait for a long scan that could only spare the operator a warning.
+        has_left |= rows == ExistingRows::None && began.elapsed() > WRITERS_END_WITHIN;
 
         query::to(client, "lock", &name).batch(&lock_briefly(&name, "SHARE")).await?;
         conditions.is_unpublished +=
