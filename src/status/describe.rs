@@ -99,7 +99,7 @@ fn headroom(slot: &SlotStatus) -> Option<String> {
 fn oldest(status: &Status) -> Option<String> {
     let age = human_seconds(status.oldest_unconfirmed_seconds.filter(|_| status.reads_rows())?);
     Some(if status.in_flight.messages == Some(0) {
-        "no row is waiting".to_owned()
+        "no row is in flight".to_owned()
     } else {
         format!("waiting for {age}")
     })

@@ -75,7 +75,7 @@ fn lag(status: &Status) -> KeyFigure {
     let detail = match (status.in_flight.messages, status.oldest_unconfirmed_seconds) {
         _ if status.lag_bytes.is_none() => String::new(),
         _ if !status.reads_rows() => "waiting rows are unknown".to_owned(),
-        (Some(0), _) => "no row is waiting".to_owned(),
+        (Some(0), _) => "no row is in flight".to_owned(),
         (_, Some(seconds)) => format!("of WAL; oldest row waiting {}", human_seconds(seconds)),
         _ => String::new(),
     };

@@ -64,7 +64,7 @@ pub async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, Query
 /// Checks whether the relay would recover a lost slot by itself, with the same logic as `run`.
 async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
     let name = "slot.recovery";
-    match automatic::obstacle(input.session, input.connector, input.config).await {
+    match automatic::obstacle(input.session, input.config).await {
         Ok(None) => CheckResult::ok(
             name,
             "once a relay has streamed, it recovers by itself if the slot is invalidated or lost in a failover",
@@ -87,7 +87,7 @@ pub async fn note_recovery(input: &FailoverInput<'_>, position: &mut CheckResult
         && let Ok(note) = notes::read::<RecoveryNote>(session, &config.postgres.slot, RecoveryNote::KEY).await
         && let Ok(address) = connector.address_digest()
         && let Ok(Some(_)) = auto_recovery::cause(&history, config.auto_recover, note.as_ref(), &address)
-        && let Ok(None) = automatic::obstacle(session, connector, config).await
+        && let Ok(None) = automatic::obstacle(session, config).await
     {
         "streaming resumes only after the missing rows have been recovered".clone_into(&mut position.why);
         position.remedy.insert_str(0, "a running relay recovers by itself, or its status says why not; otherwise, ");

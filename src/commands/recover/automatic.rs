@@ -154,7 +154,7 @@ async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub async fn obstacle(client: &Client, connector: &Connector, config: &Config) -> CommandResult<Option<String>> {
+pub async fn obstacle(client: &Client, config: &Config) -> CommandResult<Option<String>> {
     if config.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
     }
@@ -173,9 +173,6 @@ pub async fn obstacle(client: &Client, connector: &Connector, config: &Config) -
     }
     let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
     match note {
-        Some(note) if note.address != connector.address_digest()? => {
-            Ok(Some(RecoveryRefusal::OtherAddress.to_string()))
-        }
         None if config.messages.prefix.is_none() => Ok(None),
         _ => missing_rows(client, config).await,
     }

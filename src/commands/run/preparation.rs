@@ -132,7 +132,7 @@ impl Preparation {
         // A column list would make Postgres refuse some of a developer's migrations.
         let args = &SetupArgs {
             at_start: true,
-            publishes_first_rows: self.config.is_development,
+            publishes_first_rows: self.config.is_development || self.without_tables.is_some(),
             all_columns: self.config.is_development,
             ..SetupArgs::default()
         };

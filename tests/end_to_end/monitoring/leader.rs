@@ -38,7 +38,7 @@ fn a_standby_and_doctor_report_what_blocks_the_leader() {
     assert_eq!(status_of(&fixture, &standby, "status").code, 0);
     assert_eq!(status_of(&fixture, &leader, "status --check").code, 1);
     let (_, page) = standby.get("/").expect("the page");
-    assert!(page.contains(&topic) && page.contains("state bad") && !page.contains("no row is waiting"), "{page}");
+    assert!(page.contains(&topic) && page.contains("state bad") && !page.contains("no row is in flight"), "{page}");
     assert!(standby.get("/runbook").expect("the runbook").1.contains("id=\"state-waiting_for_topic\""));
     let doctor = fixture.walpost("doctor --json").output(seconds(60));
     let check = doctor.check("slot.leader");
