@@ -107,14 +107,14 @@ WHERE parked IS NOT NULL AND current_setting('track_counts')::bool
 -- name: settle
 -- Deletes the messages that were published or discarded, and parks those that were rejected again. $1 slot, $2 the ids
 -- that are done, $3 the ids that failed, $4 their reasons, $5 their errors. Returns the number and size of the deleted
--- messages.
+-- messages. Here and below, IS TRUE keeps a planner without statistics from reading an index of the whole slot.
 WITH failed AS (
     UPDATE walpost.parked_messages p
     SET state = 'parked', reason = f.reason, error = f.error, attempts = p.attempts + 1, updated_at = clock_timestamp()
     FROM unnest($3::int8[], $4::text[], $5::text[]) AS f (id, reason, error)
-    WHERE p.slot_name = $1::text AND p.id = f.id AND p.id = ANY ($3::int8[])
+    WHERE (p.slot_name = $1::text) IS TRUE AND p.id = f.id AND p.id = ANY ($3::int8[])
 ), done AS (
-    DELETE FROM walpost.parked_messages WHERE slot_name = $1::text AND id = ANY ($2::int8[])
+    DELETE FROM walpost.parked_messages WHERE (slot_name = $1::text) IS TRUE AND id = ANY ($2::int8[])
     RETURNING value_bytes
 )
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM done
@@ -147,14 +147,15 @@ SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempt
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
        p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal
 FROM walpost.parked_messages p
-WHERE p.slot_name = ANY ($1::text[]) AND p.id = $2::int8
+WHERE (p.slot_name = ANY ($1::text[])) IS TRUE AND p.id = $2::int8
 
 -- name: wish
 -- Requests that the relay retry or discard messages. $1 slots, $2 retry or discard, $3 the ids, $4 whether to select
 -- all undecided messages. Returns the ids that changed.
 UPDATE walpost.parked_messages
 SET state = $2::text, updated_at = clock_timestamp()
-WHERE slot_name = ANY ($1::text[]) AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked') AND state <> $2::text
+WHERE (slot_name = ANY ($1::text[])) IS TRUE AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked')
+  AND state <> $2::text
 RETURNING id
 
 -- name: value
@@ -179,7 +180,7 @@ SELECT id, topic, key, row::text
 FROM (
     SELECT p.id, p.topic, p.key, p.row, p.value_bytes, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
     FROM walpost.parked_messages p
-    WHERE p.slot_name = $1::text AND p.id > $2::int8 AND p.row IS NOT NULL AND coalesce(strpos(p.topic, ' '), 0) = 0
+    WHERE (p.slot_name = $1::text) IS TRUE AND p.id > $2::int8 AND p.row IS NOT NULL AND coalesce(strpos(p.topic, ' '), 0) = 0
       AND p.value IS NULL
     ORDER BY p.id
     LIMIT $3::int8
@@ -193,7 +194,7 @@ ORDER BY id
 UPDATE walpost.parked_messages p
 SET topic = n.topic, key = n.key, updated_at = clock_timestamp()
 FROM unnest($3::int8[], $4::text[], $5::bytea[]) AS n (id, topic, key)
-WHERE p.slot_name = $1::text AND p.id = n.id
+WHERE (p.slot_name = $1::text) IS TRUE AND p.id = n.id
   AND ($2::text IS NULL OR EXISTS (
       SELECT FROM walpost.checkpoint c WHERE c.slot_name = $1::text AND c.holder = $2::text))
 

@@ -1,9 +1,16 @@
 -- name: left_behind
--- Counts the messages of each slot that has no checkpoint, beginning with the slot of the oldest message.
-SELECT slot_name, count(*) FROM walpost.parked_messages p
-WHERE NOT EXISTS (SELECT FROM walpost.checkpoint c WHERE c.slot_name = p.slot_name)
-GROUP BY slot_name
-ORDER BY min(id)
+-- Counts the messages of each slot that has no checkpoint, beginning with the slot of the oldest message. The slots are
+-- found by skipping through an index.
+WITH RECURSIVE slots (name) AS (
+    SELECT min(slot_name) FROM walpost.parked_messages
+    UNION ALL
+    SELECT (SELECT min(slot_name) FROM walpost.parked_messages WHERE slot_name > name) FROM slots WHERE name IS NOT NULL
+), former AS MATERIALIZED (
+    SELECT name FROM slots WHERE name IS NOT NULL AND NOT EXISTS (SELECT FROM walpost.checkpoint WHERE slot_name = name)
+)
+SELECT name, messages
+FROM former, LATERAL (SELECT count(*) AS messages, min(id) AS oldest FROM walpost.parked_messages WHERE slot_name = name) p
+ORDER BY oldest
 
 -- name: keys
 -- Lists the keys of a slot's messages, each with one of its message ids and with the ids of its messages. $1 slot.

@@ -104,7 +104,9 @@ fn cleanup_reaches_each_of_many_tables() {
     let each = |statement: &str, between| {
         Vec::from_iter((0..210).map(|n| statement.replace('#', &n.to_string()))).join(between)
     };
-    let create = format!("create table outbox_# (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let create = format!(
+        "create table outbox_# (id serial primary key, message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS})"
+    );
     let mut outbox = ShortPayloadOutbox::with(&postgres, &each(&create, ";"));
     outbox.set("TABLE", "public.outbox_*").set("AFTER_PUBLISH", "delete").run("setup");
     let relay = outbox.walpost("run").spawn();
