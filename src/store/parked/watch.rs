@@ -2,6 +2,7 @@
 //! one search yields all batches of a long queue.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,6 +19,9 @@ use crate::units::Lsn;
 
 /// Statistics can be lost, so all queues are searched at this interval regardless.
 const SEARCH_EVERY: Duration = Duration::from_secs(300);
+
+/// The messages that this process has deleted. Its shards share the table, and therefore its statistics.
+static OWN_DELETIONS: AtomicI64 = AtomicI64::new(0);
 
 /// How many parked messages were ever updated and deleted. The numbers follow a commit within seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +47,8 @@ pub struct RequestWatch {
     complete_at: Option<Instant>,
     /// The counts before the last search, unless another search is due.
     searched: Option<ChangeCounts>,
-    /// The deletions before the last complete search, plus this relay's own since. Any other can have opened a queue.
-    known_deletions: i64,
+    /// The deletions by other processes before the last complete search. A further one can have opened any queue.
+    other_deletions: i64,
     /// The queues that may be open without a request.
     changed: HashSet<OrderingScope>,
     /// The queues to which this relay has added since it last worked on them. Adding more changes nothing.
@@ -84,8 +88,9 @@ impl RequestWatch {
 
     async fn search(&mut self, client: &Client, store: &ParkedStore) -> Result<(), QueryError> {
         let counts = changes(client).await?;
+        let other_deletions = counts.map(|counts| counts.deleted - OWN_DELETIONS.load(Ordering::Relaxed));
         let is_complete = self.complete_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY)
-            || counts.is_none_or(|counts| counts.deleted > self.known_deletions);
+            || other_deletions.is_none_or(|now| now > self.other_deletions);
         if !is_complete && counts == self.searched && self.changed.is_empty() {
             return Ok(());
         }
@@ -100,7 +105,7 @@ impl RequestWatch {
         self.changed.clear();
         if is_complete {
             self.complete_at = Some(Instant::now());
-            self.known_deletions = counts.map_or(0, |counts| counts.deleted);
+            self.other_deletions = other_deletions.unwrap_or(0);
             self.extended.clear();
         }
         Ok(())
@@ -129,7 +134,7 @@ impl RequestWatch {
             self.extended.remove(scope);
             self.changed.extend(Some(scope.clone()).filter(|scope| !empty.contains(scope)));
         }
-        self.known_deletions += outcome.done.len() as i64;
+        OWN_DELETIONS.fetch_add(outcome.done.len() as i64, Ordering::Relaxed);
         self.searched = None;
     }
 
