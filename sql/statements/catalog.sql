@@ -64,7 +64,8 @@ SELECT jsonb_build_object(
                    'value_type_oid', (
                        WITH RECURSIVE base AS (
                            SELECT t.oid, t.typbasetype FROM pg_type t WHERE t.oid = a.atttypid
-                           UNION ALL SELECT t.oid, t.typbasetype FROM base JOIN pg_type t ON t.oid = base.typbasetype)
+                           UNION ALL SELECT t.oid, t.typbasetype
+                           FROM base, LATERAL (SELECT * FROM pg_type WHERE oid = base.typbasetype OFFSET 0) t)
                        SELECT oid::int8 FROM base WHERE typbasetype = 0),
                    'type', format_type(a.atttypid, a.atttypmod),
                    'not_null', a.attnotnull,
