@@ -98,7 +98,9 @@ fn runs(form: Form, spec: &Spec) -> usize {
     let is_drain = spec.workload == Workload::Drain;
     let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
     match (form, Group::of(spec)) {
-        (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 2,
+        // The goal is a smaller difference than that between two runs.
+        _ if adopted_backlog().contains(spec) => 7,
+        (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 3,
         (Form::Short, Group::Application) if spec.rate > 0 && spec.peer != Peer::None => 3,
         (Form::Short, Group::Link | Group::Visibility | Group::SingleBroker) => 2,
         (Form::Smoke | Form::Short, _) => 1,
