@@ -107,14 +107,16 @@ WHERE parked IS NOT NULL AND current_setting('track_counts')::bool
 -- name: settle
 -- Deletes the messages that were published or discarded, and parks those that were rejected again. $1 slot, $2 the ids
 -- that are done, $3 the ids that failed, $4 their reasons, $5 their errors. Returns the number and size of the deleted
--- messages. Here and below, IS TRUE keeps a planner without statistics from reading an index of the whole slot.
+-- messages. Here and below, IS TRUE keeps a planner without statistics from reading an index of the whole slot. For an
+-- empty array, it would read all of a partial index.
 WITH failed AS (
     UPDATE walpost.parked_messages p
     SET state = 'parked', reason = f.reason, error = f.error, attempts = p.attempts + 1, updated_at = clock_timestamp()
     FROM unnest($3::int8[], $4::text[], $5::text[]) AS f (id, reason, error)
-    WHERE (p.slot_name = $1::text) IS TRUE AND p.id = f.id AND p.id = ANY ($3::int8[])
+    WHERE (p.slot_name = $1::text) IS TRUE AND p.id = f.id AND p.id = ANY ($3::int8[]) AND cardinality($3::int8[]) > 0
 ), done AS (
-    DELETE FROM walpost.parked_messages WHERE (slot_name = $1::text) IS TRUE AND id = ANY ($2::int8[])
+    DELETE FROM walpost.parked_messages
+    WHERE (slot_name = $1::text) IS TRUE AND id = ANY ($2::int8[]) AND cardinality($2::int8[]) > 0
     RETURNING value_bytes
 )
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM done

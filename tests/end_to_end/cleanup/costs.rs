@@ -118,3 +118,19 @@ fn cleanup_reaches_each_of_many_tables() {
     }
     relay.stop();
 }
+
+#[test]
+fn the_batches_of_a_large_retry_do_not_read_the_remaining_messages() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.sql.execute("insert into outbox_messages (aggregate_id) select generate_series(1, 10000)");
+    outbox.catch_up();
+    outbox.sql.execute("vacuum analyze walpost.parked_messages");
+    outbox.set("ON_NULL_PAYLOAD", "tombstone").set("KAFKA_BATCH_SIZE", "1500").run("parked retry --all");
+    let before = rows_read(&outbox, "parked_messages");
+    outbox.catch_up();
+    let read = rows_read(&outbox, "parked_messages") - before;
+    assert_eq!(outbox.records().len(), 10_000);
+    assert!(read < 160_000, "{read} rows were read");
+}
