@@ -93,6 +93,11 @@ impl Preparation {
             let tables = catalog::inspect_tables(session, session.server_version(), shard.tables()).await?;
             if are_new(session, shard, &tables, moment).await? {
                 first_rows::publish(session, shard, &tables, ExistingRows::Since(moment.time)).await?;
+            } else {
+                tracing::warn!(
+                    "the outbox may be an older table under a new name, so any rows from before the slot are not \
+                     published; `walpost replay` can publish them"
+                );
             }
         }
         self.without_tables = None;

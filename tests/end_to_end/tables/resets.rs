@@ -172,3 +172,18 @@ fn a_bad_first_row_fails_a_pipeline_until_it_is_corrected() {
     outbox.run("run --dev --until-caught-up");
     assert_eq!(outbox.published(), "1");
 }
+
+#[test]
+fn a_waiting_relay_warns_if_an_older_table_takes_the_name() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = format!(
+        "create table earlier (id serial primary key, {EVENT_COLUMNS}); insert into earlier (payload) values ('old')"
+    );
+    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    let relay = outbox.walpost("run --setup").spawn();
+    relay.wait_log("there is no table", seconds(60));
+    outbox.sql.execute("alter table earlier rename to outbox_messages");
+    relay.wait_log("any rows from before the slot are not published", seconds(60));
+    outbox.add("new");
+    outbox.wait_published("new");
+}
