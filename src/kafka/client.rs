@@ -31,6 +31,9 @@ pub trait Client: Send {
 pub trait RecordProducer: Send {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code>;
 
+    /// Asks the producer to send its records without waiting for `linger.ms`. It may ignore the request.
+    fn flush(&self) {}
+
     /// Returns the id of the cluster that the producer has reached, or `None` until a broker has responded. The id is
     /// empty for compatible brokers that have none. A producer that reaches another cluster later gets a fatal error.
     fn cluster_id(&self) -> Option<&str>;

@@ -3,6 +3,7 @@
 
 use std::ffi::c_void;
 use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
@@ -22,22 +23,39 @@ const BACKLOG_RECORDS: i32 = 1_000;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 /// How long purged records may take to return.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
+/// librdkafka ignores `linger.ms` only while a thread is blocked in a flush. This is the shortest timeout that blocks.
+const FLUSH_MILLIS: i32 = 1;
+
+/// What the owner of a producer asks of its thread.
+#[derive(Default)]
+struct PollerRequests {
+    stop_by: OnceLock<Instant>,
+    flush: AtomicBool,
+}
 
 /// A producer, and the thread that serves its callbacks.
 pub struct PolledProducer<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
-    stop_by: Arc<OnceLock<Instant>>,
+    requests: Arc<PollerRequests>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<C: ProducerContext + 'static> PolledProducer<C> {
     pub fn start(producer: BaseProducer<C>) -> KafkaResult<PolledProducer<C>> {
         let producer = Arc::new(producer);
-        let stop_by = Arc::new(OnceLock::new());
+        let requests = Arc::<PollerRequests>::default();
         let polled = producer.clone();
-        let deadline = stop_by.clone();
-        let thread = worker::spawn("kafka-reports", move || poll(&polled, &deadline))?;
-        Ok(PolledProducer { producer, stop_by, thread: Some(thread) })
+        let received = requests.clone();
+        let thread = worker::spawn("kafka-reports", move || poll(&polled, &received))?;
+        Ok(PolledProducer { producer, requests, thread: Some(thread) })
+    }
+
+    /// Ends the wait of the queued records for `linger.ms`. This does not block.
+    pub fn request_flush(&self) {
+        self.requests.flush.store(true, Ordering::Relaxed);
+        if let Some(thread) = &self.thread {
+            thread.thread().unpark();
+        }
     }
 
     /// Stops the producer from sending, and fails its queued records. Requests in flight still get their responses.
@@ -68,7 +86,7 @@ impl<C: ProducerContext + 'static> Drop for PolledProducer<C> {
     /// in steps of 100 ms.
     fn drop(&mut self) {
         self.producer.purge(PurgeConfig::default().queue().inflight());
-        self.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
+        self.requests.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
             // After a panic the process is about to end.
@@ -77,20 +95,26 @@ impl<C: ProducerContext + 'static> Drop for PolledProducer<C> {
     }
 }
 
-fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Instant>) {
+fn poll<C: ProducerContext>(producer: &BaseProducer<C>, requests: &PollerRequests) {
     let this = thread::current();
     // SAFETY: the queue is dropped before the client and before `this`, and `release` ends the calls of `wake`.
     let queue = unsafe { OwnedPointer::new(native::rd_kafka_queue_get_main(producer.client().native_ptr()), release) };
     let queue = queue.expect("every client has a main queue");
     unsafe { native::rd_kafka_queue_cb_event_enable(queue.ptr(), Some(wake), ptr::from_ref(&this).cast_mut().cast()) };
     loop {
+        if requests.flush.load(Ordering::Relaxed) {
+            // SAFETY: the client is alive. The call times out, because this thread serves no reports meanwhile.
+            unsafe { native::rd_kafka_flush(producer.client().native_ptr(), FLUSH_MILLIS) };
+            // The flush has also covered the records that arrived during it.
+            requests.flush.store(false, Ordering::Relaxed);
+        }
         let mut served = false;
         // SAFETY: the queue is alive.
         while unsafe { native::rd_kafka_queue_length(queue.ptr()) } > 0 {
             producer.poll(Duration::ZERO);
             served = true;
         }
-        match stop_by.get() {
+        match requests.stop_by.get() {
             Some(deadline) if producer.in_flight_count() == 0 || Instant::now() >= *deadline => return,
             Some(_) => thread::park_timeout(PURGE_TIMEOUT / 10),
             None if served && producer.in_flight_count() > BACKLOG_RECORDS => thread::sleep(BACKLOG_PAUSE),
@@ -138,9 +162,16 @@ mod tests {
     }
 
     fn poller(brokers: &str) -> (PolledProducer<ReportForwardingContext>, Receiver<(usize, bool)>) {
+        lingering_poller(brokers, "0")
+    }
+
+    fn lingering_poller(
+        brokers: &str,
+        linger_ms: &str,
+    ) -> (PolledProducer<ReportForwardingContext>, Receiver<(usize, bool)>) {
         let (reports, reported) = channel();
         let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", brokers).set("linger.ms", "0").set("enable.idempotence", "true");
+        config.set("bootstrap.servers", brokers).set("linger.ms", linger_ms).set("enable.idempotence", "true");
         (
             PolledProducer::start(config.create_with_context(ReportForwardingContext(reports)).unwrap()).unwrap(),
             reported,
@@ -163,6 +194,19 @@ mod tests {
             assert_eq!(reported.recv_timeout(Duration::from_secs(20)), Ok((ticket, true)));
         }
         assert!(begun.elapsed() < 15 * POLL_EVERY, "30 reports took {:?}", begun.elapsed());
+    }
+
+    #[test]
+    fn a_flush_ends_the_linger_time() {
+        let broker = MockBroker::start().expect("a mock cluster");
+        let (poller, reported) = lingering_poller(&broker.brokers(), "200000");
+        send(&poller, 0);
+        // A flush has no effect until the producer is connected.
+        let report = (0..2_000).find_map(|_| {
+            poller.request_flush();
+            reported.recv_timeout(Duration::from_millis(10)).ok()
+        });
+        assert_eq!(report, Some((0, true)));
     }
 
     #[test]

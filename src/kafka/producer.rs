@@ -143,6 +143,12 @@ impl RecordProducer for Producer {
         }
     }
 
+    fn flush(&self) {
+        if let Ok(running) = self.running() {
+            running.poller.request_flush();
+        }
+    }
+
     fn cluster_id(&self) -> Option<&str> {
         self.running().ok().map(|running| &*running.cluster_id)
     }

@@ -33,6 +33,7 @@ mod connection_load;
 mod decisions;
 mod deduplication;
 mod failures;
+mod flushing;
 mod held;
 mod losses;
 mod partitions;
@@ -227,6 +228,11 @@ impl KafkaSink {
     #[cfg(feature = "simulation")]
     pub fn script_pool_size(&mut self, size: impl FnMut(Instant) -> usize + Send + 'static) {
         self.producers.scripted_size = Some(Box::new(size));
+    }
+
+    /// Notes that no further record is ready. At a low rate, the latest records then do not wait for `linger.ms`.
+    pub fn on_input_idle(&mut self, now: Instant) {
+        self.producers.flush_if_quiet(now);
     }
 
     pub fn nothing_in_flight(&self) -> bool {

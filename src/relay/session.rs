@@ -237,6 +237,9 @@ impl<'a, S: Transport> Session<'a, S> {
             self.control.request(request);
         }
         let activity = self.read_frames(now)?;
+        if activity != Activity::Work && self.read_state.next_row.is_none() {
+            self.publisher.sink_mut().on_input_idle(now);
+        }
         if let Some(pause) = self.read_state.visibility.next_request(now) {
             self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause)));
         }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::burst::LingerAndBatchSize;
 use super::connection_load::{ConnectionPartitions, PartitionId};
+use super::flushing::FlushLimiter;
 use super::partitions::{PartitionState, PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
 use super::proof::{FailedProof, RequiredCluster};
@@ -50,6 +51,8 @@ struct PoolMember {
     requests: usize,
     state: MemberState,
     in_flight: usize,
+    /// The number of records since the last [`ProducerPool::flush`].
+    new_records: u32,
     /// The time of its latest acknowledgement, or of its first record after an idle period.
     silent_since: Instant,
     /// The load of its connection to each broker. Partitions whose leader is unknown are counted under `None`.
@@ -106,6 +109,7 @@ impl PoolMember {
             requests,
             state,
             in_flight: 0,
+            new_records: 0,
             silent_since: now,
             connections: BTreeMap::new(),
         }
@@ -235,8 +239,19 @@ impl ProducerPool {
             member.silent_since = now;
         }
         member.in_flight += 1;
+        member.new_records = member.new_records.saturating_add(1);
         let competitors = if broker.is_some() { connection.partitions() - 1 } else { 0 };
         Ok(Placement { generation: member.generation, member: index, competitors })
+    }
+
+    /// Flushes the producers that have new records, as far as the limiter permits.
+    pub fn flush(&mut self, limiter: &mut FlushLimiter, now: Instant) {
+        for member in self.members.iter_mut().filter(|member| member.new_records > 0) {
+            let brokers = member.connections.keys().flatten().count() as u32;
+            if limiter.admits(std::mem::take(&mut member.new_records), brokers, now) {
+                member.producer.flush();
+            }
+        }
     }
 
     /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.

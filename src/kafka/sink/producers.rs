@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::backoff;
 use super::burst::LingerAndBatchSize;
 use super::connection_load::PartitionId;
+use super::flushing::FlushLimiter;
 use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
 use super::pool::{Destination, NotSent, ProducerPool};
@@ -42,6 +43,8 @@ pub struct Producers {
     pool: ProducerPool,
     sizer: PoolSizer,
     linger: Duration,
+    /// This is `None` if the user has set `linger.ms`, which then applies to every record.
+    flushes: Option<FlushLimiter>,
     /// The limits of requests in flight on a connection, for the first producer and for the additional ones.
     first_requests: usize,
     additional_requests: usize,
@@ -85,6 +88,7 @@ impl Producers {
             pool: ProducerPool::default(),
             sizer: PoolSizer::new(config.kafka.max_producers, now),
             linger: properties::linger(config),
+            flushes: (!config.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
             first_requests: properties::requests_in_flight(config, false),
             additional_requests: properties::requests_in_flight(config, true),
             kind: None,
@@ -281,6 +285,12 @@ impl Producers {
             }
             Err(NotSent::PartitionBusy) => SendResult::Wait(HoldQueueId::Partition(topic, partition)),
             Err(NotSent::Producer(code)) => result_of_error(code),
+        }
+    }
+
+    pub fn flush_if_quiet(&mut self, now: Instant) {
+        if let Some(limiter) = &mut self.flushes {
+            self.pool.flush(limiter, now);
         }
     }
 
