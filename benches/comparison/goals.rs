@@ -117,7 +117,7 @@ fn backlog(results: &Results, goals: &mut Goals) {
     let (load, ours) = (format!("Backlog, {many} partitions"), rate(Peer::Walpost, many));
     goals.add(&load, &format!("rate / rate with {few}"), ours, rate(Peer::Walpost, few), Bound::AtLeast(0.7));
     goals.add(&load, "rate / Debezium", ours, rate(Peer::DebeziumTuned, many), Bound::AtLeast(3.0));
-    let [adopted, own] = plan::adopted_backlog().map(|spec| results.latest(&spec, "rate"));
+    let [adopted, own, _] = plan::adopted_backlog().map(|spec| results.latest(&spec, "rate"));
     goals.add("Backlog in an adopted slot", "rate / rate with its own slot", adopted, own, Bound::AtLeast(0.95));
 }
 

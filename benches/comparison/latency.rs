@@ -25,7 +25,9 @@ impl Arrival {
 pub fn in_topics(topics: &Topics) -> Vec<Arrival> {
     let mut arrivals = Vec::new();
     topics.scan(|value, appended_ms| {
-        arrivals.push(Arrival::of(value, appended_ms as f64).expect("every record contains the time of its INSERT"));
+        // Kafka truncates the time to milliseconds, which would understate a latency by half of one on average.
+        let arrived_ms = appended_ms as f64 + 0.5;
+        arrivals.push(Arrival::of(value, arrived_ms).expect("every record contains the time of its INSERT"));
     });
     arrivals
 }

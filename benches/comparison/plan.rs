@@ -100,8 +100,10 @@ fn runs(form: Form, spec: &Spec) -> usize {
     match (form, Group::of(spec)) {
         // The goal is a smaller difference than that between two runs.
         _ if adopted_backlog().contains(spec) => 7,
-        (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 3,
-        (Form::Short, Group::Application) if spec.rate > 0 && spec.peer != Peer::None => 3,
+        (Form::Short, Group::Backlog) if spec.peer.is_walpost() => 3,
+        (Form::Short | Form::Usual, Group::Application) if spec.peer != Peer::None => 3,
+        (Form::Short, Group::Latency) if reads_quickly || spec.peer == Peer::Producer => 3,
+        (Form::Short, Group::SingleBroker) if is_drain => 4,
         (Form::Short, Group::Link | Group::Visibility | Group::SingleBroker) => 2,
         (Form::Smoke | Form::Short, _) => 1,
         // These take two seconds, and differ less from each other than from run to run.
@@ -189,8 +191,8 @@ fn application(form: Form) -> Vec<Vec<Spec>> {
     APPLICATION_RATES.map(|rate| for_each(&APPLICATION_PEERS, &Spec::steady(Peer::Walpost, rate, seconds, 3))).into()
 }
 
-pub fn adopted_backlog() -> [Spec; 2] {
-    [Peer::WalpostAdopted, Peer::Walpost].map(|peer| Spec::drain(peer, 300_000, 500))
+pub fn adopted_backlog() -> [Spec; 3] {
+    [Peer::WalpostAdopted, Peer::Walpost, Peer::Baseline].map(|peer| Spec::drain(peer, 300_000, 500))
 }
 
 fn beside_transaction(form: Form) -> Vec<Spec> {
