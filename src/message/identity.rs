@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::outbox::column_bytes;
 use super::receipt::{Witness, digest};
@@ -97,7 +98,7 @@ impl IdentityReader {
 #[derive(Clone, Debug)]
 pub struct RowKey {
     columns: Arc<IdentityColumns>,
-    values: Vec<u8>,
+    values: KeyValues,
 }
 
 impl RowKey {
@@ -128,10 +129,13 @@ impl RowIdentity {
     }
 }
 
-/// Returns the texts of these columns, each followed by a zero byte, which Postgres text cannot contain. Returns `None`
-/// if one of them is NULL, because such a row cannot be found again.
-pub(super) fn key_values(row: &Row, positions: &[usize]) -> Option<Vec<u8>> {
-    let mut values = Vec::new();
+/// The texts of a key's columns, each followed by a zero byte, which Postgres text cannot contain. A usual integer key
+/// needs no allocation.
+pub type KeyValues = SmallVec<[u8; 16]>;
+
+/// Returns `None` if one of the columns is NULL, because such a row cannot be found again.
+pub(super) fn key_values(row: &Row, positions: &[usize]) -> Option<KeyValues> {
+    let mut values = KeyValues::new();
     for position in positions {
         let text = column_bytes(row, *position)?;
         values.reserve_exact(text.len() + 1);

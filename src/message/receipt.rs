@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openssl::sha::Sha256;
 
-use super::identity::{IdentityReader, key_values};
+use super::identity::{IdentityReader, KeyValues, key_values};
 use super::outbox::column_bytes;
 use crate::pgoutput::{Relation, Row};
 
@@ -54,8 +54,7 @@ pub struct ReceiptColumns {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     pub columns: Arc<ReceiptColumns>,
-    /// The texts of the key columns, each followed by a zero byte, which Postgres text cannot contain.
-    pub key: Vec<u8>,
+    pub key: KeyValues,
     pub witness: Witness,
 }
 
@@ -110,7 +109,7 @@ mod tests {
         let relation = relation(&["id", "note", "payload"]);
         let reader = reader(&["id"], &["id", "note", "payload"], &relation);
         let receipt = reader.read(&row(&relation, &[("id", b"7"), ("payload", b"x")])).unwrap();
-        assert_eq!(receipt.key, b"7\0");
+        assert_eq!(receipt.key.as_slice(), b"7\0");
         assert_eq!(receipt.witness, openssl::sha::sha256(b"7\x1fx")[..16]);
         assert_eq!(reader.read(&row(&relation, &[("payload", b"x")])), None);
     }

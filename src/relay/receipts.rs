@@ -145,8 +145,9 @@ pub struct ReceiptIssuer {
 #[derive(Debug, Default)]
 struct RowInFlight {
     key: Option<RowKey>,
-    /// The receipt, with a flag that says whether it is kept after the row is marked.
-    receipt: Option<(Receipt, bool)>,
+    /// The receipt, with a flag that says whether it is kept after the row is marked. It is boxed because most
+    /// tables need none, and the window holds tens of thousands of rows.
+    receipt: Option<Box<(Receipt, bool)>>,
     is_settled: bool,
 }
 
@@ -191,7 +192,7 @@ impl ReceiptIssuer {
         };
         let receipt = receipts.as_ref().and_then(|(policy, reader)| {
             let is_only_evidence = policy.need_of(id.and_then(|index| column_bytes(row, index)))?;
-            Some((reader.read(row)?, is_only_evidence))
+            Some(Box::new((reader.read(row)?, is_only_evidence)))
         });
         RowInFlight { key: identity.as_ref().and_then(|identity| identity.read(row)), receipt, is_settled: false }
     }
@@ -243,7 +244,7 @@ impl ReceiptIssuer {
     fn settle(&mut self, ticket: Ticket) -> Option<(Receipt, bool)> {
         let row = self.unsettled(ticket)?;
         row.is_settled = true;
-        let receipt = row.receipt.take();
+        let receipt = row.receipt.take().map(|boxed| *boxed);
         let mut last: Option<RowKey> = None;
         let pass_on =
             |key: Option<RowKey>| key.into_iter().zip(&self.queue).for_each(|(key, queue)| queue.set_last_row(key));
@@ -271,7 +272,9 @@ impl ReceiptIssuer {
 
     /// Issues a receipt for a row that the settings leave out on purpose.
     pub(super) fn discard(&mut self, row: &Row) {
-        if let Some(((receipt, outlives_mark), queue)) = self.read(row).receipt.zip(self.queue.as_ref()) {
+        if let Some(((receipt, outlives_mark), queue)) =
+            self.read(row).receipt.map(|boxed| *boxed).zip(self.queue.as_ref())
+        {
             queue.push(receipt, ReceiptOutcome::Discarded, outlives_mark);
         }
     }

@@ -17,7 +17,7 @@ use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::{self, setup_plan};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
-use crate::message::identity::{RowIdentity, RowKey};
+use crate::message::identity::{KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
@@ -121,7 +121,7 @@ struct ReceiptBatch {
     outlives_mark: bool,
     /// `None` for parked messages.
     outcome: Option<&'static str>,
-    keys: Vec<Vec<u8>>,
+    keys: Vec<KeyValues>,
     witnesses: Vec<Witness>,
     parked_as: Vec<String>,
 }
@@ -261,9 +261,9 @@ impl ReceiptStore {
 
     async fn insert(&self, client: &Client, batch: &ReceiptBatch) -> Result<u64, QueryError> {
         let ReceiptColumns { table_oid, key, witness } = &*batch.columns;
+        let keys: Vec<&[u8]> = batch.keys.iter().map(KeyValues::as_slice).collect();
         let witnesses: Vec<&[u8]> = batch.witnesses.iter().map(Witness::as_slice).collect();
-        let common: Params<'_> =
-            &[&self.outbox, table_oid, key, witness, &batch.keys, &witnesses, &batch.outlives_mark];
+        let common: Params<'_> = &[&self.outbox, table_oid, key, witness, &keys, &witnesses, &batch.outlives_mark];
         let (statement, last): (_, Params<'_>) = match &batch.outcome {
             Some(outcome) => (statement!(receipts, insert), &[outcome]),
             None => (statement!(receipts, insert_parked), &[&batch.parked_as]),
@@ -334,7 +334,7 @@ mod tests {
         let queue = ReceiptQueue::default();
         let columns = Arc::new(ReceiptColumns { table_oid: 1, key: Vec::new(), witness: Vec::new() });
         for _ in 0..QUEUED_MAX + 3 {
-            let receipt = Receipt { columns: columns.clone(), key: Vec::new(), witness: Witness::default() };
+            let receipt = Receipt { columns: columns.clone(), key: KeyValues::new(), witness: Witness::default() };
             queue.push(receipt, ReceiptOutcome::Published, false);
         }
         queue.push_unsent(b"7", None, UnsentReason::Skipped);
