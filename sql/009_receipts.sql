@@ -19,8 +19,10 @@ CREATE TABLE IF NOT EXISTS walpost.receipts (
 );
 CREATE INDEX IF NOT EXISTS receipts_stage ON walpost.receipts (outbox, table_oid, stage, id);
 CREATE INDEX IF NOT EXISTS receipts_parked ON walpost.receipts (parked_as) WHERE stage = 'parked';
--- Digests cannot be compressed.
-ALTER TABLE walpost.receipts ALTER witnesses SET STORAGE EXTERNAL, ALTER keys SET STORAGE EXTERNAL;
+-- Digests cannot be compressed. No plan needs statistics on the arrays, for which ANALYZE would hash every element.
+ALTER TABLE walpost.receipts
+    ALTER witnesses SET STORAGE EXTERNAL, ALTER witnesses SET STATISTICS 0,
+    ALTER keys SET STORAGE EXTERNAL, ALTER keys SET STATISTICS 0;
 
 -- Messages that are not in their own topic although the checkpoint has passed them.
 CREATE TABLE IF NOT EXISTS walpost.unsent_messages (

@@ -249,3 +249,17 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
     assert!(database.slot_at().await.is_some());
     database.clean_up().await;
 }
+
+#[tokio::test]
+async fn analyze_does_not_read_the_arrays_of_receipts() {
+    let database = TestDatabase::new("analyze").await;
+    database.setup(create_table()).await;
+    let insert = "INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, size, keys, witnesses, \
+                  stage, outlives_mark) VALUES ('o', 1, '{id}', '{id}', 1, '{k}', '{w}', 'new', true)";
+    database.sql(insert).await;
+    database.sql("ANALYZE walpost.receipts").await;
+    let analyzed = "SELECT string_agg(attname, ' ') FROM pg_stats \
+                    WHERE tablename = 'receipts' AND attname IN ('keys', 'witnesses', 'stage')";
+    assert_eq!(database.client.query_one(analyzed, &[]).await.unwrap().get::<_, &str>(0), "stage");
+    database.clean_up().await;
+}

@@ -100,6 +100,9 @@ impl Upgrade {
         let unmarked = format!("behind behind-early {unsent} large skipped-before skipped-early");
         self.outbox.wait_in_table(UNMARKED, &unmarked);
         self.outbox.run("setup");
+        let unanalyzed = "select count(*) from pg_attribute \
+                          where attrelid = 'walpost.receipts'::regclass and attnum > 0 and attstattarget = 0";
+        assert_eq!(self.outbox.sql.number(unanalyzed), 2);
         let doctor = self.outbox.walpost("doctor").output(seconds(60)).stdout;
         assert!(doctor.contains("older than the slot") || self.is_sharded, "the backlog is forgotten: {doctor}");
         relay.stop();
