@@ -26,7 +26,7 @@ const NEW_ROWS: u64 = 300;
 
 /// The values of `window.messages` and `linger.ms` that successive starts of a relay use. The small windows are
 /// exceeded by a single transaction, and the long linger times produce batches that a topic's limit can reject.
-const SETTINGS: [(&str, &str); 3] = [("50000", "1"), ("300", "20"), ("3000", "50")];
+const SETTINGS: [(&str, Option<&str>); 3] = [("50000", None), ("300", Some("20")), ("3000", Some("50"))];
 
 /// The states that require an operator. No fault of this test may lead to one of them.
 const OPERATOR_STATES: [&str; 4] = ["gap", "lost", "publication_changed", "stopped"];
@@ -212,7 +212,8 @@ impl TortureCluster {
         let command = self.fixture.walpost("run").env("WALPOST_BROKERS", self.kafka.proxied_bootstrap());
         let command = command.env("WALPOST_DATABASE_URL", url);
         let (window, linger) = SETTINGS[relay.starts % SETTINGS.len()];
-        let command = command.env("WALPOST_WINDOW_MESSAGES", window).env("WALPOST_KAFKA_LINGER_MS", linger);
+        let command = command.env("WALPOST_WINDOW_MESSAGES", window);
+        let command = if let Some(linger) = linger { command.env("WALPOST_KAFKA_LINGER_MS", linger) } else { command };
         // A streamed logical message causes a fallback. A relay that expects such messages does not recover by itself.
         let command = if self.promotions.is_some() { command } else { command.env("WALPOST_MESSAGES_PREFIX", "bulk") };
         let command = command.env("WALPOST_READ_BACK", self.read_back.to_string());

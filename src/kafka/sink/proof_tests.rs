@@ -1,4 +1,4 @@
-//! Tests which producers get records, with a client whose producers connect as the test says.
+//! Tests which producers get records and flushes, with a client whose producers connect as the test says.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -6,6 +6,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use super::component_tests::{CLUSTER, record};
 use super::*;
+use crate::config::Secret;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
 use crate::kafka::properties::ProducerFailureMode;
@@ -26,6 +27,7 @@ struct Cluster {
     /// The generation of each producer that has had a record.
     used: Vec<u32>,
     is_probed: bool,
+    flushes: usize,
 }
 
 #[derive(Clone, Default)]
@@ -67,6 +69,10 @@ impl RecordProducer for ScriptedProducer {
         Ok(())
     }
 
+    fn flush(&self) {
+        self.client.cluster().flushes += 1;
+    }
+
     fn cluster_id(&self) -> Option<&str> {
         self.cluster
     }
@@ -97,9 +103,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
+        Fixture::with(Config::default())
+    }
+
+    fn with(config: Config) -> Fixture {
         let client = ScriptedClient::default();
         client.cluster().bootstrap = Some(CLUSTER);
-        let config = Config { read_back: false, ..Config::default() };
+        let config = Config { read_back: false, ..config };
         let mut sink = KafkaSink::over(Box::new(client.clone()), &config, client.1.clone()).unwrap();
         sink.producers.require_cluster(CLUSTER);
         let topic = sink.topics.id(&"t".into());
@@ -138,6 +148,7 @@ impl Fixture {
                     Record { partition_hash: self.sent as u32, value: Some(vec![0; bytes].into()), ..record(1) };
                 self.sent += usize::from(self.sink.send(Ticket(self.sent), record, None, Instant::now()).is_ok());
             }
+            self.sink.on_input_idle(Instant::now());
         }
         self.delivered - before
     }
@@ -180,5 +191,18 @@ async fn a_replacement_and_the_oversize_producer_wait_for_the_right_cluster() {
         fixture.client.cluster().bootstrap = Some(CLUSTER);
         assert!(fixture.run(10, 1, bytes).await > 0);
         assert_eq!(fixture.sink.connection(), (true, None));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger() {
+    for (linger, records_per_step, flushes) in [(None, 1, 50), (None, 0, 0), (None, 100, 0), (Some("1"), 1, 0)] {
+        let mut config = Config::default();
+        config.kafka.properties.extend(linger.map(|millis| ("linger.ms".into(), Secret::new(millis))));
+        let mut fixture = Fixture::with(config);
+        fixture.run(2, records_per_step, 10).await;
+        fixture.client.cluster().flushes = 0;
+        fixture.run(1, records_per_step, 10).await;
+        assert_eq!(fixture.client.cluster().flushes, flushes, "{linger:?}, {records_per_step} records");
     }
 }
