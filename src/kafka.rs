@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  sink         ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
-//!  producer     one librdkafka producer, with its `topic_handles` and `delivery_poller`
+//!  producer     one librdkafka producer, with its `topic_handles`, `delivery_poller` and `flusher`
 //!  worker       a thread for blocking requests: `metadata_worker` (which uses `admin_client`) and `read_back`
 //!  cluster      the cluster that every client of a sink must reach
 //!  refusal      the meaning of each error code, and its remedy (with `admin_commands`)
@@ -28,6 +28,7 @@ mod context;
 mod creation;
 pub mod credentials;
 mod delivery_poller;
+mod flusher;
 mod ffi;
 mod login;
 pub mod mailbox;

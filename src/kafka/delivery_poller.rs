@@ -3,7 +3,6 @@
 
 use std::ffi::c_void;
 use std::ptr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
 
 use crate::kafka::ffi::{AsNativeClient, OwnedPointer};
+use crate::kafka::flusher::Flusher;
 use crate::kafka::worker;
 
 /// The longest time that the thread sleeps, which bounds the delay if a wake-up is ever lost.
@@ -23,38 +23,29 @@ const BACKLOG_RECORDS: i32 = 1_000;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 /// How long purged records may take to return.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
-/// librdkafka ignores `linger.ms` only while a thread is blocked in a flush. This is the shortest timeout that blocks.
-const FLUSH_MILLIS: i32 = 1;
 
-/// What the owner of a producer asks of its thread.
-#[derive(Default)]
-struct PollerRequests {
-    stop_by: OnceLock<Instant>,
-    flush: AtomicBool,
-}
-
-/// A producer, and the thread that serves its callbacks.
+/// A producer, and the threads that serve its callbacks and flush it.
 pub struct PolledProducer<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
-    requests: Arc<PollerRequests>,
+    stop_by: Arc<OnceLock<Instant>>,
+    flusher: Option<Flusher>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<C: ProducerContext + 'static> PolledProducer<C> {
     pub fn start(producer: BaseProducer<C>) -> KafkaResult<PolledProducer<C>> {
         let producer = Arc::new(producer);
-        let requests = Arc::<PollerRequests>::default();
-        let polled = producer.clone();
-        let received = requests.clone();
-        let thread = worker::spawn("kafka-reports", move || poll(&polled, &received))?;
-        Ok(PolledProducer { producer, requests, thread: Some(thread) })
+        let flusher = Flusher::start(producer.clone())?;
+        let stop_by = Arc::new(OnceLock::new());
+        let (polled, deadline) = (producer.clone(), stop_by.clone());
+        let thread = worker::spawn("kafka-reports", move || poll(&polled, &deadline))?;
+        Ok(PolledProducer { producer, stop_by, flusher: Some(flusher), thread: Some(thread) })
     }
 
     /// Ends the wait of the queued records for `linger.ms`. This does not block.
     pub fn request_flush(&self) {
-        self.requests.flush.store(true, Ordering::Relaxed);
-        if let Some(thread) = &self.thread {
-            thread.thread().unpark();
+        if let Some(flusher) = &self.flusher {
+            flusher.request();
         }
     }
 
@@ -86,7 +77,10 @@ impl<C: ProducerContext + 'static> Drop for PolledProducer<C> {
     /// in steps of 100 ms.
     fn drop(&mut self) {
         self.producer.purge(PurgeConfig::default().queue().inflight());
-        self.requests.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
+        if let Some(flusher) = self.flusher.take() {
+            flusher.stop();
+        }
+        self.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
             // After a panic the process is about to end.
@@ -95,26 +89,20 @@ impl<C: ProducerContext + 'static> Drop for PolledProducer<C> {
     }
 }
 
-fn poll<C: ProducerContext>(producer: &BaseProducer<C>, requests: &PollerRequests) {
+fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Instant>) {
     let this = thread::current();
     // SAFETY: the queue is dropped before the client and before `this`, and `release` ends the calls of `wake`.
     let queue = unsafe { OwnedPointer::new(native::rd_kafka_queue_get_main(producer.client().native_ptr()), release) };
     let queue = queue.expect("every client has a main queue");
     unsafe { native::rd_kafka_queue_cb_event_enable(queue.ptr(), Some(wake), ptr::from_ref(&this).cast_mut().cast()) };
     loop {
-        if requests.flush.load(Ordering::Relaxed) {
-            // SAFETY: the client is alive. The call times out, because this thread serves no reports meanwhile.
-            unsafe { native::rd_kafka_flush(producer.client().native_ptr(), FLUSH_MILLIS) };
-            // The flush has also covered the records that arrived during it.
-            requests.flush.store(false, Ordering::Relaxed);
-        }
         let mut served = false;
         // SAFETY: the queue is alive.
         while unsafe { native::rd_kafka_queue_length(queue.ptr()) } > 0 {
             producer.poll(Duration::ZERO);
             served = true;
         }
-        match requests.stop_by.get() {
+        match stop_by.get() {
             Some(deadline) if producer.in_flight_count() == 0 || Instant::now() >= *deadline => return,
             Some(_) => thread::park_timeout(PURGE_TIMEOUT / 10),
             None if served && producer.in_flight_count() > BACKLOG_RECORDS => thread::sleep(BACKLOG_PAUSE),
