@@ -50,13 +50,19 @@ mkdir "$1/written" "$1/work" "$1/root"
 mount -t overlay copy -o "lowerdir=/,upperdir=$1/written,workdir=$1/work" "$1/root"
 cd "$1/root"
 mount -t proc proc proc
-mount -t sysfs sysfs sys
+mount --bind -o ro proc/sys proc/sys
+mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
-mount --rbind /dev dev
+# The container gets neither the host's console, which can block systemd, nor the files of other tests in /dev/shm.
+mount -t tmpfs -o mode=755 dev dev
+cp --archive /dev/{full,null,random,tty,urandom,zero} dev
+mkdir dev/pts
+mount -t devpts -o newinstance devpts dev/pts
+ln -s pts/ptmx dev/ptmx
 mount -t tmpfs -o mode=755 run run
 mount -t tmpfs tmp tmp
 # Disable the host's services, and remove the policy that would keep new services from starting.
-rm -rf etc/systemd/system/*.wants usr/sbin/policy-rc.d
+rm -rf etc/systemd/system/*.wants lib/systemd/system/{sysinit,timers}.target.wants usr/sbin/policy-rc.d
 : >etc/fstab
 mkdir -p old
 pivot_root . old
@@ -92,6 +98,12 @@ impl SystemdContainer {
     pub fn run(&self, script: &str) -> Output {
         let inside = ["--target", &self.first, "--all", "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"];
         output(Command::new("nsenter").args(inside).args(["bash", "-euc", script]))
+    }
+
+    /// Describes what the container's processes are waiting for, and returns the end of its journal.
+    pub fn diagnosis(&self) -> String {
+        let script = "set +e; ps -eo pid,stat,time,wchan:30,args; cat /proc/1/stack; journalctl --no-pager --lines 25";
+        String::from_utf8_lossy(&self.run(script).stdout).into_owned()
     }
 
     /// Writes a file in the container.

@@ -42,7 +42,7 @@ fn the_package_installs_without_starting_and_purges_completely() {
     let run = |script: &str| {
         let output = container.run(script);
         let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        assert!(output.status.success(), "{script}\n{said}\n{errors}");
+        assert!(output.status.success(), "{script}\n{said}\n{errors}\n{}", container.diagnosis());
         said.trim().to_owned()
     };
     let traces = "find /etc /run /usr /var -name '*walpost*' ! -path '/var/cache/man/*'; getent passwd walpost || true";
