@@ -2,6 +2,7 @@
 
 mod broker_faults;
 mod cluster_move;
+mod flushing;
 mod hosted;
 mod leader_election;
 mod many_topics;
