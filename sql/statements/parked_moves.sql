@@ -57,10 +57,6 @@ UPDATE walpost.receipts r SET parked_as = moved.is_now
 FROM unnest($1::text[], $2::text[]) AS moved (was, is_now)
 WHERE r.stage = 'parked' AND r.parked_as = moved.was
 
--- name: refusing_topics
--- Lists the topics whose messages were parked because the topic rejected every record. $1 slot.
-SELECT DISTINCT topic FROM walpost.parked_messages WHERE slot_name = $1::text AND reason = 'route' AND topic IS NOT NULL
-
 -- name: misrouted
 -- Lists the messages of these topics, by id. $1 slot, $2 the last id that was read, $3 the maximum number, $4 the
 -- maximum size, which the first message may exceed, $5 the topics. The last column is the value if there may be a

@@ -142,6 +142,18 @@ impl ErrorLabelingClient<'_> {
         self.batch("ROLLBACK").await.and(rows)
     }
 
+    /// Like [`ErrorLabelingClient::one_with`], but returns all rows.
+    pub async fn all_with<T: FromRow>(
+        self,
+        settings: &str,
+        sql: &str,
+        params: Params<'_>,
+    ) -> Result<Vec<T>, QueryError> {
+        self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
+        let rows = self.all(sql, params).await;
+        self.batch("ROLLBACK").await.and(rows)
+    }
+
     /// Returns the number of changed rows.
     pub async fn execute(self, statement: &str, params: Params<'_>) -> Result<u64, QueryError> {
         self.client.execute_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))

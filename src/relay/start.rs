@@ -31,7 +31,7 @@ use crate::relay::session::{SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, State, Telemetry};
 use crate::store::checkpoint::{self};
 use crate::store::leader;
-use crate::store::parked::{TopicCorrection, left_behind};
+use crate::store::parked::{Rerouting, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
@@ -85,10 +85,8 @@ pub struct SessionStarter {
     warned: HashSet<StartWarning>,
     /// Whether the stream has shown that the slot is older than its publication.
     predates_publication: bool,
-    /// The id of the last parked message that is known to be in the queue that the settings assign to it.
-    placed: i64,
-    /// The progress with the records that were parked because of their topic.
-    corrected: TopicCorrection,
+    /// The progress of moving the parked messages to the queues that the settings assign to them.
+    rerouting: Rerouting,
     /// The server version that was last seen, such as `170005`.
     version: Option<u32>,
     /// The slot at the last inspection. The outer value is None if there was no inspection since it was taken.
@@ -153,8 +151,7 @@ impl SessionStarter {
             prepare,
             warned: HashSet::new(),
             predates_publication: false,
-            placed: 0,
-            corrected: TopicCorrection::default(),
+            rerouting: Rerouting::default(),
             version: None,
             slot_facts: None,
             topic_gate: None,

@@ -31,7 +31,7 @@ use crate::store::checkpoint;
 use crate::store::parked::recognition::{ParkedRows, content_digest};
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::reference::row_of_table_to_json;
-use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition, reroute};
+use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
@@ -208,17 +208,13 @@ impl<'a> TablePublisher<'a> {
             return Ok(());
         }
         let load = async {
-            // An invalid template is reported by `ValidatedTable::new`.
-            if let Some((config, Ok(mut router))) = settings.map(|config| (config, Router::new(config))) {
-                let name =
-                    |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-                store.place(client, &mut 0, |row| reroute::ordering_scope(row, config, &mut router, name)).await?;
-                store
-                    .correct_topics(client, &mut parked::TopicCorrection::default(), config, &mut router, name)
-                    .await?;
-            }
+            let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
+            let loaded = match settings {
+                Some(config) => store.load_rerouted(client, &mut parked::Rerouting::default(), config, name).await?,
+                None => store.load(client).await?,
+            };
             self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
-            store.load(client).await
+            Ok::<_, QueryError>(loaded.queues)
         };
         match load.await {
             Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(

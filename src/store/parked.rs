@@ -8,20 +8,20 @@ use crate::message::router::Header;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{
-    OrderingScope, ParkedMessage, ParkedQueues, ParkedRow, ParkingCause, StreamPosition, headers_from_json,
-    headers_to_json,
+    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };
 use crate::store::receipts::{ReceiptStore, with_identities};
 use crate::units::Lsn;
 
 mod in_table;
 pub mod left_behind;
+mod loading;
 mod misrouted;
 mod outbox_rows;
 pub mod recognition;
 mod watch;
 
-pub use misrouted::TopicCorrection;
+pub use loading::Rerouting;
 pub use watch::{ChangeCounts, RequestWatch, changes};
 
 /// The first version of the schema `walpost` that has this table.
@@ -33,6 +33,8 @@ const BATCH_BYTES: i64 = 8 << 20;
 
 /// A queue changes faster than its statistics, and with stale statistics the planner would read all of it.
 const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
+/// The settings for reading the table in batches by id. Without statistics, each batch would sort all later messages.
+const IN_ID_ORDER: &str = "SET LOCAL enable_sort = off";
 
 /// Gives one relay access to its parked messages.
 #[derive(Clone, Debug)]
@@ -112,27 +114,6 @@ pub async fn size(client: &Client, slot: &str) -> Result<ParkedSize, QueryError>
 }
 
 impl ParkedStore {
-    /// Loads all queues and their total size.
-    pub async fn load(&self, client: &Client) -> Result<ParkedQueues, QueryError> {
-        let heads = read(client)
-            .all::<(String, Vec<u8>, Option<Lsn>, Option<i64>)>(
-                statement!(parked, ordering_scopes),
-                &[&self.slot, &self.system_identifier],
-            )
-            .await?;
-        let heads =
-            heads.into_iter().map(|(topic, key, lsn, ordinal)| (scope((topic, key)), lsn.zip(ordinal).map(position)));
-        let ParkedSize { messages, bytes } = size(client, &self.slot).await?;
-        Ok(ParkedQueues::new(heads, messages, bytes))
-    }
-
-    /// Moves the messages of this WAL history to the current epoch. Otherwise, a duplicate of an earlier row would have
-    /// a higher token than a parked message with the same key.
-    pub async fn advance_epoch(&self, client: &Client) -> Result<(), QueryError> {
-        let params: Params<'_> = &[&self.slot, &self.system_identifier, &self.epoch];
-        write(client).execute(statement!(parked, advance_epoch), params).await.map(drop)
-    }
-
     /// Parks messages in the given order, skipping those that already exist or have since been confirmed. Returns the
     /// size of what was added, and a WAL flush position that includes this commit.
     pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
@@ -199,39 +180,6 @@ impl ParkedStore {
             let _ = table.batch("ROLLBACK").await;
         }
         result
-    }
-
-    /// Moves rows that were parked as columns into the queues of their current topics and keys, which can change with
-    /// the settings. This must happen before newer rows are read, because they would otherwise overtake the parked
-    /// rows. `last_id` advances, so that an interrupted call can resume.
-    pub async fn place(
-        &self,
-        client: &Client,
-        last_id: &mut i64,
-        mut scope_of: impl FnMut(&str) -> Option<OrderingScope>,
-    ) -> Result<(), QueryError> {
-        loop {
-            let params: Params<'_> = &[&self.slot, &*last_id, &BATCH_MESSAGES, &BATCH_BYTES];
-            let rows = read(client).all::<(i64, Option<_>, Option<_>, _)>(statement!(parked, rows), params).await?;
-            let Some(&(last, ..)) = rows.last() else { return Ok(()) };
-            let mut ids = Vec::new();
-            let mut scopes = Vec::new();
-            for (id, topic, key, row) in rows {
-                let old = topic.zip(key).map(scope);
-                let Some(ParkedRow::Columns(row)) = ParkedRow::parse(row) else { continue };
-                if let Some(new) = scope_of(&in_table::without_values(row)).filter(|new| old.as_ref() != Some(new)) {
-                    ids.push(id);
-                    scopes.push(new);
-                }
-            }
-            if !ids.is_empty() {
-                let topics = column(&scopes, |scope| &*scope.topic);
-                let keys = column(&scopes, |scope| &*scope.key);
-                let params: Params<'_> = &[&self.slot, &self.holder, &ids, &topics, &keys];
-                write(client).execute(statement!(parked, place), params).await?;
-            }
-            *last_id = last;
-        }
     }
 }
 

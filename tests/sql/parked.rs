@@ -53,16 +53,16 @@ async fn parking_is_idempotent_and_each_queue_blocks_from_its_first_message() {
     other.message_id = Some("another".into());
     assert_eq!(store.park(&database.client, &[other]).await.unwrap().0.messages, 1);
 
-    let queues = store.load(&database.client).await.unwrap();
+    let queues = store.load(&database.client).await.unwrap().queues;
     assert_eq!((queues.messages(), queues.bytes(), queues.scopes()), (4, 28, 2));
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let at = |commit_lsn, ordinal| StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal };
     assert!(queues.holds(&topic, Some(&key), at(100, 2)) && !queues.holds(&topic, Some(&key), at(100, 0)));
     // After a restore the positions of the old server mean nothing.
     let elsewhere = ParkedStore { system_identifier: "1".into(), ..store.clone() };
-    assert!(elsewhere.load(&database.client).await.unwrap().holds(&topic, Some(&key), at(1, 0)));
+    assert!(elsewhere.load(&database.client).await.unwrap().queues.holds(&topic, Some(&key), at(1, 0)));
     let others = ParkedStore { slot: "other".into(), ..store };
-    assert!(others.load(&database.client).await.unwrap().is_empty());
+    assert!(others.load(&database.client).await.unwrap().queues.is_empty());
     database.clean_up().await;
 }
 
@@ -123,7 +123,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     let (gone, mut empty) = store.settle(&database.client, &outcome, None).await.unwrap();
     empty.sort_by(|one, other| one.key.cmp(&other.key));
     assert_eq!((gone.messages, empty), (5, vec![scope("a"), scope("b")]));
-    assert!(store.load(&database.client).await.unwrap().is_empty());
+    assert!(store.load(&database.client).await.unwrap().queues.is_empty());
     database.clean_up().await;
 }
 
@@ -199,7 +199,7 @@ async fn confirmed_rows_and_rows_of_a_superseded_relay_are_not_parked() {
     assert!(database.writer(record.epoch, "host 2").sign_on(&database.client, None).await.unwrap());
     let late = store.park(&database.client, &at(confirmed + 16)).await;
     assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
-    assert_eq!(store.load(&database.client).await.unwrap().messages(), 1);
+    assert_eq!(store.load(&database.client).await.unwrap().queues.messages(), 1);
     database.clean_up().await;
 }
 
@@ -219,7 +219,7 @@ async fn a_row_that_was_parked_unmapped_moves_to_its_assigned_queue() {
     store.park(&database.client, &messages).await.unwrap();
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let holds = async || {
-        let queues = store.load(&database.client).await.unwrap();
+        let queues = store.load(&database.client).await.unwrap().queues;
         queues.holds(&topic, Some(&key), StreamPosition { commit_lsn: Lsn(100), ordinal: 0 })
     };
     assert!(!holds().await);

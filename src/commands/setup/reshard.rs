@@ -407,7 +407,7 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
 /// Fails if the rows of a whole table were left parked, because they cannot be assigned to shards.
 async fn require_known_keys(client: &Client, slot: &str) -> CommandResult {
     let store = ParkedStore { slot: slot.to_owned(), system_identifier: String::new(), epoch: 0, holder: None };
-    if !store.load(client).await?.has_tables() {
+    if !store.load(client).await?.queues.has_tables() {
         return Ok(());
     }
     refuse(

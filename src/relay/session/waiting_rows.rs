@@ -56,7 +56,7 @@ impl WaitingRowsPublisher<'_> {
         let outbox = config.postgres.outbox().to_owned();
         let receipts = ReceiptStore { outbox, access: receipts::access(client).await?, queue: ReceiptQueue::default() };
         let issuer = ReceiptIssuer::new(config, &receipts, receipt_policies(client, config, section).await?);
-        let parking = ParkingBuffer::new(Some(self.parked.load(client).await?));
+        let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
         let epoch = self.parked.epoch.unsigned_abs();
         let mut mapper = RowMapper::new(self.tables.clone(), epoch);
         let mut topics = Vec::new();

@@ -1,11 +1,10 @@
 //! Loads the parked messages when a session begins.
 
 use super::{SessionStarter, StartWarning};
-use crate::message::router::Router;
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::relay::session::KnownTables;
 use crate::store::parked::{self, ParkedStore};
-use crate::store::parked_queues::{ParkedQueues, reroute};
+use crate::store::parked_queues::ParkedQueues;
 
 impl SessionStarter {
     /// Loads the parked queues. Returns None if `walpost.parked_messages` is missing or the role may not use it.
@@ -17,15 +16,12 @@ impl SessionStarter {
         store: &ParkedStore,
     ) -> Result<Option<ParkedQueues>, QueryError> {
         let load = async {
-            if let Ok(mut router) = Router::new(&self.config) {
-                let ordering_scope =
-                    |row: &str| reroute::ordering_scope(row, &self.config, &mut router, |was| tables.called(was));
-                store.place(control, &mut self.placed, ordering_scope).await?;
-                let called = |was: &_| tables.called(was);
-                store.correct_topics(control, &mut self.corrected, &self.config, &mut router, called).await?;
+            let loaded =
+                store.load_rerouted(control, &mut self.rerouting, &self.config, |was| tables.called(was)).await?;
+            if loaded.has_earlier_epoch {
+                store.advance_epoch(control).await?;
             }
-            store.advance_epoch(control).await?;
-            store.load(control).await
+            Ok::<_, QueryError>(loaded.queues)
         };
         let why = if schema_version < Some(parked::SINCE_VERSION) {
             "the table does not exist (run `walpost setup`)"

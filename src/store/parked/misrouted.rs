@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use tokio_postgres::{Client, Row};
 
 use super::outbox_rows::{MappedOutbox, RowsByMessageId, result_for};
-use super::{BATCH_BYTES, BATCH_MESSAGES, ParkedStore, column, read, write};
+use super::{BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, read, write};
 use crate::config::Config;
 use crate::message::router::{Router, check_topic_name};
 use crate::names::TableName;
@@ -32,7 +32,7 @@ type Queue = (String, Option<Vec<u8>>);
 
 /// The progress of [`ParkedStore::correct_topics`], from which an interrupted call resumes.
 #[derive(Default)]
-pub struct TopicCorrection {
+pub(super) struct TopicCorrection {
     last_id: i64,
     /// The queues with a message whose topic is unknown. The messages behind it stay too, or they would overtake it.
     kept: HashSet<Queue>,
@@ -49,25 +49,22 @@ struct TopicLookup {
 }
 
 impl ParkedStore {
-    /// Moves the records to their current topics. Like [`ParkedStore::place`], this must happen before newer rows are
-    /// read. `called` returns the current name of a table.
-    pub async fn correct_topics(
+    /// Moves the records of `topics` to their current topics, and returns whether any record has moved. `called` returns
+    /// the current name of a table.
+    pub(super) async fn correct_topics(
         &self,
         client: &Client,
+        topics: &[String],
         progress: &mut TopicCorrection,
         config: &Config,
         router: &mut Router,
         called: impl Fn(&Relation) -> Option<TableName>,
-    ) -> Result<(), QueryError> {
-        let topics: Vec<String> = read(client).all(statement!(parked_moves, refusing_topics), &[&self.slot]).await?;
-        if topics.is_empty() {
-            return Ok(());
-        }
+    ) -> Result<bool, QueryError> {
         let mut lookup = TopicLookup::new(client, config, router).await?;
         loop {
             let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
             let mut batch: Vec<MisroutedMessage> =
-                read(client).all(statement!(parked_moves, misrouted), params).await?;
+                read(client).all_with(IN_ID_ORDER, statement!(parked_moves, misrouted), params).await?;
             let Some(last_id) = batch.last().map(|last| last.id) else { break };
             batch.retain(|message| message.row.as_ref().and_then(ParkedRow::columns).is_none());
             let rows = lookup.rows(client, &batch).await;
@@ -107,7 +104,7 @@ impl ParkedStore {
             let messages = counted(count, "parked message");
             tracing::info!("the settings now give {messages} the topic {new:?} instead of {old:?}");
         }
-        Ok(())
+        Ok(!moved.is_empty())
     }
 }
 
