@@ -106,8 +106,13 @@ without_evidence AND is_candidate AND is_due
 GROUP BY 1
 
 -- name: parked_up_to
--- The highest id among the parked messages up to $1, and their number.
-SELECT coalesce(max(id), 0), count(*) FROM walpost.parked_messages WHERE id <= $1::int8
+-- The highest id among the parked messages up to $1 for which is_counted is true, and their number.
+SELECT coalesce(max(id), 0), count(*) FROM walpost.parked_messages p WHERE id <= $1::int8 AND is_counted
+
+-- name: lacks_receipt
+-- A condition on the parked message p.
+NOT EXISTS (SELECT FROM walpost.receipts
+            WHERE stage = 'parked' AND parked_as = concat_ws(' ', p.slot_name, p.commit_lsn, p.ordinal, p.message_id))
 
 -- name: end_if_idle
 -- Ends a session that has been idle for $3 seconds. Returns true if it was ended or no longer exists. $1 its pid, $2

@@ -198,7 +198,10 @@ pub async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f6
     query::read(client, WHAT).one(statement!(receipts, oldest_wait), &[&outbox.name, &outbox.table.oid, &slots]).await
 }
 
-/// Returns the highest id among the parked messages with an id up to `limit`, and how many there are.
-pub async fn parked_up_to(client: &Client, limit: i64) -> Result<(i64, i64), QueryError> {
-    query::read(client, "walpost.parked_messages").one(statement!(cleanup, parked_up_to), &[&limit]).await
+/// Returns the highest id among the parked messages with an id up to `limit`, and how many there are. It omits the
+/// messages that have receipts if `trusts_receipts` is true.
+pub async fn parked_up_to(client: &Client, limit: i64, trusts_receipts: bool) -> Result<(i64, i64), QueryError> {
+    let is_counted = if trusts_receipts { statement!(cleanup, lacks_receipt) } else { "true" };
+    let statement = fill(statement!(cleanup, parked_up_to), &[("is_counted", is_counted)]);
+    query::read(client, "walpost.parked_messages").one(&statement, &[&limit]).await
 }

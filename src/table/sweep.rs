@@ -43,6 +43,8 @@ pub struct CleanupScan {
     pub is_over: bool,
     /// Whether a row that was due has been left, for example because it was locked.
     pub has_skipped: bool,
+    /// Whether a row has been left because its message is parked or unsent.
+    pub has_unsent: bool,
     /// The time that it took to fill the cursor, or `None` if no cursor was opened.
     pub cursor_time: Option<Duration>,
 }
@@ -65,6 +67,7 @@ impl CleanupScan {
         let mut is_held = self.done_to < self.at;
         for row in rows {
             due += usize::from(is_due(row));
+            self.has_unsent |= row.parked;
             let swept = is_due(row) && row.confirmed && !row.parked;
             if swept {
                 ids.push(row.version.clone());

@@ -97,6 +97,52 @@ fn a_request_reads_only_its_own_parked_queue() {
     assert!(four - one < 200, "one request read {one} rows, and four read {four}");
 }
 
+#[test]
+fn a_start_reads_each_parked_message_at_most_three_times() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.sql.execute("insert into outbox_messages (aggregate_id) select generate_series(1, 2000)");
+    outbox.catch_up();
+    outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values ('free', 'a'), ('7', 'b')");
+    let before = rows_read(&outbox, "parked_messages");
+    outbox.catch_up();
+    let read = rows_read(&outbox, "parked_messages") - before;
+    outbox.wait_published("a");
+    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 2_001);
+    assert!(read < 7_000, "{read} rows were read");
+}
+
+#[test]
+fn a_parked_message_does_not_make_a_start_or_its_retry_read_the_marked_rows() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let table =
+        format!("create table outbox_messages (id serial primary key, {EVENT_COLUMNS}, published_at timestamptz)");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    // The row is parked after the relay has stored the position of its sweep, so the next sweep meets it.
+    let relay = outbox.walpost("run").spawn();
+    wait_for(seconds(60), "the sweep", || {
+        outbox.sql.is_true("select exists (select from walpost.definitions where definition -> 'sweep' ? 'last_id')")
+    });
+    outbox.sql.execute("insert into outbox_messages (aggregate_id) values ('parked')");
+    wait_for(seconds(60), "its receipt", || outbox.sql.number("select count(*) from walpost.receipts") == 1);
+    relay.stop();
+    outbox
+        .sql
+        .execute("insert into outbox_messages (aggregate_id, payload) select n, 'a' from generate_series(1, 5000) n");
+    outbox.catch_up();
+    outbox.catch_up();
+    outbox.sql.execute("analyze outbox_messages");
+    let before = rows_read(&outbox, "outbox%");
+    outbox.catch_up();
+    outbox.set("ON_NULL_PAYLOAD", "tombstone").run("parked retry --all");
+    outbox.catch_up();
+    let read = rows_read(&outbox, "outbox%") - before;
+    assert_eq!(outbox.sql.number("select count(published_at) from outbox_messages"), 5_001);
+    assert!(read < 100, "{read} rows were read");
+}
+
 /// There are more tables than can be in a pass or keep their inspections.
 #[test]
 fn cleanup_reaches_each_of_many_tables() {

@@ -81,7 +81,7 @@ fn after_sweep(started: Instant) -> Instant {
 /// Marks or deletes rows as soon as they are in Kafka.
 ///
 /// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings,
-/// are swept until the horizon has passed the start of this job, and again when a message that was parked by then is
+/// are swept until the horizon has passed the start of this job, and again when the parked message of such a row is
 /// resolved. The last id is then stored, and the next process sweeps only later rows. The job starts over when a column
 /// changes, because the receipts of that moment may no longer match their rows.
 #[derive(Default)]
@@ -93,6 +93,8 @@ pub(super) struct AfterPublishJob {
     sweep_at: Option<Instant>,
     /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
     parked: (i64, i64),
+    /// Whether `parked` omits the messages that have receipts. A sweep for their sake would read every marked row.
+    trusts_receipts: bool,
     /// The [`parked::changes`] before they were last counted.
     parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
@@ -123,6 +125,7 @@ impl AfterPublishJob {
             if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
                 job.last_id = Some(cleaner.last_id(session).await?.unwrap_or(i64::MIN));
                 if self.columns.is_empty() {
+                    job.trusts_receipts = cleaner.mode == CleanupMode::Mark;
                     job.stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
                 }
             }
@@ -148,9 +151,13 @@ impl AfterPublishJob {
             let sweep = context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
             (self.swept_to, self.sweep_at) =
                 (if sweep.has_skipped { 0 } else { evidence.progress }, Some(after_sweep(started)));
-            let has_found_nothing = sweep.at == self.stored_id.unwrap_or(i64::MIN);
-            let is_complete = self.parked.1 == 0 && self.sweeps_until.is_some_and(|until| self.swept_to >= until);
-            if let Some(id) = self.last_id.take_if(|_| is_complete || has_found_nothing) {
+            let has_confirmed_all = sweep.done_to == sweep.at && !sweep.has_skipped;
+            let is_complete = has_confirmed_all || self.sweeps_until.is_some_and(|until| self.swept_to >= until);
+            if is_complete && !sweep.has_unsent {
+                // No parked message has its row among those that are swept.
+                self.parked = (0, 0);
+            }
+            if let Some(id) = self.last_id.take_if(|_| is_complete && self.parked.1 == 0) {
                 definition::set_swept_to(session, context.config, &outbox.table, id).await?;
                 self.stored_at = Some(Instant::now());
             }
@@ -172,11 +179,12 @@ impl AfterPublishJob {
     async fn needs_sweep(&mut self, context: &JobContext<'_, '_>, horizon: u64) -> CommandResult<bool> {
         let session = context.session;
         if self.sweeps_until.is_none() {
-            self.parked = receipts::parked_up_to(session, i64::MAX).await?;
+            self.parked_changes = parked::changes(session).await?;
+            self.parked = receipts::parked_up_to(session, i64::MAX, self.trusts_receipts).await?;
             self.sweeps_until = Some(recovery::next_transaction(session).await?);
         } else if self.parked.1 > 0
             && parked::changes(session).await?.is_none_or(|now| self.parked_changes.replace(now) != Some(now))
-            && let (_, left) = receipts::parked_up_to(session, self.parked.0).await?
+            && let (_, left) = receipts::parked_up_to(session, self.parked.0, self.trusts_receipts).await?
             && left < self.parked.1
         {
             (self.parked.1, self.swept_to) = (left, 0);
