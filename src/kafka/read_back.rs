@@ -14,11 +14,10 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 
 use crate::config::Config;
 use crate::kafka::cluster::KnownCluster;
-use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
-use crate::kafka::reader::Consumer;
+use crate::kafka::reader::{Consumer, connecting_consumer};
 use crate::kafka::worker::{self, RequestReceiver, WorkerHandle};
 use crate::units::Lsn;
 
@@ -192,9 +191,8 @@ impl TailWorker {
         let headers = self.headers.as_ref().ok_or(TailError::NoToken)?;
         let consumer = match &mut self.consumer {
             Some(consumer) => consumer,
-            none => none.insert(
-                self.credentials.open(self.settings.clone(), LastErrorContext::create).map_err(TailError::Client)?,
-            ),
+            none => none
+                .insert(self.credentials.open(self.settings.clone(), connecting_consumer).map_err(TailError::Client)?),
         };
         // A record in another cluster proves nothing, and librdkafka may bootstrap again during the read.
         let check = |timeout| {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Message as _};
-use rdkafka::{Offset, TopicPartitionList};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::sync::mpsc;
 
 use crate::config::Config;
@@ -21,6 +21,14 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// A librdkafka consumer that is polled by its owner.
 pub(super) type Consumer = BaseConsumer<LastErrorContext>;
+
+/// Creates a consumer that connects at once. librdkafka may otherwise wait a second before it connects a consumer that
+/// has a `group.id`, unless a request is waiting. Reading the cluster's id does not count as a request.
+pub(super) fn connecting_consumer(settings: &ClientConfig) -> KafkaResult<Consumer> {
+    let consumer: Consumer = LastErrorContext::create(settings)?;
+    let _ = consumer.fetch_metadata(None, Duration::ZERO);
+    Ok(consumer)
+}
 
 /// The reasons why a [`TopicReader`] could not read all records.
 #[derive(Debug, thiserror::Error)]

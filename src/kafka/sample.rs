@@ -1,6 +1,7 @@
 //! Reads the most recent records of a topic, to compare them with what walpost would write. Every function blocks.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rdkafka::Offset;
@@ -11,7 +12,7 @@ use crate::config::Config;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
-use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
+use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer, positions};
 use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,8 +94,20 @@ fn are_all_empty(client: &Consumer, topic: &str, partitions: &HashSet<i32>) -> b
     offsets(Offset::Beginning).is_some_and(|first| offsets(Offset::End) == Some(first))
 }
 
-pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
-    let client = metadata_client(config)?;
+/// Samples topics one after another over the same connections. Dropping it blocks while they are closed.
+#[derive(Default)]
+pub struct TopicSampler(Mutex<Option<AuthenticatedClient<Consumer>>>);
+
+impl TopicSampler {
+    pub fn read(&self, config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let client = kept.take().filter(|client| !client.is_outdated()).map_or_else(|| metadata_client(config), Ok)?;
+        // A client is not used again after an error, because it may hang.
+        read(&client, config, topic, size).inspect(|_| *kept = Some(client))
+    }
+}
+
+fn read(client: &Consumer, config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
     let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let Some(found) = metadata.topics().first() else { return Ok(TopicSample::default()) };
     match found.error().map(Code::from) {
@@ -110,7 +123,7 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
     let mut sample = TopicSample { partitions, records: Vec::new() };
     let mut open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
-    if are_all_empty(&client, topic, &open) {
+    if are_all_empty(client, topic, &open) {
         return Ok(sample);
     }
     let until = Instant::now() + size.time;
@@ -122,7 +135,7 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
     if !open.iter().any(has_records) {
         return Ok(sample);
     }
-    let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
+    let consumer = Credentials::of(config)?.open(properties::tail(config), connecting_consumer)?;
     let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
     consumer.assign(&positions(tails)?)?;
     let mut bytes = 0;

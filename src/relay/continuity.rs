@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::catalog;
 use crate::config::{Config, OnMovedKeys};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::sample::{self, SampleError, SampleSize};
+use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::Mapping;
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::{TableName, quote_ident};
@@ -59,9 +59,9 @@ pub enum MismatchSeverity {
 }
 
 /// Compares `record` with the last records of its topic.
-pub async fn check_topic(config: &Arc<Config>, record: Record) -> Vec<TopicFinding> {
-    let config = config.clone();
-    let check = move || match sample::read(&config, &record.topic, SampleSize::SMALL) {
+async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Config>, record: Record) -> Vec<TopicFinding> {
+    let (sampler, config) = (sampler.clone(), config.clone());
+    let check = move || match sampler.read(&config, &record.topic, SampleSize::SMALL) {
         Ok(sample) => compare::findings(&config, &sample, &record),
         Err(error) => {
             let reason = format!(
@@ -90,10 +90,10 @@ pub async fn check_tables(client: &Client, config: &Config) -> Vec<TopicFinding>
     for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
     }
-    let config = Arc::new(config.clone());
+    let (sampler, config) = (Arc::default(), Arc::new(config.clone()));
     let mut findings = Vec::new();
     for record in records.into_values() {
-        findings.extend(check_topic(&config, record).await);
+        findings.extend(check_topic(&sampler, &config, record).await);
         if findings.last().is_some_and(|finding| finding.severity == MismatchSeverity::Unchecked) {
             break;
         }

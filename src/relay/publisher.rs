@@ -37,6 +37,8 @@ use retries::ParkedRetries;
 
 /// The interval between iterations while the sink has timers of its own.
 const SINK_ITERATION_EVERY: Duration = Duration::from_millis(20);
+/// The interval at which a record is offered again while it waits for the check of its topic.
+const TOPIC_CHECK_POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// The source of the rows that a publisher sends.
 #[derive(Clone, Copy)]
@@ -88,6 +90,8 @@ pub(super) struct Publisher<'a, O> {
     receipts: ReceiptIssuer,
     /// Checks the topics of a new relay before their first records.
     topic_gate: Option<TopicGate>,
+    /// Whether the gate's last decision was that the record must wait.
+    awaits_topic_check: bool,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRowReference>,
     /// The other rows in flight, if their records may be parked because of a wrong topic.
@@ -123,6 +127,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             retries: ParkedRetries::default(),
             receipts: ReceiptIssuer::default(),
             topic_gate: None,
+            awaits_topic_check: false,
             large_rows: BTreeMap::new(),
             source_rows: BTreeMap::new(),
             stopped: None,
@@ -218,6 +223,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     /// Returns when [`Publisher::run_iteration`] is due even if the sink reports nothing.
     pub fn next_iteration(&self, now: Instant) -> Option<Instant> {
+        if self.pending.is_some() && self.awaits_topic_check {
+            return Some(now + TOPIC_CHECK_POLL_EVERY);
+        }
         (self.sink.needs_iterations() || self.pending.is_some()).then(|| now + SINK_ITERATION_EVERY)
     }
 
@@ -305,7 +313,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn passes_gate(&mut self, ticket: Ticket, record: &Record, now: Instant) -> bool {
-        match self.topic_gate.as_ref().map_or(TopicGateDecision::Open, |gate| gate.admit(record, now)) {
+        let decision = self.topic_gate.as_ref().map_or(TopicGateDecision::Open, |gate| gate.admit(record, now));
+        self.awaits_topic_check = matches!(decision, TopicGateDecision::Wait);
+        match decision {
             TopicGateDecision::Admitted => {}
             TopicGateDecision::Open => self.topic_gate = None,
             TopicGateDecision::Wait => return false,

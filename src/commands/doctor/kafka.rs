@@ -9,7 +9,7 @@ use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::refusal::TopicProblem;
 use crate::kafka::rights::TopicAccess;
-use crate::kafka::sample::{self, SampleSize, TopicSample};
+use crate::kafka::sample::{SampleSize, TopicSample, TopicSampler};
 use crate::units::counted;
 
 mod access;
@@ -121,7 +121,7 @@ impl TopicCheckKafkaCalls for AdminClient {
     }
 
     fn sample(&self, config: &Config, topic: &str) -> TopicSample {
-        sample::read(config, topic, SampleSize::SMALL).unwrap_or_default()
+        TopicSampler::default().read(config, topic, SampleSize::SMALL).unwrap_or_default()
     }
 
     fn access(&self, topic: &str) -> TopicAccess {

@@ -12,7 +12,7 @@ use super::compare::GRACE_PERIOD;
 use super::view::RowPreview;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
-use crate::kafka::sample::{self, SampleError, SampleSize};
+use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
 use crate::relay::continuity::compare::is_own;
@@ -102,13 +102,14 @@ impl RecordComparer {
             topics.entry(row.record.topic.clone()).or_default().push((position, row));
         }
         let mut differences = Vec::new();
+        let sampler = TopicSampler::default();
         for (topic, rows) in topics {
             let records_per_partition = i64::try_from(rows.len() + OTHER_RECORDS).unwrap_or(i64::MAX);
             let partitions = u32::MAX;
             let value_bytes = usize::MAX;
             let total_bytes = 8 * BYTES_MAX;
             let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
-            let mut sample = sample::read(&self.config, &topic, size).map_err(|error| {
+            let mut sample = sampler.read(&self.config, &topic, size).map_err(|error| {
                 let code = if matches!(error, SampleError::Denied) { exit::NOT_PERMITTED } else { exit::UNREACHABLE };
                 CommandError::caused_by(code, error).context(format!("cannot compare with the topic {topic}"))
             })?;

@@ -15,9 +15,8 @@ use regex_lite::Regex;
 
 use super::{IdentityHeaders, offsets};
 use crate::config::Config;
-use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::Credentials;
-use crate::kafka::reader::{ConsumedRecord, Consumer};
+use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer};
 use crate::kafka::{cluster, properties, worker};
 use crate::message::router::PositionToken;
 use crate::units::{Lsn, counted, human_bytes};
@@ -138,7 +137,7 @@ impl PhantomQuery {
     ) -> Result<(), SearchProblem> {
         let headers = &IdentityHeaders::of(&self.config.headers).ok_or(SearchProblem::NoToken)?;
         let credentials = Credentials::of(&self.config).map_err(SearchProblem::failed)?;
-        let consumer = credentials.open(properties::tail(&self.config), LastErrorContext::create::<Consumer>);
+        let consumer = credentials.open(properties::tail(&self.config), connecting_consumer);
         let consumer = consumer.map_err(SearchProblem::failed)?;
         let result = match self.cluster_id.clone().zip(cluster::reported_id(consumer.client(), TIMEOUT)) {
             Some((known, reached)) if known != reached => Err(SearchProblem::OtherCluster(known, reached)),

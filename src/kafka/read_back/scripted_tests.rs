@@ -11,6 +11,7 @@ use rdkafka::types::RDKafkaApiKey::FindCoordinator;
 
 use super::*;
 use crate::config::{Secret, kafka};
+use crate::kafka::context::LastErrorContext;
 use crate::kafka::mailbox::MailboxContents;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::router::PositionToken;

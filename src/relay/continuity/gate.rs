@@ -1,20 +1,23 @@
 //! Holds back a new relay's first record for each topic until that topic is checked.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::oneshot::{self, error::TryRecvError};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{APPLICATION_NAME, TOPICS_MAX, check_topic, decide};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::kafka::sample::TopicSampler;
 use crate::message::router::Record;
 use crate::postgres::Connector;
 use crate::store::definition::{self, ProgressWhenCheckFailed};
 
 /// The period after the first record during which topics are checked. After it, a check never stops the relay.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
+/// The connections of a check stay open this long for the next one, because all records wait during a check.
+const KEEP_CONNECTIONS: Duration = Duration::from_millis(500);
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the topic checks of one run. Clones share their state, so that a new session continues the checks.
@@ -32,6 +35,7 @@ struct SharedTopicGateState {
     first_admitted_at: Option<Instant>,
     checking: Option<(Arc<str>, oneshot::Receiver<Option<Diagnosis>>)>,
     refusal: Option<Diagnosis>,
+    sampler: Weak<TopicSampler>,
 }
 
 /// Whether a record may be sent.
@@ -54,6 +58,7 @@ impl TopicGate {
             first_admitted_at: None,
             checking: None,
             refusal: None,
+            sampler: Weak::new(),
         };
         TopicGate(Arc::new(Mutex::new(state)))
     }
@@ -97,10 +102,12 @@ impl SharedTopicGateState {
         } else {
             ProgressWhenCheckFailed::AfterOtherTopics
         };
+        let sampler = self.sampler.upgrade().unwrap_or_default();
+        self.sampler = Arc::downgrade(&sampler);
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {
-            let refusal =
-                decide(&config, check_topic(&config, record).await, |difference| tracing::warn!("{difference}"));
+            let findings = check_topic(&sampler, &config, record).await;
+            let refusal = decide(&config, findings, |difference| tracing::warn!("{difference}"));
             if let Some(database) = database.filter(|_| refusal.is_some() != was_refused) {
                 let store = async {
                     let session = database.sql(APPLICATION_NAME).await.ok()?;
@@ -113,6 +120,8 @@ impl SharedTopicGateState {
                 }
             }
             let _ = sender.send(refusal);
+            sleep(KEEP_CONNECTIONS).await;
+            tokio::task::spawn_blocking(move || drop(sampler));
         });
         receiver
     }

@@ -110,6 +110,11 @@ impl Proxy {
     pub fn connections(&self) -> usize {
         self.shared.lock().connections.len()
     }
+
+    /// Returns the number of connections so far, including those that are closed.
+    pub fn accepted(&self) -> u64 {
+        self.shared.lock().next
+    }
 }
 
 impl Drop for Proxy {

@@ -103,6 +103,23 @@ fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_sto
     wait_count(seconds(60), "records", 40, || Kafka::shared().count(&[&third]));
 }
 
+/// Each client connects to the bootstrap address once, and then to the advertised one.
+#[test]
+fn the_checks_of_many_topics_share_a_client() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let port = kafka.bootstrap().rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("a port");
+    let bootstrap = Proxy::before(port);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    let topics = Vec::from_iter((1..=20).map(|number| format!("{}.key-{number}", outbox.name)));
+    topics.iter().for_each(|topic| kafka.create_topic(topic, 1, &[]));
+    let template = format!("{}.{{aggregate_id}}", outbox.name);
+    outbox.set("TOPIC", &template).run("setup");
+    outbox.sql.execute(ROWS);
+    outbox.set("BROKERS", &format!("127.0.0.1:{}", bootstrap.port)).catch_up();
+    assert_eq!(kafka.count(&Vec::from_iter(topics.iter().map(String::as_str))), 20);
+    assert!((1..20).contains(&bootstrap.accepted()), "{} clients have connected", bootstrap.accepted());
+}
+
 #[test]
 fn the_user_can_allow_keys_to_change_partitions() {
     let postgres = Postgres::start_major(MAJOR);
