@@ -35,20 +35,25 @@ impl LogicalReplicas {
         !self.publications.is_empty() && !self.slots.is_empty()
     }
 
-    fn side_effect(&self) -> SideEffect {
+    /// `lacks_outbox` means that the outbox table is yet to be created.
+    fn side_effect(&self, lacks_outbox: bool) -> SideEffect {
         let slots = if self.slots.is_empty() { "none yet".to_owned() } else { self.slots.join(", ") };
         let reason = format!(
             "the publication {} is FOR ALL TABLES, so it includes the schema walpost (other slots: {slots})",
             self.publications.join(", ")
         );
+        let mut remedy = String::from(
+            "run the output of `walpost setup --print-schema` on each Postgres subscriber, as the owner of its \
+             subscription; a subscriber that has stopped then continues",
+        );
+        if lacks_outbox {
+            remedy += ". Also create the new outbox table there. If it is partitioned by day, the publication needs \
+                       publish_via_partition_root, because walpost adds a partition every day";
+        }
         SideEffect {
             check: "database.replicas",
             consequence: "a Postgres subscriber stops at the first row of a table or column that it lacks",
-            diagnosis: Diagnosis::new(
-                reason,
-                "run the output of `walpost setup --print-schema` on each Postgres subscriber, as the owner of its \
-                 subscription; a subscriber that has stopped then continues",
-            ),
+            diagnosis: Diagnosis::new(reason, remedy),
         }
     }
 }
@@ -60,21 +65,22 @@ pub async fn side_effects(
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
-    let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
-    let mut effects = of_schema(client, config, is_changing, relay_role).await?;
+    let mut effects = of_schema(client, config, database, relay_role).await?;
     for table in super::inspect_tables(client, database.version, config.sample_tables()).await? {
         effects.extend(of_cleanup(client, &table.config, &table.facts).await?);
     }
     Ok(effects)
 }
 
-/// `is_changing` means that the schema `walpost` is yet to be created or extended.
+/// Returns what the objects that `setup` creates affect.
 async fn of_schema(
     client: &Client,
     config: &Config,
-    is_changing: bool,
+    database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
+    let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
+    let lacks_outbox = database.table().is_none() && !config.shares_slot();
     let catalog = query::read(client, WHAT);
     let mut effects = Vec::new();
     let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), &[&relay_role]).await?.join(", ");
@@ -100,8 +106,8 @@ async fn of_schema(
         });
     }
     let replicas = LogicalReplicas::read(client, config).await?;
-    if !replicas.publications.is_empty() && (is_changing || !replicas.are_connected) {
-        effects.push(replicas.side_effect());
+    if !replicas.publications.is_empty() && (is_changing || lacks_outbox || !replicas.are_connected) {
+        effects.push(replicas.side_effect(lacks_outbox));
     }
     let triggers = catalog.all::<String>(statement!(neighbors, event_triggers), &[]).await?.join(", ");
     if is_changing && !triggers.is_empty() {

@@ -45,6 +45,7 @@ fn a_replica_of_all_tables_continues_after_the_remedy_and_through_an_upgrade() {
     };
     let said = outbox.run("setup").stdout;
     assert!(said.contains("reporting is FOR ALL TABLES") && said.contains("--print-schema"), "{said}");
+    assert!(!said.contains("new outbox table"), "{said}");
     replica.execute(&outbox.run("setup --print-schema").stdout);
     arrives("a");
 
@@ -56,4 +57,12 @@ fn a_replica_of_all_tables_continues_after_the_remedy_and_through_an_upgrade() {
     assert!(outbox.catch_up().stderr.contains("is not upgraded"));
     arrives("b");
     assert_eq!(outbox.published(), "a");
+}
+
+#[test]
+fn setup_says_that_a_replica_of_all_tables_needs_the_new_outbox() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, "create publication reporting for all tables");
+    let said = outbox.run("setup --create-table").stdout;
+    assert!(said.contains("--print-schema") && said.contains("Also create the new outbox table"), "{said}");
 }
