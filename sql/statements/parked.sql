@@ -1,18 +1,16 @@
 -- name: groups
 -- Summarizes the messages of a slot by topic and key. $1 slot, $2 system identifier, $3 the slot's epoch. The position of
 -- the first message is null if it belongs to another server's WAL, and therefore precedes every streamed row. The last
--- three columns tell whether `advance_epoch`, `rows` and `misrouted` have anything to find.
+-- two columns tell whether `advance_epoch` and `misrouted` have anything to find.
 SELECT topic, key,
        CASE WHEN bool_and(system_identifier = $2::text) THEN min(commit_lsn)::text END,
        CASE WHEN bool_and(system_identifier = $2::text)
             THEN (array_agg(ordinal ORDER BY commit_lsn, ordinal))[1] END,
        count(*), sum(value_bytes)::int8,
        bool_or(system_identifier = $2::text AND epoch < $3::int8),
-       max(id) FILTER (WHERE is_unrouted),
        bool_or(reason = 'route')
-FROM (SELECT id, topic, key, system_identifier, epoch, commit_lsn, ordinal, value_bytes, reason,
-             row IS NOT NULL AND value IS NULL AS is_unrouted
-      FROM walpost.parked_messages WHERE slot_name = $1::text OFFSET 0) without_values
+FROM walpost.parked_messages
+WHERE slot_name = $1::text
 GROUP BY topic, key
 
 -- name: size

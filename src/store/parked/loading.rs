@@ -1,5 +1,5 @@
 //! Loads the queues of a slot, and first moves the messages to which the current settings give another topic or key.
-//! One statement finds both the queues and the work that is needed, so that the other statements rarely run.
+//! The statement that finds the queues also tells whether their topics or epochs need attention.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +23,6 @@ pub struct LoadedQueues {
     pub queues: ParkedQueues,
     /// Whether [`ParkedStore::advance_epoch`] would change a message.
     pub has_earlier_epoch: bool,
-    /// The highest id among the rows that were parked as columns.
-    last_unrouted: Option<i64>,
     /// The topics whose messages were parked because the topic rejected every record.
     refusing_topics: Vec<String>,
 }
@@ -45,7 +43,6 @@ struct MessageGroup {
     messages: u64,
     bytes: u64,
     has_earlier_epoch: bool,
-    last_unrouted: Option<i64>,
     is_refused: bool,
 }
 
@@ -58,8 +55,7 @@ impl FromRow for MessageGroup {
             messages: unsigned(row, 4)?,
             bytes: unsigned(row, 5)?,
             has_earlier_epoch: row.try_get(6)?,
-            last_unrouted: row.try_get(7)?,
-            is_refused: row.try_get(8)?,
+            is_refused: row.try_get(7)?,
         })
     }
 }
@@ -72,14 +68,13 @@ impl ParkedStore {
         let refused = groups.iter().filter(|group| group.is_refused).filter_map(|group| group.topic.as_ref());
         let refusing_topics = BTreeSet::from_iter(refused).into_iter().cloned().collect();
         let has_earlier_epoch = groups.iter().any(|group| group.has_earlier_epoch);
-        let last_unrouted = groups.iter().filter_map(|group| group.last_unrouted).max();
         let messages = groups.iter().map(|group| group.messages).sum();
         let bytes = groups.iter().map(|group| group.bytes).sum();
         let heads = groups.into_iter().filter_map(|MessageGroup { topic, key, head, .. }| {
             Some((scope((topic?, key.filter(|key| !key.is_empty())?)), head))
         });
         let queues = ParkedQueues::new(heads, messages, bytes);
-        Ok(LoadedQueues { queues, has_earlier_epoch, last_unrouted, refusing_topics })
+        Ok(LoadedQueues { queues, has_earlier_epoch, refusing_topics })
     }
 
     /// Moves messages into the queues that `config` gives them, and loads the queues. This must happen before newer rows
@@ -91,20 +86,17 @@ impl ParkedStore {
         config: &Config,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<LoadedQueues, QueryError> {
-        let mut loaded = self.load(client).await?;
         // The caller reports an invalid template.
-        let Ok(mut router) = Router::new(config) else { return Ok(loaded) };
+        let Ok(mut router) = Router::new(config) else { return self.load(client).await };
         let scope_of = |row: &str| reroute::ordering_scope(row, config, &mut router, &called);
-        if loaded.last_unrouted > Some(progress.placed) && self.place(client, &mut progress.placed, scope_of).await? {
-            loaded = self.load(client).await?;
+        self.place(client, &mut progress.placed, scope_of).await?;
+        let loaded = self.load(client).await?;
+        if loaded.refusing_topics.is_empty() {
+            return Ok(loaded);
         }
-        let topics = &loaded.refusing_topics;
-        if !topics.is_empty()
-            && self.correct_topics(client, topics, &mut progress.topics, config, &mut router, called).await?
-        {
-            loaded = self.load(client).await?;
-        }
-        Ok(loaded)
+        self.correct_topics(client, &loaded.refusing_topics, &mut progress.topics, config, &mut router, called).await?;
+        // Even if this call has moved nothing, the late statement of an abandoned connection may have done so.
+        self.load(client).await
     }
 
     /// Moves the messages of this WAL history to the current epoch. Otherwise, a duplicate of an earlier row would have
@@ -114,20 +106,19 @@ impl ParkedStore {
         write(client).execute(statement!(parked, advance_epoch), params).await.map(drop)
     }
 
-    /// Moves rows that were parked as columns into the queues of their current topics and keys, and returns whether any
-    /// row has moved. `last_id` advances, so that an interrupted call can resume.
+    /// Moves rows that were parked as columns into the queues of their current topics and keys. `last_id` advances, so
+    /// that an interrupted call can resume.
     pub async fn place(
         &self,
         client: &Client,
         last_id: &mut i64,
         mut scope_of: impl FnMut(&str) -> Option<OrderingScope>,
-    ) -> Result<bool, QueryError> {
-        let mut has_moved = false;
+    ) -> Result<(), QueryError> {
         loop {
             let params: Params<'_> = &[&self.slot, &*last_id, &BATCH_MESSAGES, &BATCH_BYTES];
             let rows: Vec<(i64, Option<_>, Option<_>, _)> =
                 read(client).all_with(IN_ID_ORDER, statement!(parked, rows), params).await?;
-            let Some(&(last, ..)) = rows.last() else { return Ok(has_moved) };
+            let Some(&(last, ..)) = rows.last() else { return Ok(()) };
             let mut ids = Vec::new();
             let mut scopes = Vec::new();
             for (id, topic, key, row) in rows {
@@ -143,7 +134,6 @@ impl ParkedStore {
                 let keys = column(&scopes, |scope| &*scope.key);
                 let params: Params<'_> = &[&self.slot, &self.holder, &ids, &topics, &keys];
                 write(client).execute(statement!(parked, place), params).await?;
-                has_moved = true;
             }
             *last_id = last;
         }

@@ -49,8 +49,7 @@ struct TopicLookup {
 }
 
 impl ParkedStore {
-    /// Moves the records of `topics` to their current topics, and returns whether any record has moved. `called` returns
-    /// the current name of a table.
+    /// Moves the records of `topics` to their current topics. `called` returns the current name of a table.
     pub(super) async fn correct_topics(
         &self,
         client: &Client,
@@ -59,7 +58,7 @@ impl ParkedStore {
         config: &Config,
         router: &mut Router,
         called: impl Fn(&Relation) -> Option<TableName>,
-    ) -> Result<bool, QueryError> {
+    ) -> Result<(), QueryError> {
         let mut lookup = TopicLookup::new(client, config, router).await?;
         loop {
             let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
@@ -104,7 +103,7 @@ impl ParkedStore {
             let messages = counted(count, "parked message");
             tracing::info!("the settings now give {messages} the topic {new:?} instead of {old:?}");
         }
-        Ok(!moved.is_empty())
+        Ok(())
     }
 }
 
