@@ -7,6 +7,7 @@ RUN apt-get update \
 WORKDIR /build
 COPY Cargo.toml Cargo.lock build.rs ./
 COPY .cargo/config.toml .cargo/config.toml
+COPY tests/Cargo.toml tests/Cargo.toml
 COPY docs/alerts.md docs/alerts.md
 COPY sql sql
 COPY src src

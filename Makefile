@@ -1,21 +1,26 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit test test-programs postgres on-servers end-to-end long patroni packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18 19
 
 fuzzed := any_ no_bytes no_text no_request no_file the_watermark_is every_token every_position what_is_printed \
   both_protocols_ no_secret_ a_tail_contains_ every_record_ all_records_of_a_partition_
 
-# Every test build has the same features, so that the crate and its dependencies are compiled once. The feature changes
-# nothing until a test uses it. scripts/test-postgres has the same options.
-test_build := --locked --features simulation
+# Every test build has the same packages and features, so that each crate is compiled once. The feature changes nothing
+# until a test uses it. scripts/test-postgres has the same options.
+test_build := --locked --workspace --features simulation
 cargo_test := cargo test $(test_build)
 
 # The number of tests on real servers that run in parallel. .config/nextest.toml keeps heavy tests from overlapping.
 jobs ?= $(shell echo $$((4 * $$(nproc))))
 nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(jobs)
-target = $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
+target = $(abspath $(or $(CARGO_TARGET_DIR),target))
+
+# These targets run the binary under test.
+with_binary := on-servers end-to-end library long patroni examples pictures combinations upgrade torture
+$(with_binary): programs binary
+$(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 
 # The settings of `make torture`. SEED is expanded once, because each use would otherwise read the clock again.
 SEED ?= $(shell date +%s)
@@ -39,7 +44,7 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 	@scripts/package deb
 	@scripts/package release
 
-check: lint unit ## formatting, lints, documentation, unit tests and the simulation; no servers
+check: lint unit tidy short-simulation ## formatting, lints, documentation, unit tests and the simulation; no servers
 
 # The second Clippy pass checks the code as it is released, without the feature. rustdoc reuses its dependencies.
 lint: ## formatting, Clippy, rustdoc and ShellCheck
@@ -56,28 +61,36 @@ deny: ## licences and origin of every dependency, by cargo-deny
 
 # The property tests try the same cases in every run. `make fuzz` tries others.
 unit: export PROPTEST_RNG_SEED ?= 1
-unit: ## unit tests, tests/tidy and the short form of the simulation
-	$(cargo_test) --profile dev --lib
-	$(cargo_test) --bins --test tidy --test simulation
-	$(cargo_test) --doc
+unit: ## the unit tests, or those whose name contains a string (only=relay::ack)
+	$(cargo_test) --profile dev --lib -- $(only)
+
+tidy: ## the conventions of the source, the manual and the deployment files
+	$(cargo_test) --test tidy
+
+short-simulation: ## 20,000 seeds of the simulation
+	$(cargo_test) --test simulation
 
 test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps examples
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
-postgres on-servers end-to-end long patroni combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
+postgres on-servers end-to-end library long patroni combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
 test end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
 test: test-deps programs ## all tests except the longer forms, on real servers
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
-	@$(MAKE) --no-print-directory test-programs unit postgres on-servers
+	@$(MAKE) --no-print-directory test-programs unit tidy short-simulation postgres on-servers
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
-	$(cargo_test) --bins --test '*' --no-run
+	$(cargo_test) --test '*' --no-run
+
+# With a test among the targets, the dependencies get the same features as in the other test builds.
+binary:
+	cargo build $(test_build) --profile test --bin walpost --test end_to_end
 
 postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 19
 	$(cargo_test) --test wire --test sql --no-run
@@ -85,28 +98,31 @@ postgres: ## the replication protocol and every statement of sql/, on Postgres 1
 
 # These tests run the built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
 on-servers:
-	$(nextest) --test end_to_end --test torture --test packaging
+	$(nextest) --test end_to_end --test library --test torture --test packaging
 
-end-to-end: programs ## the end-to-end tests, or those whose name contains a string (only=kafka::outage)
+end-to-end: ## the end-to-end tests, or those whose name contains a string (only=kafka::outage)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	$(nextest) --test end_to_end $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-long: programs ## the end-to-end tests that `make test` omits because of their duration (only=TEXT)
+library: ## the tests that need both servers and walpost's library (only=TEXT)
+	$(nextest) --test library $(only)
+
+long: ## the end-to-end tests that `make test` omits because of their duration (only=TEXT)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
-	$(nextest) --profile long --run-ignored only --test end_to_end $(only)
+	$(nextest) --profile long --run-ignored only --test end_to_end --test library $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
 patroni: jobs = $(shell nproc)
-patroni: programs ## switchovers and failovers of a real Patroni cluster; needs micromamba (only=TEXT)
+patroni: ## switchovers and failovers of a real Patroni cluster; needs micromamba (only=TEXT)
 	$(nextest) --profile patroni --run-ignored only --test end_to_end $(only)
 
 packaging: programs ## test the packages, image, chart, macOS and arm64; needs root and micromamba; slow at first
 	@scripts/deps packaging
 	"$$(scripts/tools actionlint)/actionlint"
 	scripts/cross macos
-	cargo test --locked --no-default-features --features vendored --test packaging -- --include-ignored
-	cargo test --locked --no-default-features --features vendored --test end_to_end -- --include-ignored --test-threads 1 installed::
+	cargo test --locked --workspace --no-default-features --features vendored --test packaging -- --include-ignored
+	cargo test --locked --workspace --no-default-features --features vendored --test end_to_end -- --include-ignored --test-threads 1 installed::
 
 # The property tests cover every parser of external input, and every rule that is stated as a property.
 cases ?= 1000000
@@ -117,27 +133,27 @@ seeds ?= 1000000
 simulation: ## a million seeds of the simulation; takes a long time (seeds=N)
 	WALPOST_SIM_SEEDS=$(seeds) cargo test --locked --release --features simulation --test simulation -- --nocapture every_seed
 
-examples: programs ## every example, including those that take minutes to build, and the framework guides
+examples: ## every example, including those that take minutes to build, and the framework guides
 	@scripts/deps examples
 	WALPOST_TEST_EXAMPLES=python,node,go,java,spring,laravel,rust \
 	  $(cargo_test) --test end_to_end -- --nocapture --include-ignored --test-threads=1 examples:: guides::
 
-pictures: programs ## the pictures of the status page, into docs/states; needs Chromium
+pictures: ## the pictures of the status page, into docs/states; needs Chromium
 	$(cargo_test) --test end_to_end -- --ignored pictures::
 
-combinations: programs ## cleanup with random features, faults and commands (range=1..100 or range=3,17; jobs=N at once)
+combinations: ## cleanup with random features, faults and commands (range=1..100 or range=3,17; jobs=N at once)
 	WALPOST_TEST_SEEDS=$(or $(range),1..100) WALPOST_TEST_JOBS=$(jobs) \
 	  $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
 
 # The commits of the releases whose stored data must stay usable.
 first_release := 715cab0
 previous_release := 858526a
-upgrade: programs ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
+upgrade: ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
 	first=$$(scripts/previous-release $(first_release)) && previous=$$(scripts/previous-release $(previous_release)) && \
-	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous \
+	  $(MAKE) --no-print-directory binary && WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous \
 	  $(cargo_test) --test end_to_end -- --ignored --test-threads $(jobs) earlier_release::
 
-torture: programs ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
+torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
 	SEED=$(SEED) MINUTES=$(MINUTES) $(cargo_test) --test torture -- --nocapture no_row
 
 # An interrupted run continues where it stopped, because the results are kept in the target directory.

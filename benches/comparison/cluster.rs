@@ -9,8 +9,8 @@ use std::thread;
 use rdkafka::ClientConfig;
 use serde::{Deserialize, Serialize};
 
-use super::kit::{Broker, JvmProfile, Kafka, java, kafka_classpath, new_dir, seconds, wait_some};
 use super::link::{self, LOCAL, Link, REMOTE};
+use kit::{Broker, JvmProfile, Kafka, java, kafka_classpath, new_dir, seconds, wait_some};
 
 /// Kafka maps two index files for each partition, of 10 MB by default, and the first write to each makes the kernel
 /// read ahead in it. With a read-ahead of 8 MB, that costs 40 ms of CPU time per partition and would dominate a

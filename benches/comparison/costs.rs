@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use super::kit::{EVENT_COLUMNS, Postgres, ShortPayloadOutbox, pace, seconds, wait_for};
 use super::markdown::{self, integer};
 use super::relay::Binaries;
+use kit::{EVENT_COLUMNS, Postgres, ShortPayloadOutbox, pace, seconds, wait_for};
 
 /// The numbers of published rows in the table. A tenth as many messages are parked.
 const SIZES: [u64; 2] = [10_000, 100_000];

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::kit::{pace, seconds};
 use super::load;
 use super::meter::{Reading, cpu_s, now_s, peak_rss_mb};
 use super::relay::Relay;
 use super::servers::Servers;
 use super::spec::Spec;
 use super::topics::Topics;
+use kit::{pace, seconds};
 
 /// The figures that a run measured, by name. Most names end with a unit.
 pub type Figures = BTreeMap<String, f64>;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
 use super::drain::{Figures, wait_delivered};
-use super::kit::{Kafka, pace};
 use super::load;
 use super::meter::{now_s, peak_rss_mb};
 use super::relay::Relay;
 use super::servers::Servers;
 use super::spec::Spec;
 use super::topics::Topics;
+use kit::{Kafka, pace};
 
 const BOUND_S: u64 = 120;
 

@@ -16,9 +16,9 @@ use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use walpost::relay::read_coalescer::{LastFrame, ReadCoalescer};
 use walpost::units::Lsn;
 
-use super::kit::{Random, pace};
 use super::meter::now_s;
 use super::spec::Spec;
+use kit::{Random, pace};
 
 /// Reads a slot up to `end` with walpost's publication and pauses, and drops the rows undecoded.
 #[tokio::main(flavor = "current_thread")]

@@ -4,9 +4,9 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use super::kit::{Process, new_dir, seconds};
 use super::servers::Servers;
 use super::spec::{Spec, USUAL_PAYLOAD, Workload};
+use kit::{Process, new_dir, seconds};
 
 /// The number of concurrent pgbench clients.
 const CLIENTS: u64 = 16;

@@ -10,8 +10,6 @@ mod costs;
 mod drain;
 mod events;
 mod goals;
-#[path = "../../tests/end_to_end/kit/mod.rs"]
-mod kit;
 mod latency;
 mod limits;
 mod link;

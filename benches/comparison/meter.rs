@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::kit::children_of;
 use super::servers::Servers;
+use kit::children_of;
 
 /// Returns the seconds since 1970, from the clock that the broker uses for record timestamps.
 pub fn now_s() -> f64 {

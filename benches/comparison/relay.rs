@@ -11,11 +11,11 @@ use std::thread;
 
 use ::walpost::config::Config;
 
-use super::kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
 use super::latency::Arrival;
 use super::meter::now_s;
 use super::servers::{FULL_PUBLICATION, Servers};
 use super::spec::{Peer, Spec, Workload};
+use kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
 
 /// The builds of walpost that are measured.
 #[derive(Clone)]

@@ -6,11 +6,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::kit::{MAJOR, postgres_bindir, repository};
 use super::meter::processor;
 use super::plan::Group;
 use super::results::{Results, Spread};
 use super::{goals, markdown, tables};
+use kit::{MAJOR, postgres_bindir, repository};
 
 pub const RESULTS_PAGE: &str = "docs/development/benchmark.md";
 

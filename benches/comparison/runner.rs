@@ -6,7 +6,6 @@ use std::thread;
 
 use super::cluster::Cluster;
 use super::drain::{self, Backlog, Figures};
-use super::kit::{MAJOR, kafka_classpath, postgres_bindir};
 use super::link::Link;
 use super::meter::now_s;
 use super::relay::{Binaries, debezium_classpath};
@@ -14,6 +13,7 @@ use super::results::{Outcome, Results};
 use super::servers::Servers;
 use super::spec::{Spec, Workload};
 use super::{events, steady, transaction, warm_up};
+use kit::{MAJOR, kafka_classpath, postgres_bindir};
 
 /// One measurement, and how often it runs.
 pub type Job = (Spec, usize);

@@ -2,10 +2,10 @@
 //! slots in that Postgres. A slot that is created here is also dropped here.
 
 use super::cluster::Cluster;
-use super::kit::{CertificateAuthority, MAJOR, Postgres, Sql, WalpostCommand, seconds, unique, wait_for, walpost};
 use super::link::{LOCAL, Link, REMOTE};
 use super::relay::Binaries;
 use super::spec::{Peer, Spec};
+use kit::{CertificateAuthority, MAJOR, Postgres, Sql, WalpostCommand, seconds, unique, wait_for, walpost};
 
 /// The columns that both outbox tables have.
 const COLUMNS: &str = "id bigint generated always as identity primary key, \

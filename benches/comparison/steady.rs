@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use super::drain::{Figures, wait_delivered};
-use super::kit::{Sql, pace, seconds, wait_for};
 use super::latency::{self, Arrival};
 use super::link;
 use super::load;
@@ -13,6 +12,7 @@ use super::servers::Servers;
 use super::spec::{Peer, Spec};
 use super::stalls::Stalls;
 use super::topics::Topics;
+use kit::{Sql, pace, seconds, wait_for};
 
 /// The time that a peer has for the remaining rows after the writers have stopped.
 const DELIVER_WITHIN_S: u64 = 180;

@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use super::kit::{EVENT_COLUMNS, Postgres, ShortPayloadOutbox, pace, seconds, wait_for};
 use super::markdown::{self, integer, number};
 use super::meter::peak_rss_mb;
 use super::relay::Binaries;
+use kit::{EVENT_COLUMNS, Postgres, ShortPayloadOutbox, pace, seconds, wait_for};
 
 const IDLE_S: u64 = 18;
 

@@ -10,9 +10,9 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
 
 use super::cluster::Cluster;
-use super::kit::{block_on, seconds, wait_for, wait_some};
 use super::meter::now_s;
 use super::spec::Spec;
+use kit::{block_on, seconds, wait_for, wait_some};
 
 type Admin = AdminClient<DefaultClientContext>;
 

@@ -4,13 +4,13 @@
 use std::time::Instant;
 
 use super::drain::Figures;
-use super::kit::{pace, seconds, wait_for};
 use super::latency;
 use super::load;
 use super::meter::Reading;
 use super::servers::Servers;
 use super::spec::{Peer, Spec};
 use super::steady::Trial;
+use kit::{pace, seconds, wait_for};
 
 /// The writers are stopped when the reader has passed the transaction, and after this time at the latest.
 const WRITE_AT_MOST_S: u64 = 1800;

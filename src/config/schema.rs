@@ -126,7 +126,7 @@ fn librdkafka() -> Value {
 }
 
 #[cfg(test)]
-#[path = "../../tests/support/skip.rs"]
+#[path = "../../tests/kit/skip.rs"]
 mod skip;
 
 #[cfg(test)]

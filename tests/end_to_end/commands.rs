@@ -3,5 +3,4 @@
 mod bench;
 mod find;
 mod output;
-mod released_interface;
 mod tail;

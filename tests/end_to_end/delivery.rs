@@ -10,5 +10,4 @@ mod ordering;
 mod read_back;
 mod reconnects;
 mod streaming;
-mod tail_reader;
 mod until_caught_up;

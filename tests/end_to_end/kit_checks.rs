@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn every_major_version_of_postgres_starts_stops_and_comes_back() {

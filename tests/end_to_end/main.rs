@@ -6,7 +6,6 @@ mod commands;
 mod delivery;
 mod documentation;
 mod kafka;
-mod kit;
 mod kit_checks;
 mod migration;
 mod monitoring;

@@ -1,6 +1,5 @@
 //! TLS, authentication, privileges and secrets.
 
-#[cfg(feature = "aws")]
 mod aws;
 mod logins;
 mod privileges;

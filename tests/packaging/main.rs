@@ -14,13 +14,11 @@ mod kubernetes;
 mod release;
 mod scheduling;
 mod shell;
-#[path = "../support/skip.rs"]
-mod skip;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use skip::skip;
+use kit::skip;
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

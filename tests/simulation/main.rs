@@ -114,8 +114,8 @@ fn every_seed_keeps_the_guarantees() {
     failures.sort();
     for (seed, text) in &failures {
         println!(
-            "seed {seed}: {text}\n  WALPOST_SIM_SEED={seed} cargo test --features simulation --test simulation \
-             every_seed -- --nocapture"
+            "seed {seed}: {text}\n  WALPOST_SIM_SEED={seed} cargo test --workspace --features simulation \
+             --test simulation every_seed -- --nocapture"
         );
     }
     assert!(failures.is_empty(), "a guarantee is violated");

@@ -38,9 +38,12 @@ fn described() -> BTreeSet<String> {
 
 #[test]
 fn every_direct_dependency_is_documented() {
-    let manifest = toml("Cargo.toml");
-    let tables = ["dependencies", "dev-dependencies"].map(|name| manifest[name].as_table().expect("a table"));
-    let mut wanted: BTreeSet<String> = tables.into_iter().flat_map(|table| table.keys().cloned()).collect();
+    let mut wanted = BTreeSet::new();
+    for manifest in ["Cargo.toml", "tests/Cargo.toml"].map(toml) {
+        for section in ["dependencies", "dev-dependencies"] {
+            wanted.extend(manifest[section].as_table().expect("a table").keys().cloned());
+        }
+    }
     // A crate that links a C library must be listed even if it is an indirect dependency. Only tests use `ring`.
     let native = packages().into_iter().filter(|package| package["links"].is_string() && package["name"] != "ring");
     let native = native.filter_map(|package| Some(package["name"].as_str()?.to_owned()));

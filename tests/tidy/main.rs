@@ -12,8 +12,6 @@ mod docs;
 mod imports;
 mod monitoring;
 mod schedule;
-#[path = "../support/skip.rs"]
-mod skip;
 mod sources;
 mod workflows;
 

@@ -342,7 +342,7 @@ fn promtool() -> Option<String> {
     match output.status.code() {
         Some(0) => Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         Some(2) => {
-            crate::skip::skip(&format!("the alert rules need promtool: {}", said.trim()));
+            kit::skip(&format!("the alert rules need promtool: {}", said.trim()));
             None
         }
         _ => panic!("{said}"),

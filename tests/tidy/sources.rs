@@ -63,7 +63,7 @@ fn no_file_has_a_marker_of_unfinished_work() {
 /// wait function or on a line that has the marker comment.
 #[test]
 fn tests_wait_for_a_state_never_for_a_time() {
-    const POLLING: &[&str] = &["tests/end_to_end/kit/wait.rs"];
+    const POLLING: &[&str] = &["tests/kit/wait.rs"];
     const SAYS_SO: &str = "between two looks";
     let mut violations = Vec::new();
     for file in files(&["src", "tests"], &[".rs"]) {

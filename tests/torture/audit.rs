@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use crate::kit::{ConsumedRecord, ExpectedRecord, Kafka, RecordClassification, VerificationReport, Verifier};
+use kit::{ConsumedRecord, ExpectedRecord, Kafka, RecordClassification, VerificationReport, Verifier};
 
 /// Duplicates that arrive within this interval of each other form one burst, such as the rows that a restarted relay
 /// resends.

@@ -7,9 +7,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::event_log::EventLog;
-use crate::kit::*;
 use crate::plan::BROKERS;
 use crate::promotion::{NOWHERE, Promotions};
+use kit::*;
 
 /// The broker settings. Records get their arrival time as a timestamp, for the evidence file, and leadership soon
 /// returns to the preferred replicas.

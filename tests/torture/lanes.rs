@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::cluster::TortureCluster;
-use crate::kit::{Proxy, ShutdownMode, seconds};
 use crate::plan::{BrokerFault, Fault, NetworkFault, NetworkLink, PostgresFault, RelayFault};
 use crate::promotion;
+use kit::{Proxy, ShutdownMode, seconds};
 
 /// One step in injecting a fault and recovering from it: an action, a fixed delay, or a wait for a condition.
 pub enum FaultStep {

@@ -14,8 +14,6 @@
 mod cluster;
 mod audit;
 mod event_log;
-#[path = "../end_to_end/kit/mod.rs"]
-mod kit;
 mod lanes;
 mod plan;
 mod promotion;
@@ -275,5 +273,5 @@ fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
 
 /// Returns the output directory, which by default is `torture` in the target directory.
 fn folder() -> PathBuf {
-    setting("OUTPUT", Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("torture"))
+    setting("OUTPUT", kit::target_dir().join("torture"))
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::kit::{Random, ShutdownMode};
+use kit::{Random, ShutdownMode};
 
 pub const BROKERS: usize = 3;
 

@@ -8,9 +8,9 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{TortureCluster, kill};
-use crate::kit::{Postgres, Proxy, ShutdownMode, Sql, seconds};
 use crate::lanes::{FaultStep, act, until};
 use crate::plan::{Promotion, SlotCopy};
+use kit::{Postgres, Proxy, ShutdownMode, Sql, seconds};
 
 /// A proxy that leads to this port closes every new connection.
 pub const NOWHERE: u16 = 0;

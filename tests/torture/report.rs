@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::audit::DeliveryAuditReport;
 use crate::cluster::STREAM_OUTCOMES;
-use crate::kit::{MAJOR, repository};
 use crate::plan::{Fault, FaultMode, SlotCopy};
+use kit::{MAJOR, repository};
 
 /// The parameters, injected faults and measurements of one torture run, from which `report.md` is written.
 pub struct RunSummary<'a> {

@@ -1,6 +1,6 @@
 //! Rows are marked or deleted once they are in Kafka, and rows that are not in Kafka are left alone.
 
-use crate::kit::*;
+use kit::*;
 
 /// Creates three rows that must not be cleaned up: a row of an open transaction, a parked row, and a row that predates
 /// the slot.

@@ -1,6 +1,6 @@
 //! The rows that a relay reads follow its work, and not the size of the outbox.
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns how many rows of the matching tables were read, once the relay's sessions have reported that.
 fn rows_read(outbox: &ShortPayloadOutbox, tables: &str) -> i64 {

@@ -1,6 +1,6 @@
 //! Which rows have evidence that they are in Kafka, and what it costs to keep that evidence.
 
-use crate::kit::*;
+use kit::*;
 
 const UNMARKED: &str = "published_at is null";
 

@@ -1,6 +1,6 @@
 //! A receipt, a parked message and an unsent message each stand for one row, whatever its message id.
 
-use crate::kit::*;
+use kit::*;
 
 const PRUNE: &str = "prune --older-than 1d --yes --json";
 const LARGE: &str = "'large ' || (select string_agg(md5(n::text), '') from generate_series(1, 500) n)";

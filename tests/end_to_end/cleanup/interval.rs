@@ -1,6 +1,6 @@
 //! The horizon covers only the rows of an unbroken interval of the stream.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_running_relay_keeps_the_rows_of_a_gap_that_is_accepted_beside_it() {

@@ -1,6 +1,6 @@
 //! Cleanup and setup give way to the application's locks, and cleanup leaves the connections to the relay.
 
-use crate::kit::*;
+use kit::*;
 
 const UNMARKED: &str = "published_at is null";
 

@@ -1,6 +1,6 @@
 //! Every documented way of setting up leaves clean-up working, and clean-up that cannot work is reported.
 
-use crate::kit::*;
+use kit::*;
 
 const MARK: &str = "published_at timestamptz";
 const UNMARKED: &str = "published_at is null";

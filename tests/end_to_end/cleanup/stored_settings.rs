@@ -1,6 +1,6 @@
 //! Commands produce the relay's records in a shell that lacks the relay's settings.
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns a command that knows only the servers and the slot.
 fn bare(postgres: &Postgres, outbox: &ShortPayloadOutbox, arguments: &str) -> WalpostCommand {

@@ -1,6 +1,6 @@
 //! Rows that no publication includes, or that a backfill did not send, are neither marked nor deleted.
 
-use crate::kit::*;
+use kit::*;
 
 /// A Laravel outbox whose rows are a month old, so that pruning applies to them. The key of each row is its name.
 struct OutboxWithOldRows {

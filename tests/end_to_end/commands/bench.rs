@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// Lists the objects that `walpost bench` creates and that still exist.
 fn left_behind(sql: &Sql) -> String {

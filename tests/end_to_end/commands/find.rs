@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 fn events(output: &CommandOutput) -> Vec<Value> {
     output.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()

@@ -1,6 +1,6 @@
 //! The output of commands is accurate and is printed only once.
 
-use crate::kit::*;
+use kit::*;
 
 const LARAVEL_ROW: &str = "insert into outbox_messages (message_id, aggregate_type, aggregate_id, event_type, payload) \
                            values (gen_random_uuid(), current_database(), 'a', 'Placed', '{}')";

@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// Starts `walpost tail`, calls `work` once it has begun to read, and returns its output.
 #[track_caller]

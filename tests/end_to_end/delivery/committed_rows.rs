@@ -2,7 +2,7 @@
 //! and partition. This is checked for each version of Postgres and each of the four preset tables, with librdkafka's
 //! consumer and with Kafka's own.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn exactly_the_committed_rows_arrive_from_postgres_14() {

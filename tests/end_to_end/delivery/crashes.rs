@@ -1,7 +1,7 @@
 //! Every row of a committed transaction reaches Kafka, whichever process dies, and a retry never reorders the rows of a
 //! key.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn five_kills_of_the_relay_under_load_lose_nothing() {

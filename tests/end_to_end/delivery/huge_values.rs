@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// This size exceeds the limit for a parked copy (32 MiB), but not the limit of the Kafka client (100 MB).
 const LARGE: usize = 34_000_000;

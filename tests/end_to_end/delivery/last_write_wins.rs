@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::kit::*;
+use kit::*;
 
 mod soak;
 

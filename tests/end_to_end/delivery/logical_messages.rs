@@ -1,6 +1,6 @@
 //! Logical messages are published like rows, in WAL order, and only if their transaction commits.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn committed_logical_messages_arrive_in_order_among_the_rows() {

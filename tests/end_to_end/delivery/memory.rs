@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::kit::*;
+use kit::*;
 
 const ROWS: usize = 1_000_000;
 const KEYS: usize = 100;

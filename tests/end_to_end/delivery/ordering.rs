@@ -1,6 +1,6 @@
 //! Rows arrive in commit order, whatever their ids, their positions in the WAL and the sizes of their transactions are.
 
-use crate::kit::*;
+use kit::*;
 
 /// Rows arrive in commit order, regardless of their ids, their WAL positions and any restarts.
 #[test]

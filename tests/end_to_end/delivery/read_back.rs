@@ -1,6 +1,6 @@
 //! After a crash, a relay reads its topics back and skips exactly those rows whose own records it finds.
 
-use crate::kit::*;
+use kit::*;
 
 /// Kills a relay after Kafka has acknowledged rows and before they are confirmed to Postgres. A lock on the checkpoint
 /// prevents the confirmation.

@@ -1,6 +1,6 @@
 //! A lost connection causes no duplicates: the relay remembers what it delivered, even if Postgres was not told yet.
 
-use crate::kit::*;
+use kit::*;
 
 /// Up to Postgres 16, a clean restart also moves the slot's confirmed position back.
 #[test]

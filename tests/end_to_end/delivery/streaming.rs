@@ -1,6 +1,6 @@
 //! Large transactions that Postgres sends before they end, and the fallback to protocol version 1.
 
-use crate::kit::*;
+use kit::*;
 
 /// This exceeds `logical_decoding_work_mem` several times.
 const BULK: &str = "insert into bulk select generate_series(1, 3000);";

@@ -1,6 +1,6 @@
 //! `run --until-caught-up` exits with 0 once everything that was committed before its start is confirmed.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn the_run_ends_once_everything_is_confirmed() {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use crate::kit::*;
+use kit::*;
 
 const USUAL: &str = "python,node,go,java,laravel";
 

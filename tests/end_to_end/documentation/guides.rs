@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-use crate::kit::*;
+use kit::*;
 
 /// The script's exit code if a tool is not installed.
 const MISSING_TOOL: i32 = 75;
@@ -33,7 +33,7 @@ fn the_django_guide_works_as_written() {
 
 fn follow(scenarios: &[&str]) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let binary = std::env::var_os("WALPOST_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into());
+    let binary = binary();
     for scenario in scenarios {
         let output = Command::new(repository().join("examples/guides/run"))
             .arg(&binary)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 /// The prefixes of the checks whose subjects the page covers.
 const COVERED: [&str; 9] = [

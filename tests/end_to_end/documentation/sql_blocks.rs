@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn sql_in_the_documents_runs() {

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::kit::*;
+use kit::*;
 
 /// After the rolling restart, one of the three brokers hangs with its sockets open. The others take over its
 /// partitions, and the relay continues while that broker still hangs.

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_relay_moves_to_another_cluster_and_no_row_is_left_between_them() {

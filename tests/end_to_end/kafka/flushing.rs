@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 const COMMITS: u64 = 30;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::thread;
 
-use crate::kit::*;
+use kit::*;
 
 /// Event Hubs closes the connection on a larger request.
 const REQUEST_BYTES_MAX: usize = 1_046_528;

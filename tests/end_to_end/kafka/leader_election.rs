@@ -1,6 +1,6 @@
 //! Brokers whose default is unclean leader election, which can lose acknowledged records.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn doctor_warns_of_unclean_leader_election_and_created_topics_turn_it_off() {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::kit::*;
+use kit::*;
 
 const TOPICS: u64 = 300;
 const ROWS: u64 = 9_000;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn an_outage_under_load_keeps_the_postgres_session_and_loses_nothing() {

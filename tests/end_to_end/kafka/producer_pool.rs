@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::kit::*;
+use kit::*;
 
 const PARTITIONS: i32 = 24;
 

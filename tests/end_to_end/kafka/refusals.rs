@@ -1,6 +1,6 @@
 //! Kafka is frozen, starts late or refuses records, and the relay confirms nothing that was not delivered.
 
-use crate::kit::*;
+use kit::*;
 
 /// This is the central guarantee: the relay confirms no LSN while nothing is delivered, despite keepalives, timers and
 /// a kill.

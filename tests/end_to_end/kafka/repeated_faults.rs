@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::kit::*;
+use kit::*;
 
 /// After a freeze of this length, librdkafka hangs without an error in about half of all cases. After 20 s it recovers.
 const FREEZE: Duration = seconds(40);

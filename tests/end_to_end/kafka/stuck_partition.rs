@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use crate::kit::*;
+use kit::*;
 
 const MIB: u64 = 1 << 20;
 const WINDOW: u64 = 2_000;

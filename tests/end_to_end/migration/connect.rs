@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use crate::kit::*;
+use kit::*;
 
 /// A Kafka Connect worker that runs Debezium connectors. It starts without stored offsets.
 pub struct ConnectWorker {

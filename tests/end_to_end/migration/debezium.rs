@@ -2,7 +2,7 @@
 //! other while the application writes.
 
 use super::connect::{BYTES, ConnectWorker, STRINGS, connector};
-use crate::kit::*;
+use kit::*;
 
 /// The aggregate type, aggregate id, event type and payload of a row in Debezium's outbox table.
 type DebeziumRow<'a> = (&'a str, Option<&'a str>, Option<&'a str>, Option<&'a str>);

@@ -4,7 +4,7 @@ mod stored_state;
 
 use std::path::PathBuf;
 
-use crate::kit::*;
+use kit::*;
 
 const UNMARKED: &str = "published_at is null";
 

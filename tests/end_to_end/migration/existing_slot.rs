@@ -1,7 +1,7 @@
 //! walpost takes over a slot that it did not create. If that slot cannot send some rows, walpost says so before it
 //! streams, and an operator decides.
 
-use crate::kit::*;
+use kit::*;
 
 /// Each case lists the steps that precede `walpost setup`. `SLOT` creates the slot, and `ROW` inserts the next number.
 const ORDERS: &[(&str, &[&str])] = &[

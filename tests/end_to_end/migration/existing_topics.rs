@@ -4,7 +4,7 @@
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
-use crate::kit::*;
+use kit::*;
 
 /// Writes a record for each of twenty keys, as a polling relay on librdkafka does. `KEY` in `key_form` stands for the
 /// key.

@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::connect::{ConnectWorker, STRINGS, connector};
-use crate::kit::*;
+use kit::*;
 
 const JSON: &str = "org.apache.kafka.connect.json.JsonConverter";
 const ROUTER: &str = "transforms.outbox";

@@ -10,7 +10,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// The number of rows that the polling relay claims at once.
 const BATCH: u64 = 500;

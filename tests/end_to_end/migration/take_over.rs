@@ -1,7 +1,7 @@
 //! `take-over` with several connectors, and with connectors that have crashed. A slot that the test advances stands in
 //! for a connector, so the topic contains only what walpost has published.
 
-use crate::kit::*;
+use kit::*;
 
 /// Debezium's own table, without an integer id or a creation time.
 const DEBEZIUM_TABLE: &str = "create table outbox_messages (id uuid primary key default gen_random_uuid(), \

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_streaming_relay_serves_probes_status_and_metrics() {

@@ -1,6 +1,6 @@
 //! Whichever replica an operator asks, the answer says whether rows are published.
 
-use crate::kit::*;
+use kit::*;
 
 fn status_of(fixture: &OutboxFixture, relay: &Walpost, arguments: &str) -> CommandOutput {
     fixture.walpost(arguments).env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(30))

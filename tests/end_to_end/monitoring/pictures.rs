@@ -1,8 +1,8 @@
 //! Takes the pictures of the status page that `docs/monitoring.md` shows.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::kit::*;
+use kit::*;
 
 /// The size of a screenshot of the whole page.
 const FULL_SIZE: (u32, u32) = (1000, 800);
@@ -50,7 +50,7 @@ impl ExampleShop {
 /// Waits for the state and takes its picture.
 fn take(relay: &Walpost, state: &str, size: (u32, u32)) {
     relay.wait_state(state, seconds(60));
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/states");
+    let folder = repository().join("docs/states");
     std::fs::create_dir_all(&folder).expect("a folder for the pictures");
     let file: PathBuf = folder.join(format!("{state}.png"));
     let browser = Browser::find().expect("Chromium, which takes the pictures");

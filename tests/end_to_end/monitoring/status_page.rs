@@ -3,7 +3,7 @@
 use std::io::{Write, pipe};
 use std::process::Command;
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns a relay's rendered status page, or the HTML from the server if no browser is installed.
 fn open(relay: &Walpost, user: &str) -> String {
@@ -75,7 +75,7 @@ fn top(port: u16, until: &str) -> String {
     let dir = new_dir("terminal");
     let output = dir.join("screen");
     let (keys, mut typed) = pipe().expect("a pipe");
-    let program = env!("CARGO_BIN_EXE_walpost");
+    let program = binary().display().to_string();
     let line = format!("stty rows 40 cols 120; {program} top --http 127.0.0.1:{port}; echo ended with $?; stty -a");
     let mut script = Command::new("script");
     script.args(["-qec", &line, "/dev/null"]).env("NO_COLOR", "1").env("LC_ALL", "C.UTF-8").stdin(keys);

@@ -7,7 +7,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 
-use crate::kit::*;
+use kit::*;
 
 /// Starts a collector that receives spans by OTLP over HTTP.
 fn collector() -> (String, Receiver<Span>) {

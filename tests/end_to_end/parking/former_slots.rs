@@ -1,7 +1,7 @@
 //! Parked messages outlive their slot. They stay visible, keep their place before the later rows of their keys, and
 //! block no other key.
 
-use crate::kit::*;
+use kit::*;
 
 /// These keys belong to more than one shard.
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];

@@ -1,6 +1,6 @@
 //! One topic, one parked queue or one large row does not stop the others.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_missing_topic_does_not_stop_other_topics() {

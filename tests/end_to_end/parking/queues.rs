@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// An outbox whose topic rejects records above 5,000 bytes.
 struct ParkingFixture {

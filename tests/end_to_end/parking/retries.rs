@@ -1,7 +1,7 @@
 //! A retried message is the record that the stream would have sent, and a request about one message does not wait for
 //! unrelated ones.
 
-use crate::kit::*;
+use kit::*;
 
 /// Creates an outbox with a column `part`, and a topic with four partitions that rejects records above 2,000 bytes.
 fn outbox_with_small_topic(postgres: &Postgres) -> (OutboxFixture, String) {

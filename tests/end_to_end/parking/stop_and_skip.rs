@@ -1,7 +1,7 @@
 //! Under `on_poison = "stop"`, a row that can never be sent stops the relay, which stays up and names the row. Under
 //! `"skip"` the row is skipped and logged. No other row is lost.
 
-use crate::kit::*;
+use kit::*;
 
 const POISON_ID: &str = "00000000-0000-4000-8000-00000000dead";
 

@@ -1,6 +1,6 @@
 //! Messages that were parked because of a mistyped `route.topic` follow the corrected setting, and keep their order.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_retry_uses_the_corrected_topic_and_later_rows_wait_for_it() {

@@ -1,7 +1,7 @@
 //! An LSN is confirmed to Postgres only after `walpost.checkpoint` holds it. The checkpoint is also how the relay
 //! detects a moved, recreated or lost slot and a changed publication.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn the_slot_is_never_ahead_of_the_checkpoint() {

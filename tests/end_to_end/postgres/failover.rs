@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::kit::*;
+use kit::*;
 
 /// A primary with an outbox, and a standby server that is configured as `walpost setup --failover` recommends.
 struct FailoverPair {

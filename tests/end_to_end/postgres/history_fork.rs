@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use crate::kit::*;
+use kit::*;
 
 mod by_hand;
 mod upgrade;

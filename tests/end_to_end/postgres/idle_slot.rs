@@ -1,6 +1,6 @@
 //! An idle outbox on a busy server retains no WAL: keepalives advance the slot, without a heartbeat table.
 
-use crate::kit::*;
+use kit::*;
 
 const SIXTEEN_MB: i64 = 16 << 20;
 

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::kit::*;
+use kit::*;
 
 /// What the relay is doing when the schema changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

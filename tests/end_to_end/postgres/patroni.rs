@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::kit::*;
+use kit::*;
 
 /// A version of Postgres that cannot synchronize slots, and one that can.
 const OLD: u32 = 15;

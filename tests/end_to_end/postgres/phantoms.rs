@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 const METRIC: &str = "walpost_phantom_records_total";
 

@@ -1,6 +1,6 @@
 //! `doctor` predicts a failover to each host of the connection string, with only the relay's privileges.
 
-use crate::kit::*;
+use kit::*;
 
 /// A primary with an outbox, and a standby that does not synchronize slots.
 struct Cluster {

@@ -1,6 +1,6 @@
 //! Relays with default settings follow a promoted standby that has no slot or a stale one, without any command.
 
-use crate::kit::*;
+use kit::*;
 
 /// Lists both servers in the connection string of all later commands.
 fn list_hosts(outbox: &mut ShortPayloadOutbox, role: &str, [first, second]: [&Postgres; 2]) {

@@ -1,7 +1,7 @@
 //! The publication or the table changes while a relay relies on it. The relay must never be ready while rows are
 //! missing from its stream.
 
-use crate::kit::*;
+use kit::*;
 
 /// Applies `change` after row 1 is published, and commits row 2, which the stream then omits. Asserts that the relay
 /// reports this and does not confirm past row 2.

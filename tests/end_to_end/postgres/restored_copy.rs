@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::kit::*;
+use kit::*;
 
 /// Creates the original outbox, in which rows 1 and 2 are published and row 3 is only committed.
 fn original(postgres: &Postgres) -> NumberedOutbox<'static> {

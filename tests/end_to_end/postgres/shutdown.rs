@@ -1,7 +1,7 @@
 //! A shutdown of Postgres never waits for the relay, even if the relay is blocked by a dead broker with a full window
 //! and a large backlog.
 
-use crate::kit::*;
+use kit::*;
 
 /// How long `pg_ctl stop -m fast` may wait. Its own work, such as the checkpoint, does not count.
 const STOPS_WITHIN_S: u64 = 5;

@@ -1,6 +1,6 @@
 //! The slot is lost, recreated, in use, impossible to create, or held back by another transaction.
 
-use crate::kit::*;
+use kit::*;
 
 fn slots(postgres: &Postgres) -> i64 {
     postgres.sql("postgres").number("select count(*) from pg_replication_slots")

@@ -1,6 +1,6 @@
 //! Standbys, promotions and copies: what a relay may conclude about a server that answers at the known address.
 
-use crate::kit::*;
+use kit::*;
 
 /// Builds the command that runs the same relay against another server.
 fn at(outbox: &NumberedOutbox, postgres: &Postgres) -> WalpostCommand {

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::kit::*;
+use kit::*;
 
 /// Makes commits wait for a standby that does not exist. Those of walpost and of the test's own session do not wait.
 fn without_its_standby(major: u32, names: &str) -> Postgres {

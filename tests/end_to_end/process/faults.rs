@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::kit::*;
+use kit::*;
 
 const MIB: u64 = 1 << 20;
 

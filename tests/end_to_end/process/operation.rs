@@ -1,7 +1,7 @@
 //! Everyday operation: partitions come and go, servers hang or are unavailable, and the relay starts under load without
 //! querying the table.
 
-use crate::kit::*;
+use kit::*;
 
 /// A publication works with or without `publish_via_partition_root`. That includes partitions that are created after
 /// the relay started, written to directly, detached, or dropped before they are read.

@@ -1,7 +1,7 @@
 //! On SIGTERM the relay delivers and confirms what it has read, so that the next start causes no duplicates. A second
 //! signal or the time limit ends the wait.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn ten_restarts_under_load_cause_no_duplicates() {

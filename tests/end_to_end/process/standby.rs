@@ -1,6 +1,6 @@
 //! A second relay is ready, waits for the slot and takes over. Two live relays never take the slot from each other.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_standby_takes_over_from_a_killed_relay_and_from_a_stopped_one() {

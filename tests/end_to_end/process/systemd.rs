@@ -4,7 +4,7 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use crate::kit::*;
+use kit::*;
 
 /// A Unix socket that receives the relay's `sd_notify` messages in place of systemd, and buffers them until a test
 /// waits for them.

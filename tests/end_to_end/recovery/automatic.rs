@@ -1,6 +1,6 @@
 //! A relay replaces a lost slot by itself if `auto_recover` allows that, and otherwise says why it waits.
 
-use crate::kit::*;
+use kit::*;
 
 /// Publishes the rows 1 and 2 with `auto_recover = "always"`, and leaves the rows 3 and 4 behind a dropped slot.
 fn with_dropped_slot(postgres: &Postgres, settings: &[(&str, &str)]) -> ShortPayloadOutbox {

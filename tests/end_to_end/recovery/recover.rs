@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 mod interrupted;
 mod parking;

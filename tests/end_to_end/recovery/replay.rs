@@ -1,6 +1,6 @@
 //! `walpost replay` publishes the selected rows again, and never mixes old rows of a key into its new ones.
 
-use crate::kit::*;
+use kit::*;
 
 fn insert(sql: &Sql, fixture: &OutboxFixture, key: &str, number: u32) {
     sql.execute(&format!(

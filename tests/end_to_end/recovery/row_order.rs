@@ -1,7 +1,7 @@
 //! Rows that are published from the table arrive in transaction order, and the commands warn of rows that they send
 //! before they are due.
 
-use crate::kit::*;
+use kit::*;
 
 /// Two instances of an application write one key in turn, each with its own block of ids.
 fn insert_with_pooled_ids(outbox: &ShortPayloadOutbox) {

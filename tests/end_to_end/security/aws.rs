@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 mod chain;
 mod refusals;

@@ -1,6 +1,6 @@
 //! A login to Kafka that cannot succeed names the credential or the setting that is at fault.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn doctor_and_the_relay_name_the_refused_credential() {

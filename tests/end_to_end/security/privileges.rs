@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns the document's command lines that begin with `start`, with continuation lines joined.
 fn documented(start: &str) -> Vec<String> {

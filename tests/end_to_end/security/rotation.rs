@@ -6,7 +6,7 @@ use openssl::pkcs12::Pkcs12;
 use openssl::pkey::PKey;
 use openssl::x509::X509;
 
-use crate::kit::*;
+use kit::*;
 
 const ACCEPTED: &str = "Kafka has accepted the renewed credentials";
 const UNUSABLE: &str = "cannot be used yet";

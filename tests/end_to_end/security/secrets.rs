@@ -6,7 +6,7 @@ use std::fs;
 use openssl::pkey::PKey;
 use openssl::symm::Cipher;
 
-use crate::kit::*;
+use kit::*;
 
 /// A marker that every secret chosen by the test contains.
 const MARK: &str = "hunter2";

@@ -1,6 +1,6 @@
 //! A wrong path or an endless command is refused with the limit that it exceeds.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_file_or_an_output_beyond_its_size_limit_is_refused() {

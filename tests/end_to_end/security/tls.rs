@@ -1,6 +1,6 @@
 //! TLS and authentication with both servers, using certificates that the test issues.
 
-use crate::kit::*;
+use kit::*;
 
 const PASSWORD: &str = "p@ss wörd/#%";
 

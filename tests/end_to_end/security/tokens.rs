@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 /// Prints an unsigned JSON web token that is valid for six seconds, and notes it in the file `issued` beside the
 /// script.

@@ -1,7 +1,7 @@
 //! The errors that a new user meets first. `run` stays up, is not ready and says what to do. Other commands exit with
 //! the matching code.
 
-use crate::kit::*;
+use kit::*;
 
 /// Starts a relay, and asserts that it is not ready and that its readiness probe and its log contain each of `words`.
 #[track_caller]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 /// Starts a server with the guide's database `app` and its owner `owner`.
 fn server() -> Postgres {

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use yaml_rust2::YamlLoader;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn the_unpacked_archive_publishes_the_first_row() {
@@ -36,8 +36,7 @@ fn the_binary_from_cargo_install_publishes_the_first_row() {
     let mut install = Command::new("cargo");
     install.args(["install", "--debug", "--locked", "--git", &address, "--root"]).arg(folder.path());
     // The build shares the compiled dependencies, but does not replace the binary that other tests are running.
-    let build_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("the target directory");
-    install.env("CARGO_BUILD_BUILD_DIR", build_dir).env("CARGO_TARGET_DIR", folder.path().join("target"));
+    install.env("CARGO_BUILD_BUILD_DIR", target_dir()).env("CARGO_TARGET_DIR", folder.path().join("target"));
     run(install.current_dir(folder.path()));
     assert_publishes(folder.path().join("bin/walpost"));
 }
@@ -137,7 +136,7 @@ fn package(kind: &str, folder: &Path) -> String {
     let mut script = Command::new(repository().join("scripts/package"));
     // Compressing a binary with debug information would take most of the test.
     script.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
-    let paths = run(script.args([kind, "--binary", env!("CARGO_BIN_EXE_walpost"), "--into"]).arg(folder));
+    let paths = run(script.args([kind, "--binary"]).arg(binary()).arg("--into").arg(folder));
     paths.lines().next().expect("a path").to_owned()
 }
 

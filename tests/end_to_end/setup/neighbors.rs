@@ -1,6 +1,6 @@
 //! `setup` and `doctor` name what walpost's objects would break, and their remedies work.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_backup_role_and_triggers_are_named() {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::kit::*;
+use kit::*;
 
 /// Finds PgBouncer, which Debian installs in a directory that is only on root's `PATH`.
 fn pgbouncer() -> Option<PathBuf> {

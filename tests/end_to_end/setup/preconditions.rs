@@ -1,6 +1,6 @@
 //! `doctor`, `setup`, `run` and `recover` agree on what a database lacks, and their remedies work.
 
-use crate::kit::*;
+use kit::*;
 
 #[track_caller]
 fn check(doctor: WalpostCommand, name: &str) -> DoctorCheck {

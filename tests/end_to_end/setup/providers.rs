@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn doctor_gives_remedies_in_the_providers_terms() {

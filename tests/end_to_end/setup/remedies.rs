@@ -3,11 +3,9 @@
 //!
 //! To add a case, add a line to [`CASES`].
 
-use std::path::Path;
-
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// Each case holds SQL that breaks a working outbox, with one statement per line, and the `doctor` check that must give
 /// the remedy. A case breaks either the shared server or its own database, and the remedy must undo the damage.
@@ -55,7 +53,7 @@ pub fn apply(fixture: &OutboxFixture, remedy: &str) {
                 panic!("{}\nin: {command}\nof: {remedy}", explain(&error));
             }
         } else {
-            let folder = Path::new(env!("CARGO_BIN_EXE_walpost")).parent().expect("a folder");
+            let folder = binary().parent().expect("a folder").to_owned();
             let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
             // At a terminal, this command asks for confirmation.
             let command = if command == "walpost recover" { "walpost recover --yes" } else { command };

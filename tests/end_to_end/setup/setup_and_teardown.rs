@@ -1,7 +1,7 @@
 //! `setup` creates what is missing and is idempotent, its printed SQL works as a migration, `teardown` removes what
 //! `setup` created, and `doctor` finds what is wrong.
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn setup_is_idempotent() {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 /// An outbox fixture with a table `"Outbox"` that matches no preset, and the settings that map its columns. The
 /// settings name the table without quotes.

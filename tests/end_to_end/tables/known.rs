@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// A test case from `tests/tables`: the outbox table of a known framework or project, its rows, and the expected
 /// records or error.

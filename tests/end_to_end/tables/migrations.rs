@@ -1,6 +1,6 @@
 //! An application's schema migration passes while walpost runs, and changes no record.
 
-use crate::kit::*;
+use kit::*;
 
 fn keys(outbox: &ShortPayloadOutbox) -> Vec<String> {
     outbox

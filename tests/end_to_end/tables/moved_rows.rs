@@ -1,7 +1,7 @@
 //! An UPDATE that moves a row to another partition appears in the WAL as a DELETE and an INSERT, and is not a new
 //! event.
 
-use crate::kit::*;
+use kit::*;
 
 /// Creates an outbox with this partition key, whose first partition receives new rows.
 fn partitioned(postgres: &Postgres, key: &str, [new, done]: [&str; 2]) -> OutboxFixture {

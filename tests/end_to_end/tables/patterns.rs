@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::kit::*;
+use kit::*;
 
 const COLUMNS: &str = "id bigserial primary key, message_id uuid not null default gen_random_uuid(), \
     aggregate_id text default 'k', payload text, created_at timestamptz default now(), published_at timestamptz";

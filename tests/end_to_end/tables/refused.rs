@@ -1,7 +1,7 @@
 //! A table or publication that would publish something other than the events is refused before the first row, with a
 //! remedy that works.
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns the part of a message from `begin` to `end`.
 fn statement<'a>(said: &'a str, begin: &str, end: &str) -> &'a str {

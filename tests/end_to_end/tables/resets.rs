@@ -1,6 +1,6 @@
 //! walpost fits the habits of frameworks: any start order, migrations, resets and loaded fixtures.
 
-use crate::kit::*;
+use kit::*;
 
 const TABLE: &str = "create table outbox_messages (id bigserial primary key, aggregate_id text default 'k', \
     payload text, created_at timestamptz default now(), published_at timestamptz)";

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use crate::kit::*;
+use kit::*;
 
 #[test]
 fn a_stopped_outbox_does_not_block_another() {

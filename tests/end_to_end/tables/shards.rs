@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::kit::*;
+use kit::*;
 
 /// Returns the slots in this fixture's database.
 fn slots(fixture: &OutboxFixture) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! Payloads, keys and headers arrive unchanged, whatever their type, encoding or size is.
 
-use crate::kit::*;
+use kit::*;
 
 /// Creates and sets up an outbox whose payload column has the given type.
 fn of_type<'a>(postgres: &Postgres, kafka: &'a Kafka, payload: &str) -> NumberedOutbox<'a> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::ledger::Duty;
 use super::plan::{Connectors, Moment, Shell};
 use super::trial::{REFUSALS, Trial};
-use crate::kit::*;
+use kit::*;
 
 /// A connector's slot, which has the name of its publication.
 struct Connector {

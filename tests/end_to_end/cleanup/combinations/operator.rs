@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::ledger::Duty;
 use super::plan::{Change, Cleanup, Moment, Shell};
 use super::trial::{REFUSALS, Trial};
-use crate::kit::*;
+use kit::*;
 
 const DONE_OR_REFUSED: [i32; 3] = [0, REFUSALS[0], REFUSALS[1]];
 /// A command may also fail because a relay holds the slot, or has not yet drained one.

@@ -1,6 +1,6 @@
 //! Derives the tables, the settings and the steps of a trial from its seed alone.
 
-use crate::kit::{EVENT_COLUMNS, Random};
+use kit::{EVENT_COLUMNS, Random};
 
 const STEPS: usize = 7;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::ledger::{Duty, Ledger, Payloads};
 use super::plan::{Cleanup, Features, Layout, Plan, Shell, Step};
-use crate::kit::*;
+use kit::*;
 
 /// Trials that run at once keep each other's idle clock from advancing, so a wait also has a limit in real time.
 const WAIT_MAX: Duration = seconds(150);

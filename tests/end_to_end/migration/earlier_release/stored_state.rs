@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{UNMARKED, release};
-use crate::kit::*;
+use kit::*;
 
 const INTEGER: &str = "id bigserial primary key";
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use super::services::{self, AcceptedLogins, IDENTITY, REGION, SECRET};
-use crate::kit::*;
+use kit::*;
 
 /// A configuration, and either the access key that logs in or a part of the error.
 #[derive(Default, serde::Deserialize)]

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
 use super::services::{self, IDENTITY, REGION};
-use crate::kit::*;
+use kit::*;
 
 #[test]
 #[ignore = "slow: waits for the timeout of a refused command, and for tokens to expire"]

@@ -12,7 +12,7 @@ use openssl::ssl::{Ssl, SslAcceptor, SslFiletype, SslMethod};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::kit::*;
+use kit::*;
 
 pub const REGION: &str = "eu-west-1";
 pub const SECRET: &str = "planted-secret-key";

@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::Mutex;
 
 use super::row::{CleanedRow, squashed};
-use crate::kit::{Kafka, listening};
+use crate::{Kafka, listening};
 
 const DEFAULT_TEMPLATE: &str = "outbox.event.{aggregate_type}";
 const TOPIC_BYTES_MAX: usize = 249;

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use super::postgres::{Postgres, as_server_user, checked};
-use super::programs::{postgres_bindir, repository};
+use super::programs::{postgres_bindir, repository, test_program};
 use matching::Records;
 use row::{CleanedRow, squashed};
 use settings::DatabaseSettings;
@@ -26,13 +26,17 @@ const ROWS_SHOWN: usize = 20;
 /// The texts that exempt a row from the audit.
 pub(super) type Waivers = Mutex<Vec<String>>;
 
-/// Installs the triggers in a new data directory. The torture test and the benchmarks have their own audits.
+/// Returns whether this program's servers are audited. The torture test and the benchmark have their own audits.
+pub(super) fn is_enabled() -> bool {
+    let program = test_program();
+    let name = program.file_name().expect("a file").to_string_lossy();
+    !name.starts_with("torture") && !name.starts_with("comparison")
+}
+
+/// Installs the triggers in a new data directory.
 pub(super) fn install(major: u32, data: &Path) {
-    if env!("CARGO_CRATE_NAME") != "end_to_end" {
-        return;
-    }
     for database in ["template1", "postgres"] {
-        let script = File::open(repository().join("tests/end_to_end/kit/audit/witness.sql")).expect("the script");
+        let script = File::open(repository().join("tests/kit/audit/witness.sql")).expect("the script");
         let mut single = as_server_user(&postgres_bindir(major).join("postgres"));
         single.args(["--single", "-j", "-F", "-c", "exit_on_error=on", "-D"]).arg(data).arg(database);
         checked(single.stdin(script));

@@ -18,6 +18,7 @@ use super::http;
 use super::kafka::Kafka;
 use super::kafka_builder::{SCRAM_PASSWORD, SCRAM_USER};
 use super::postgres::Postgres;
+use super::programs::binary;
 use super::run::{self, Process, free_port, new_dir};
 use super::wait::{seconds, wait_count, wait_for, wait_some};
 
@@ -31,11 +32,6 @@ pub struct WalpostCommand {
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
     stderr: Option<PathBuf>,
-}
-
-/// The binary under test, which `WALPOST_TEST_BINARY` can replace.
-fn binary() -> PathBuf {
-    std::env::var_os("WALPOST_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into()).into()
 }
 
 /// Builds the command `walpost ARGUMENTS` from space-separated arguments.

@@ -10,7 +10,7 @@ use serde_json::Value;
 use walpost::commands::cli::ParsedArguments;
 use walpost::config::settings::{Kind, SETTINGS};
 
-use crate::kit::*;
+use kit::*;
 
 const FILE: &str = "tests/fixtures/released_interface.txt";
 

@@ -19,7 +19,7 @@ use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
-use crate::kit::*;
+use kit::*;
 
 /// Longer than the reader's own time limit.
 const BOUND: Duration = seconds(12);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::row::{CleanedRow, squashed, words};
-use crate::kit::ConsumedRecord;
+use crate::ConsumedRecord;
 
 const ID_HEADERS: [&str; 3] = ["id", "message_id", "ce_id"];
 

@@ -1,9 +1,9 @@
-//! Locates the Postgres and Kafka programs by calling `scripts/stack` once per run.
+//! Locates the binary under test, and the programs of Postgres and Kafka, for which it calls `scripts/stack`.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
+use std::{env, fs};
 
 use super::postgres::checked;
 use super::run::new_dir;
@@ -30,13 +30,39 @@ pub fn kafka_classpath_of(version: &str) -> String {
 }
 
 pub fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the folder above tests")
+}
+
+/// Returns the binary under test, which `WALPOST_TEST_BINARY` names.
+pub fn binary() -> PathBuf {
+    if let Some(path) = env::var_os("WALPOST_TEST_BINARY") {
+        return path.into();
+    }
+    // Cargo builds the binary only for the tests and benchmarks of walpost's own package.
+    assert!(
+        env::var("CARGO_PKG_NAME").as_deref() != Ok(env!("CARGO_PKG_NAME")),
+        "the binary may be outdated; run this test with `make end-to-end only=NAME`, or set WALPOST_TEST_BINARY"
+    );
+    profile_dir().join("walpost")
+}
+
+/// Returns Cargo's target directory.
+pub fn target_dir() -> PathBuf {
+    profile_dir().parent().expect("the target directory").to_owned()
+}
+
+fn profile_dir() -> PathBuf {
+    test_program().ancestors().nth(2).expect("a program in TARGET/PROFILE/deps").to_owned()
+}
+
+pub(super) fn test_program() -> PathBuf {
+    env::current_exe().expect("the path of this program")
 }
 
 /// Compiles `NAME.c` of this folder, and returns the value for `LD_PRELOAD`.
 pub fn preloaded_library(name: &str) -> String {
     let library = new_dir(name).join("library.so");
-    let source = repository().join(format!("tests/end_to_end/kit/{name}.c"));
+    let source = repository().join(format!("tests/kit/{name}.c"));
     checked(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).arg("-ldl"));
     library.to_str().expect("a plain path").to_owned()
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
+use super::programs::target_dir;
 use super::run::own_session;
 
 /// `$1` is the test runner's pid and `$2` is the folder.
@@ -84,8 +85,9 @@ pub fn once_per_run(name: &str, fill: impl FnOnce(&Path)) -> PathBuf {
 
 /// A folder in the target directory that `fill` fills once, and that later runs use too.
 pub fn cached(name: &str, fill: impl FnOnce(&Path)) -> PathBuf {
-    fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).expect("a writable target directory");
-    once_in(Path::new(env!("CARGO_TARGET_TMPDIR")), name, fill)
+    let parent = target_dir().join("tmp");
+    fs::create_dir_all(&parent).expect("a writable target directory");
+    once_in(&parent, name, fill)
 }
 
 fn once_in(parent: &Path, name: &str, fill: impl FnOnce(&Path)) -> PathBuf {

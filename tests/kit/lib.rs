@@ -1,9 +1,6 @@
 //! The test kit: real servers, the built binary, workloads, and the comparison of what was committed with what arrived.
 //! Nothing of walpost's library is used here, so that the tests see only what a user sees.
 
-// Each test binary uses only a part of the kit, so the compiler cannot report unused items.
-#![allow(dead_code, unused_imports)]
-
 mod audit;
 mod broker;
 mod browser;
@@ -26,7 +23,6 @@ mod read;
 mod run;
 mod fixture;
 mod shared;
-#[path = "../../support/skip.rs"]
 mod skip;
 mod sql;
 mod text_outbox;
@@ -52,7 +48,9 @@ pub use numbered::NumberedOutbox;
 pub use outbox::{OutboxRow, TABLES, TablePreset, insert};
 pub use patroni::Patroni;
 pub use postgres::{Postgres, ShutdownMode, children_of, listening};
-pub use programs::{MAJOR, MAJORS, kafka_classpath, postgres_bindir, preloaded_library, repository};
+pub use programs::{
+    MAJOR, MAJORS, binary, kafka_classpath, postgres_bindir, preloaded_library, repository, target_dir,
+};
 pub use proxy::Proxy;
 pub use read::ConsumedRecord;
 pub use run::{Process, free_port, log_tail, new_dir, unique};

@@ -88,7 +88,7 @@ impl KafkaBuilder {
     /// Makes the TLS listener accept the OAUTHBEARER tokens that this URL accepts. See `TokenValidator.java`.
     pub fn token_validator(mut self, url: &str) -> Self {
         let classes = shared::once_per_run("token-validator", |dir| {
-            let source = repository().join("tests/end_to_end/kit/TokenValidator.java");
+            let source = repository().join("tests/kit/TokenValidator.java");
             let options = ["-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", kafka_classpath(), "-d"];
             checked(Command::new("javac").args(options).arg(dir).arg(source));
         });

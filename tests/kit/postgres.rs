@@ -334,7 +334,9 @@ fn is_alive(pid: i32) -> bool {
 /// `initdb` takes a second or two and copying its result is much faster, so each run has one template per major
 /// version.
 fn copy_template(major: u32, to: &Path) {
-    let template = shared::once_per_run(&format!("postgres-{major}"), |home| {
+    // Programs with and without the audit share a run, so they must not share a template.
+    let is_audited = audit::is_enabled();
+    let template = shared::once_per_run(&format!("postgres-{major}-{is_audited}"), |home| {
         give_to_server_user(home);
         let mut initdb = as_server_user(&postgres_bindir(major).join("initdb"));
         initdb.arg("-D").arg(home.join("data"));
@@ -349,7 +351,9 @@ fn copy_template(major: u32, to: &Path) {
             "--no-instructions",
             "--no-sync",
         ]));
-        audit::install(major, &home.join("data"));
+        if is_audited {
+            audit::install(major, &home.join("data"));
+        }
     });
     // Most of the first WAL segment is zeros.
     checked(Command::new("cp").args(["-a", "--sparse=always"]).arg(template.join("data")).arg(to));
