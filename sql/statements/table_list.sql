@@ -60,6 +60,10 @@ FROM walpost.checkpoint own WHERE own.slot_name = $4::text
 -- name: stored_members
 (SELECT members FROM walpost.table_lists WHERE outbox = own.slot_name AND fingerprint = own.fingerprint)
 
+-- name: last_members
+-- $1 slot.
+SELECT members::text FROM walpost.table_lists WHERE outbox = $1::text AND members IS NOT NULL
+
 -- name: follow
 -- $1 slot, $2 the recorded fingerprint, $3 the current one, $4 the oid of postgres.table.
 UPDATE walpost.checkpoint SET fingerprint = $3::text, table_oid = $4::oid

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
+use super::fingerprint::ObjectNewerThanSlot;
 use super::history::{self, ResumeFacts, ResumeVerdict};
 use super::setup_plan::{self, CurrentState, DesiredState};
 use super::slot::{self, SlotFacts};
@@ -122,6 +123,23 @@ impl Inspection {
     /// Describes the session that reads the slot.
     pub fn slot_holder(&self) -> Option<String> {
         self.slot.as_ref()?.held_by()
+    }
+
+    /// Returns whether the slot can still send the events that it holds. It cannot if it is older than the publication.
+    pub fn has_readable_slot(&self) -> bool {
+        let saved = self.checkpoint.as_ref().map(|checkpoint| checkpoint.fingerprint.clone()).unwrap_or_default();
+        let current = self.publication.as_ref().map(|publication| publication.oid.to_string());
+        self.slot.as_ref().is_some_and(|slot| slot.lost().is_none())
+            && fingerprint::publication(&saved).is_none_or(|oid| Some(oid) == current.as_deref())
+            && saved.newer_than_slot() != Some(ObjectNewerThanSlot::Publication)
+    }
+
+    /// Returns whether the slot is readable, and both it and the publication are exactly as the checkpoint has them.
+    pub fn has_intact_slot(&self) -> bool {
+        let (Some(slot), Some(checkpoint)) = (&self.slot, &self.checkpoint) else { return false };
+        self.has_readable_slot()
+            && checkpoint.fingerprint == self.fingerprint
+            && slot.confirmed_flush_lsn == Some(checkpoint.confirmed_lsn)
     }
 
     /// Returns whether the role lacks the privilege to read the checkpoint.

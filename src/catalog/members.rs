@@ -65,7 +65,7 @@ pub async fn survey(
 /// A table's entry in the publication.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Member {
-    oid: u32,
+    pub oid: u32,
     schema: String,
     name: String,
     /// The OID and the `xmin` of the entry, which change whenever the entry does.
@@ -73,6 +73,22 @@ pub struct Member {
     /// If this is true, the entry was already part of the recorded fingerprint.
     #[serde(default, skip_serializing)]
     is_behind_horizon: bool,
+}
+
+impl Member {
+    pub fn table_name(&self) -> TableName {
+        TableName::qualified(&self.schema, &self.name)
+    }
+}
+
+/// Returns the members that the publication of a shared slot had when they were last stored.
+pub async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
+    if !super::has_current_format(client).await? {
+        return Ok(Vec::new());
+    }
+    let members: Option<_> =
+        query::read(client, "walpost.table_lists").json(statement!(table_list, last_members), &[&slot]).await?;
+    Ok(members.unwrap_or_default())
 }
 
 /// The publication as the checkpoint has recorded it, and as it is now.

@@ -64,9 +64,17 @@ async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowA
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
 pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult<InspectedOutbox> {
+    inspect(session, config, find_table(session, config).await?).await
+}
+
+/// Does the same as [`find`] for a table that has already been found, whatever its name is now.
+pub(super) async fn inspect(
+    session: &SqlSession,
+    config: &Config,
+    table: TableFacts,
+) -> CommandResult<InspectedOutbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
-    let table = find_table(session, config).await?;
     let mapping = columns::mapping(config, &table)?;
     let layout = shard_layout::read(session, slot).await?;
     let mut shards: Vec<Config> = layout.in_state(ShardState::Open).map(|shard| shard.config(config)).collect();

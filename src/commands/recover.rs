@@ -26,12 +26,13 @@ use crate::table::reader::TableReader;
 pub mod automatic;
 mod execute;
 pub mod first_rows;
+mod former_tables;
 mod plan;
 mod replaced;
 mod report;
 mod rows;
 
-use plan::RecoveryPlan;
+use plan::{RecoveryPlan, SlotHandling};
 
 /// The name of this command's connections in `pg_stat_activity`.
 const RECOVER: &str = HoldingCommand::Recover.as_str();
@@ -159,6 +160,7 @@ impl Recovery<'_> {
             checked => checked?,
         }
         if self.args.dry_run || !self.args.yes {
+            plan.warn_about_lost_tables();
             self.preview(&plan, console).await?;
         }
         if self.args.dry_run {
@@ -206,7 +208,7 @@ impl Recovery<'_> {
         if self.args.dry_run {
             return Ok(writeln!(console, "nothing was changed")?);
         }
-        let effect = if plan.keeps_slot { "stay unchanged" } else { "be recreated" };
+        let effect = if plan.slot == SlotHandling::Replace { "be recreated" } else { "stay unchanged" };
         writeln!(
             console,
             "These rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}."

@@ -140,7 +140,7 @@ async fn find_cause(
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
-async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<String>> {
+pub(super) async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<String>> {
     if config.messages.prefix.is_some() {
         return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
     }

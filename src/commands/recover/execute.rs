@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::plan::RecoveryPlan;
+use super::plan::{RecoveryPlan, SlotHandling};
 use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
 use crate::commands::slot_admin::{
@@ -60,7 +60,12 @@ impl Recovery<'_> {
         }
         let pid = reader.pid();
         let mut consistent_point = None;
-        if !plan.keeps_slot {
+        if plan.slot == SlotHandling::Keep {
+            self.begin(plan).await?;
+            *is_recovering = true;
+            consistent_point = Some(plan.checkpoint.confirmed_lsn);
+        } else if plan.slot == SlotHandling::Replace {
+            plan.warn_about_lost_tables();
             reader.end().await.map_err(replication_failed)?;
             self.begin_attempt(plan).await?;
             self.begin(plan).await?;

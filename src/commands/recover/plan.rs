@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::automatic::missing_rows;
 use super::rows::TableRowSelection;
-use super::{RELEASE_TIMEOUT, Recovery};
+use super::{RELEASE_TIMEOUT, Recovery, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::{RECOVER_ALL, ResumeVerdict};
 use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
@@ -22,17 +23,39 @@ use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 /// Describes which rows a recovery publishes, and why.
 pub(super) struct RecoveryPlan {
     pub reason: String,
-    /// Whether the slot is kept, because it is healthy and in use. Only rows from before the slot are then published.
-    pub keeps_slot: bool,
+    pub slot: SlotHandling,
+    /// The names of the checkpoint's tables that can no longer be read.
+    pub lost_tables: Vec<String>,
     pub database: Inspection,
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
     tables: Vec<TableRowSelection>,
 }
 
+/// What a recovery does with the existing slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SlotHandling {
+    /// A new slot continues from the point at which the tables are read.
+    Replace,
+    /// The slot is intact and unused. No relay may stream from it until the older rows are published.
+    Keep,
+    /// The slot is intact and in use. Its checkpoint does not change, and only older rows are published.
+    Leave,
+}
+
 impl RecoveryPlan {
     pub fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
         self.tables.iter()
+    }
+
+    pub fn warn_about_lost_tables(&self) {
+        for table in &self.lost_tables {
+            tracing::warn!(
+                "table {} was dropped or is no longer served, so its events after {} may never reach Kafka",
+                table.replace(char::is_control, "?"),
+                self.checkpoint.confirmed_lsn
+            );
+        }
     }
 
     /// Returns the sum of [`TableRowSelection::given_up`] for all tables.
@@ -236,7 +259,7 @@ impl Recovery<'_> {
             recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, self.args.after_pg_upgrade)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
-        let inspected = match database.table().filter(|_| !config.shares_slot()) {
+        let mut inspected = match database.table().filter(|_| !config.shares_slot()) {
             Some(table) => {
                 if !is_replaced {
                     refuse_if(database.row_filter_mismatch(&self.control, config).await?)?;
@@ -249,6 +272,24 @@ impl Recovery<'_> {
             }
             None => database.all_tables(&self.control, config).await?.or_else(|why| refuse(why.reason, why.remedy))?,
         };
+        inspected.extend(former_tables::renamed(&self.control, config, &database).await?);
+        let lost_tables = former_tables::lost(&self.control, config, &inspected).await?;
+        let slot = if keeps_slot {
+            SlotHandling::Leave
+        } else if database.has_intact_slot() && self.args.first_rows.is_some() {
+            SlotHandling::Keep
+        } else {
+            SlotHandling::Replace
+        };
+        let may_discard = self.args.backfill && self.args.first_rows.is_none();
+        if slot == SlotHandling::Replace
+            && !may_discard
+            && database.has_readable_slot()
+            && !recovery::is_under_way(Some(&checkpoint))
+            && let Some(doubt) = missing_rows(&self.control, config).await?
+        {
+            return Err(slot_has_only_copies(&checkpoint.slot_name, &reason, &doubt));
+        }
         let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };
         let mut tables = Vec::new();
         for table in &inspected {
@@ -268,7 +309,7 @@ impl Recovery<'_> {
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
             let has_mark = backlog::mark(&table.config, &table.facts).is_some();
             if has_mark || is_undecided || !self.args.unmarked_only {
-                tables.push(self.table_rows(table, database.version, at_risk, is_late).await?);
+                tables.push(self.table_rows(table, database.version, at_risk, is_late, slot).await?);
             } else if undecided.is_empty() {
                 let reason = format!(
                     "{} has no column published_at, so it is unknown which rows another relay has published",
@@ -281,7 +322,7 @@ impl Recovery<'_> {
                 ));
             }
         }
-        Ok(RecoveryPlan { reason, keeps_slot, database, checkpoint, at_risk, tables })
+        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, at_risk, tables })
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
@@ -309,6 +350,15 @@ impl Recovery<'_> {
 /// Returns whether a backfill is running, was interrupted, or has finished with no relay started since.
 fn is_backfill(database: &Inspection) -> bool {
     database.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill))
+}
+
+fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> CommandError {
+    CommandError::new(
+        exit::DECISION,
+        format!("{reason}. A recovery would drop slot {slot}, which may hold the only copy of some events: {doubt}"),
+        "run `walpost setup --accept-gap`, which keeps the slot, so that the relay publishes those events. It also \
+         prints which rows the slot may have omitted, and `walpost replay` can publish them",
+    )
 }
 
 fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> CommandError {

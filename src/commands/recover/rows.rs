@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::plan::SlotHandling;
 use super::{FilteredRowsPolicy, Recovery, replication_failed};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
@@ -12,7 +13,7 @@ use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
 use crate::pgoutput::Relation;
 use crate::postgres::{ErrorKind, query};
-use crate::store::shards;
+use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::order;
 use crate::table::reader::TableReader;
@@ -57,13 +58,20 @@ impl Recovery<'_> {
         version: u32,
         at_risk: RowsAtRisk,
         is_late: bool,
+        slot: SlotHandling,
     ) -> CommandResult<TableRowSelection> {
         let publication = &publication.clone().unwrap_or_default();
         let mapping = columns::mapping(config, table)?;
         let columns = recovery::columns(&self.control, table.oid).await?;
-        let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, version));
+        let mut relation = recovery::streamed_relation(table, &columns, publication, version);
+        // As in the stream, a table that was renamed out of its pattern keeps its former name.
+        if let Some(listed) = &config.list.selected {
+            relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
+            relation.name.clone_from(&listed.name.name);
+        }
+        let relation = Arc::new(relation);
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
-        let outbox = outbox::find(&self.control, config).await?;
+        let outbox = outbox::inspect(&self.control, config, table.clone()).await?;
         let is_at_risk = match at_risk {
             RowsAtRisk::All => "true".to_owned(),
             RowsAtRisk::Since(horizon) => recovery::at_risk_condition(table, publication, horizon),
@@ -72,6 +80,12 @@ impl Recovery<'_> {
         conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
         if let Some(rows) = self.args.first_rows.map(|rows| rows.conditions(config, table, &mapping)) {
             conditions.extend([rows.is_unpublished, rows.is_wanted]);
+        }
+        if slot == SlotHandling::Keep
+            && let Some(interval) = interval::read(&self.control, config, table, &mapping).await?
+        {
+            // The slot has the rows of the interval. It may repeat others, but an UPDATE makes xmin unfit to tell which.
+            conditions.push(format!("({}) IS NOT TRUE", interval.contains));
         }
         if is_late {
             // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.

@@ -152,7 +152,7 @@ impl Preparation {
 
     async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> CommandResult {
         let config = &definition::apply(session, &self.config).await?;
-        let database = inspect(session, config).await?.permitted()?;
+        let mut database = inspect(session, config).await?.permitted()?;
         if !config.shares_slot() {
             database.usable_table()?;
         }
@@ -160,15 +160,22 @@ impl Preparation {
         if let ResumeVerdict::Refused(why) = database.verdict(config, None) {
             return refuse(why.reason, why.remedy);
         }
-        let is_intact = matches!(
-            database.verdict(config, kafka_cluster),
-            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }
-        );
-        if !is_intact {
+        database.infer_checkpoint(session, config, true).await?;
+        let verdict = database.verdict(config, kafka_cluster);
+        let continues = match verdict {
+            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } => true,
+            // The first rows were interrupted.
+            ResumeVerdict::Recovering(_) => {
+                database.has_intact_slot() && database.checkpoint.as_ref().is_some_and(|it| it.is_unused())
+            }
+            _ => false,
+        };
+        if !continues {
             if let Some(why) = database.publication.as_ref().and_then(|publication| publication.unusable()) {
                 return refuse(why.reason, why.remedy);
             }
-            if database.slot.is_some() {
+            // A slot that lacks only its checkpoint is adopted, because it can hold the only copy of an event.
+            if database.slot.is_some() && !matches!(verdict, ResumeVerdict::FirstUse { .. }) {
                 tracing::info!("the database has been reset, so walpost discards its slot and its parked messages");
                 slot::drop(session, &config.postgres.slot).await?;
             }

@@ -3,8 +3,7 @@
 
 use super::Setup;
 use crate::catalog::history::ResumeVerdict;
-use crate::catalog::publication_age::ObjectNewerThanSlot;
-use crate::catalog::{self, InspectedTable, Inspection, fingerprint};
+use crate::catalog::{self, InspectedTable, Inspection};
 use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
@@ -63,11 +62,7 @@ impl Setup<'_> {
             }
             ResumeVerdict::Lost(diagnosis) => (diagnosis, false),
             ResumeVerdict::Gap { diagnosis, .. } | ResumeVerdict::PublicationChanged(diagnosis) => {
-                let saved =
-                    database.checkpoint.as_ref().map(|checkpoint| checkpoint.fingerprint.clone()).unwrap_or_default();
-                let current = database.publication.as_ref().map(|publication| publication.oid.to_string());
-                let is_same = fingerprint::publication(&saved).is_none_or(|oid| Some(oid) == current.as_deref());
-                (diagnosis, is_same && saved.newer_than_slot() != Some(ObjectNewerThanSlot::Publication))
+                (diagnosis, database.has_readable_slot())
             }
         };
         if !self.args.accept_gap {

@@ -1,0 +1,79 @@
+//! A slot can hold the only copy of an event, so walpost does not drop a slot that it can still read.
+
+use kit::*;
+
+const TABLE: &str =
+    "create table outbox_messages (id bigserial primary key, aggregate_id text default 'k', payload text)";
+
+/// Writes an event that only the slot has.
+fn add_and_delete(outbox: &ShortPayloadOutbox, payload: &str) {
+    outbox.add(payload);
+    outbox.sql.execute(&format!("delete from outbox_messages where payload = '{payload}'"));
+}
+
+fn emit(outbox: &ShortPayloadOutbox, number: &str) {
+    outbox.sql.execute(&format!(
+        "select pg_logical_emit_message(true, 'outbox', json_build_object('message_id', gen_random_uuid(), \
+         'aggregate_type', 'order', 'aggregate_id', 'k', 'event_type', 'E', 'payload', {number})::text)"
+    ));
+}
+
+#[test]
+fn recover_refuses_to_drop_events_that_no_table_has_and_its_remedy_publishes_them() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (setup, has_messages) in [("setup", false), ("setup --shards 2", false), ("setup", true)] {
+        let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+        let write = if has_messages { emit } else { add_and_delete };
+        if has_messages {
+            outbox.set("MESSAGES_PREFIX", "outbox");
+        }
+        outbox.run(setup);
+        write(&outbox, "1");
+        outbox.catch_up();
+        for publication in outbox.sql.rows("select pubname from pg_publication").into_iter().flatten().flatten() {
+            outbox.sql.execute(&format!("alter publication {publication} set (publish = 'insert')"));
+        }
+        write(&outbox, "2");
+        let error = outbox.refuses("recover --yes", 100);
+        let remedy = error.split('`').find_map(|part| part.strip_prefix("walpost ")).expect("a command");
+        outbox.run(remedy);
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2");
+    }
+}
+
+#[test]
+fn the_first_rows_precede_everything_that_the_slot_holds() {
+    let postgres = Postgres::start_major(MAJOR);
+    for setup in ["setup", "setup --shards 2"] {
+        let outbox = ShortPayloadOutbox::with(&postgres, "");
+        let relay = outbox.walpost("run --setup").spawn();
+        relay.wait_log("there is no table", seconds(40));
+        relay.stop();
+        outbox.sql.execute(TABLE);
+        outbox.add("first");
+        outbox.run(setup);
+        outbox.add("1");
+        add_and_delete(&outbox, "2");
+        outbox.add("3");
+        // The first row now looks newer than the slot.
+        outbox.sql.execute("update outbox_messages set payload = payload");
+        outbox.run("run --setup --until-caught-up");
+        assert_eq!(outbox.published(), "first 1 2 3", "{setup}");
+    }
+}
+
+#[test]
+fn development_mode_adopts_a_slot_without_a_checkpoint() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+    outbox.sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
+    outbox.sql.execute("insert into outbox_messages default values");
+    outbox.sql.execute(&format!("select pg_create_logical_replication_slot('{}', 'pgoutput')", outbox.name));
+    add_and_delete(&outbox, "waiting");
+    // The row without a payload interrupts the first attempt.
+    outbox.set("ON_POISON", "stop").refuses("run --dev --until-caught-up", 100);
+    outbox.sql.execute("update outbox_messages set payload = 'seed'");
+    outbox.run("run --dev --until-caught-up");
+    assert_eq!(outbox.published(), "seed waiting");
+}
