@@ -24,7 +24,7 @@ pub const BLOCKS: [(&str, &str, Render); 7] = [
     (RESULTS_PAGE, "link", link),
 ];
 
-const RELAYS: [Peer; 4] = [Peer::Walpost, Peer::Polling, Peer::PollingNotify, Peer::DebeziumTuned];
+const RELAYS: [Peer; 2] = [Peer::Walpost, Peer::DebeziumTuned];
 const NOTIFY: &str = "Poller woken by `NOTIFY`";
 const PERCENTILES: [&str; 2] = ["p50_ms", "p99_ms"];
 
@@ -89,14 +89,12 @@ fn latency(results: &Results) -> Option<String> {
         rows.push(vec![
             rate_label(spec),
             of(spec.with(Peer::Walpost))?,
-            optional(of(spec.with(Peer::Polling))),
-            optional(of(spec.with(Peer::PollingNotify))),
             of(spec.with(Peer::DebeziumTuned))?,
             optional(cell(PERCENTILES.map(|figure| best_pool(results, spec, figure)))),
             optional(of(spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]))),
         ]);
     }
-    let header = ["Load", "walpost", "Polling relay", NOTIFY, "Debezium", "librdkafka alone", "`pg_recvlogical`"];
+    let header = ["Load", "walpost", "Debezium", "librdkafka alone", "`pg_recvlogical`"];
     let conditions = format!("Each cell shows p50 / p99 in milliseconds, over {} seconds.", specs[0].seconds);
     Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))
 }
@@ -111,12 +109,11 @@ fn cost(results: &Results) -> Option<String> {
             rate_label(spec),
             of(Peer::Walpost)?,
             optional(of(Peer::Baseline)),
-            optional(of(Peer::Polling)),
             of(Peer::DebeziumTuned)?,
             producers(results, spec),
         ]);
     }
-    let header = ["Load", "walpost", "walpost 0.2.0", "Polling relay", "Debezium", "Producers of walpost"];
+    let header = ["Load", "walpost", "walpost 0.2.0", "Debezium", "Producers of walpost"];
     let conditions = "Each cell shows the cores that the relay uses / the cores that the three brokers use / the peak \
                       memory of the relay in MB.";
     Some(with_caption(table(1, &header, &rows), conditions, results, specs.into_iter()))
@@ -135,13 +132,12 @@ fn backlog(results: &Results) -> Option<String> {
             backlog_label(spec),
             of(Peer::Walpost)?,
             optional(of(Peer::Baseline)),
-            optional(of(Peer::Polling)),
             of(Peer::DebeziumTuned)?,
             producers(results, spec),
         ]);
     }
-    let header = ["Backlog", "walpost", "walpost 0.2.0", "Polling relay", "Debezium", "Producers of walpost"];
-    let peers = [Peer::Walpost, Peer::Baseline, Peer::Polling, Peer::DebeziumTuned];
+    let header = ["Backlog", "walpost", "walpost 0.2.0", "Debezium", "Producers of walpost"];
+    let peers = [Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned];
     let loads = specs.iter().flat_map(|spec| peers.map(|peer| spec.with(peer)));
     let sizes: BTreeSet<u64> = loads.filter_map(|load| Some(results.latest_spec(&load)?.rows)).collect();
     let conditions = format!(
@@ -223,13 +219,9 @@ fn comparison(results: &Results) -> Option<String> {
     ];
     for spec in &backlogs {
         let label = format!("Backlog, {}: rows/s", backlog_label(spec));
-        rows.push(row(&label, &RELAYS, |peer| {
-            cell([backlog_rate(results, &spec.with(peer))])
-                .or((peer == Peer::PollingNotify).then(|| "as polling".to_owned()))
-        })?);
+        rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(peer))]))?);
     }
-    let table =
-        table(1, &["Three brokers, replication factor 3", "walpost", "Polling relay", NOTIFY, "Debezium"], &rows);
+    let table = table(1, &["Three brokers, replication factor 3", "walpost", "Debezium"], &rows);
     let conditions = "Every connection to a broker is delayed by 1 ms in each direction.";
     Some(with_caption(table, conditions, results, backlogs.into_iter().chain([few, many])))
 }
