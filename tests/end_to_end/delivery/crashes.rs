@@ -29,13 +29,19 @@ fn kills_under_load(kills: usize) {
         running.kill9();
     }
     let expected = load.stop();
-    fixture.catch_up(seconds(60));
+    let end = fixture.sql().value("select pg_current_wal_flush_lsn()");
+    // A running relay confirms what it has delivered, so a crash repeats only its last rows, even without read-back.
+    let running = relay.spawn();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    wait_for(seconds(10), "the relay to confirm its rows", || {
+        fixture.sql().is_true(&format!("select confirmed_flush_lsn >= '{end}' from pg_replication_slots"))
+    });
+    running.kill9();
+    let repeated = kafka.verify(&workload, &expected).repeated.len();
+    relay.args("--until-caught-up").succeeds(seconds(60));
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();
-    // Without read-back, a crash duplicates at most the window, the rows delivered since the last feedback, and the
-    // delivered rows of the current transaction. A backlog is delivered faster than the workload writes.
-    let per_crash = report.repeated.len() / kills;
-    assert!(per_crash <= WINDOW + 20_000, "{per_crash} rows repeated per crash: {report}");
+    assert_eq!(report.repeated.len(), repeated, "confirmed rows were repeated: {report}");
 }
 
 #[test]

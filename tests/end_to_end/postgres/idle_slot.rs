@@ -1,5 +1,7 @@
 //! An idle outbox on a busy server retains no WAL: keepalives advance the slot, without a heartbeat table.
 
+use std::collections::BTreeSet;
+
 use kit::*;
 
 const SIXTEEN_MB: i64 = 16 << 20;
@@ -52,7 +54,13 @@ fn an_idle_relay_writes_almost_no_wal() {
     let sql = fixture.sql();
     fixture.wait_slot_follows(seconds(15));
     let before = sql.value("select pg_current_wal_insert_lsn()");
-    hold(seconds(20), "the relay streams", || relay.state() == "streaming");
+    let mut checkpoints = BTreeSet::new();
+    hold(seconds(20), "the relay streams", || {
+        checkpoints.insert(sql.value("select confirmed_lsn from walpost.checkpoint"));
+        relay.state() == "streaming"
+    });
+    // Besides the first position, a slow run can see the checkpoint that an idle relay writes once a minute.
+    assert!(checkpoints.len() <= 2, "the checkpoint moved through {checkpoints:?} in 20 idle seconds");
     let written = sql.number(&format!("select pg_wal_lsn_diff(pg_current_wal_insert_lsn(), '{before}')::bigint"));
     assert!(written < 100_000, "{written} bytes of WAL in 20 idle seconds");
 }

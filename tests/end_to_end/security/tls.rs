@@ -68,9 +68,10 @@ fn rows_arrive_with_tls_and_scram_on_both_sides() {
     workload.run();
     let refused = run.env("WALPOST_KAFKA_SASL_PASSWORD", "wrong").spawn();
     refused.wait_log("SASL", seconds(30));
-    assert!(!refused.log().contains("\"published\":1"), "something was published with a wrong password");
     refused.sigterm();
-    refused.sigterm();
+    assert_eq!(refused.wait_exit(seconds(40)), 75, "the relay has not caught up");
+    let topics = workload.topics();
+    assert_eq!(kafka.count(&topics.each_ref().map(String::as_str)), expected.len() as u64);
 }
 
 #[test]
