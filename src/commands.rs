@@ -1,22 +1,19 @@
 //! Implements the commands. Each command has a module that defines its arguments and runs it. To add a command, list it
 //! in [`cli::Command`], in the groups of `cli/help.rs`, and in `dispatch` below.
 
-mod background;
 mod bench;
 mod certificates;
 pub mod cli;
 mod completions;
 mod config;
-mod connect;
 mod console;
-mod error;
+pub mod exit;
 mod demo;
 pub mod doctor;
 mod find;
 mod hand_back;
 mod import;
 mod man;
-mod outbox;
 mod parked;
 mod phantoms;
 mod progress;
@@ -26,8 +23,6 @@ mod relay_settings;
 mod replay;
 mod run;
 pub mod setup;
-mod shards;
-pub mod slot_admin;
 mod status;
 mod tail;
 mod take_over;
@@ -40,9 +35,9 @@ use std::sync::Arc;
 
 use cli::{Command, ParsedArguments};
 pub use console::Console;
-pub use error::{CommandError, CommandResult, exit};
 
 use crate::config::{Config, Environment, LogFormat, StoredSettingsUse};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::status::{Events, logging};
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
@@ -54,16 +49,16 @@ pub fn execute(cli: &ParsedArguments) -> u8 {
     let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         // The runtime is never dropped, because that would wait for blocking tasks such as a DNS lookup that hangs.
         Ok(runtime) => std::mem::ManuallyDrop::new(runtime).block_on(dispatch(cli, &mut console)),
-        Err(error) => Err(CommandError::thread(error).with_exit_code(exit::TEMPORARY)),
+        Err(error) => Err(Failure::thread(error).with_kind(FailureKind::Temporary)),
     };
-    let Err(error) = result.and(console.flush().map_err(CommandError::from)) else { return exit::DONE };
+    let Err(error) = result.and(console.flush().map_err(Failure::from)) else { return exit::DONE };
     if !error.diagnosis.reason.is_empty() {
         let _ = writeln!(io::stderr(), "walpost: {error}");
     }
-    error.exit_code()
+    exit::code(error.kind())
 }
 
-async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> CommandResult {
+async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible {
     let environment = Environment::from_process();
     let events = Events::default();
     let config = || configure(cli, &environment, events.clone());
@@ -95,7 +90,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> CommandRe
 }
 
 /// Loads the configuration and starts logging.
-fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> CommandResult<Config> {
+fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> Fallible<Config> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
     let mut log = loaded.config.log.clone();
     // On a terminal, the log of a one-shot command is read by a person and not by a log collector.
@@ -109,7 +104,7 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         Command::Top => log.level = "off".to_owned(),
         _ => {}
     }
-    logging::init(&log, events).map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
+    logging::init(&log, events).map_err(|error| Failure::caused_by(FailureKind::Configuration, error))?;
     for warning in loaded.warnings {
         tracing::warn!("{warning}");
     }

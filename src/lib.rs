@@ -44,7 +44,10 @@ pub mod store;
 pub mod table;
 pub mod kafka;
 pub mod status;
+pub mod failure;
 pub mod relay;
+pub mod operations;
+mod cleanup;
 pub mod commands;
 
 /// Unit tests end with C's `exit` while Kafka clients are still closing in the background. OpenSSL would then free what

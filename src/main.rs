@@ -4,6 +4,8 @@ use walpost::commands::cli::ParsedArguments;
 use walpost::commands::{self, exit};
 use walpost::relay::shutdown::leave;
 
+use walpost::failure::FailureKind;
+
 mod allocator;
 
 fn main() {
@@ -18,6 +20,6 @@ fn exit_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        leave(exit::BUG);
+        leave(exit::code(FailureKind::Bug));
     }));
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A relay keeps running through any failure of either server, and its state says what it is waiting for. It gives up
-//! with a [`CatchUpError`] only if it was asked to end when it has caught up.
+//! with a [`Failure`] only if it was asked to end when it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorChainText};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
@@ -101,23 +102,6 @@ pub enum RunOutcome {
     Closed,
 }
 
-/// The reason why a relay that was asked to catch up could not do so.
-#[derive(Debug, thiserror::Error)]
-pub enum CatchUpError {
-    #[error("{}\n{}", .0.reason, .0.remedy)]
-    Unreachable(Diagnosis),
-    #[error("{}\n{}", .0.reason, .0.remedy)]
-    NotPermitted(Diagnosis),
-    #[error("{}\n{}", .0.reason, .0.remedy)]
-    Temporary(Diagnosis),
-    /// A table, publication or slot is missing or misconfigured.
-    #[error("{}\n{}", .0.reason, .0.remedy)]
-    Blocked(Diagnosis),
-    /// A manual decision is required.
-    #[error("{}\n{}", .0.reason, .0.remedy)]
-    Decision(Diagnosis),
-}
-
 /// Runs one session after another on a slot, and decides how long to wait between them.
 pub struct Relay {
     config: Arc<Config>,
@@ -176,7 +160,7 @@ impl Relay {
     }
 
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
-    pub async fn run(mut self) -> Result<RunOutcome, CatchUpError> {
+    pub async fn run(mut self) -> Fallible<RunOutcome> {
         let (connector, config, telemetry) = (self.starter.connector(), self.config.clone(), self.telemetry.clone());
         let mut hook = self.starter.prepare.take();
         let has_kafka = tokio::select! {
@@ -231,8 +215,8 @@ impl Relay {
                         Some(pause) => pause,
                         None if has_caught_up => {
                             return match self.starter.table_problem.take() {
-                                Some((State::PublicationChanged, why)) => Err(CatchUpError::Decision(why)),
-                                Some((_, why)) => Err(CatchUpError::Blocked(why)),
+                                Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),
+                                Some((_, why)) => Err(gave_up(FailureKind::Configuration, why)),
                                 None => Ok(RunOutcome::CaughtUp),
                             };
                         }
@@ -241,7 +225,7 @@ impl Relay {
                     }
                 }
                 Err(StartBlocked::Divided(layout)) => return Ok(RunOutcome::Divided(layout)),
-                Err(StartBlocked::Refused(why)) => return Err(CatchUpError::Blocked(why)),
+                Err(StartBlocked::Refused(why)) => return Err(gave_up(FailureKind::Configuration, why)),
                 Err(StartBlocked::Closed) => return Ok(RunOutcome::Closed),
                 Err(StartBlocked::Waits(why)) => {
                     self.check_patience(why.clone())?;
@@ -260,8 +244,12 @@ impl Relay {
                     STANDBY_EVERY
                 }
                 Err(StartBlocked::DecisionRequired(state, why)) => self.recover(state, why).await?,
-                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, CatchUpError::Blocked)?,
-                Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => return Err(gave_up(kind, why)),
+                Err(StartBlocked::Misconfigured(why)) => {
+                    self.blocked(State::Starting, why, FailureKind::Configuration)?
+                }
+                Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => {
+                    return Err(gave_up(FailureKind::of_relay_connection(kind), why));
+                }
                 Err(StartBlocked::Transient(kind, why)) => {
                     let pause = self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why);
                     if matches!(kind, ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly) {
@@ -281,7 +269,7 @@ impl Relay {
 
     /// Waits until a broker responds, so that no slot retains WAL before Kafka is reachable. Returns false if the relay
     /// is asked to stop in the meantime.
-    async fn wait_for_kafka(&mut self) -> Result<bool, CatchUpError> {
+    async fn wait_for_kafka(&mut self) -> Fallible<bool> {
         let began = Instant::now();
         let waiting = |error| {
             let Diagnosis { reason, remedy } = crate::kafka::no_broker(error);
@@ -300,7 +288,7 @@ impl Relay {
                 Some(Err(answer)) => {
                     let why = waiting(error.unwrap_or_else(|| Diagnosis::new(answer, "")));
                     if self.until_caught_up && began.elapsed() > PATIENCE {
-                        return Err(CatchUpError::Unreachable(why));
+                        return Err(gave_up(FailureKind::Unreachable, why));
                     }
                     self.telemetry.set_state(State::Starting, why.reason, why.remedy);
                     self.sink.request_cluster();
@@ -323,7 +311,7 @@ impl Relay {
     }
 
     /// Returns the delay before the next session, or None if the relay is done.
-    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, CatchUpError> {
+    fn after(&mut self, end: SessionEnd) -> Fallible<Option<Duration>> {
         let reconnects =
             |reason| Diagnosis::new(reason, "no action is needed, because walpost reconnects automatically");
         Ok(Some(match end {
@@ -340,13 +328,13 @@ impl Relay {
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY_DELAY_MIN
             }
-            SessionEnd::Stopped(why) => return Err(CatchUpError::Decision(why)),
+            SessionEnd::Stopped(why) => return Err(gave_up(FailureKind::Decision, why)),
             SessionEnd::KafkaUnreachable => {
                 let error = self.sink.connection().1.unwrap_or_else(|| Diagnosis::new("the connections were lost", ""));
-                return Err(CatchUpError::Unreachable(crate::kafka::no_broker(error)));
+                return Err(gave_up(FailureKind::Unreachable, crate::kafka::no_broker(error)));
             }
             SessionEnd::Failed(error) => match self.unreadable.clone() {
-                Some(why) if self.until_caught_up => return Err(CatchUpError::Decision(why)),
+                Some(why) if self.until_caught_up => return Err(gave_up(FailureKind::Decision, why)),
                 Some(why) => self.reconnect("session", error.text(), State::Stalled, why).max(UNREADABLE_EVERY),
                 None => self.reconnect("session", error.text(), State::Starting, reconnects(error.text())),
             },
@@ -358,7 +346,7 @@ impl Relay {
                 self.reconnect("shutting_down", text, State::Starting, reconnects(why)).max(SERVER_STOPPING)
             }
             SessionEnd::PublicationChanged(why) => {
-                self.blocked(State::PublicationChanged, why, CatchUpError::Decision)?
+                self.blocked(State::PublicationChanged, why, FailureKind::Decision)?
             }
         }))
     }
@@ -388,21 +376,16 @@ impl Relay {
         self.telemetry.set_state(state, why.reason, why.remedy);
     }
 
-    fn check_patience(&mut self, why: Diagnosis) -> Result<(), CatchUpError> {
+    fn check_patience(&mut self, why: Diagnosis) -> Fallible {
         let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
-        if self.until_caught_up && waited > PATIENCE { Err(CatchUpError::Temporary(why)) } else { Ok(()) }
+        if self.until_caught_up && waited > PATIENCE { Err(gave_up(FailureKind::Temporary, why)) } else { Ok(()) }
     }
 
     /// Reports a problem that the user must fix. A relay that gives up logs nothing, because its caller prints the
     /// error.
-    fn blocked(
-        &self,
-        state: State,
-        why: Diagnosis,
-        give_up: fn(Diagnosis) -> CatchUpError,
-    ) -> Result<Duration, CatchUpError> {
+    fn blocked(&self, state: State, why: Diagnosis, kind: FailureKind) -> Fallible<Duration> {
         if self.until_caught_up {
-            return Err(give_up(why));
+            return Err(gave_up(kind, why));
         }
         if self.config.is_development && state != State::Starting {
             self.report(State::Starting, Diagnosis::new("the database has been reset, and walpost starts over", ""));
@@ -463,17 +446,7 @@ fn log_stop(drained: DrainResult) {
     }
 }
 
-fn gave_up(kind: ErrorKind, why: Diagnosis) -> CatchUpError {
-    match kind {
-        ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => {
-            CatchUpError::Unreachable(why)
-        }
-        ErrorKind::Auth | ErrorKind::NotPermitted => CatchUpError::NotPermitted(why),
-        ErrorKind::ShuttingDown
-        | ErrorKind::TooManyConnections
-        | ErrorKind::SlotInUse
-        | ErrorKind::ReadOnly
-        | ErrorKind::Other => CatchUpError::Temporary(why),
-        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => CatchUpError::Blocked(why),
-    }
+/// Returns the failure of a relay that ends. Its remedy is printed on a line of its own.
+fn gave_up(kind: FailureKind, why: Diagnosis) -> Failure {
+    Failure::new(kind, format!("{}\n{}", why.reason, why.remedy), "")
 }

@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 use clap::value_parser;
 use tokio::sync::{oneshot, watch};
 
-use crate::commands::background::{self, SIGINT, SIGTERM};
+use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::run::new_relay;
-use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::background::{self, SIGINT, SIGTERM};
 use crate::postgres::Connector;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{CatchUpError, RunOptions, RunOutcome};
+use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{State, Telemetry};
 
 mod load;
@@ -70,7 +71,7 @@ pub struct BenchArgs {
 
 impl BenchArgs {
     /// Runs the measurements, removes the temporary objects, and prints the report.
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
         let signal = background::first_signal(&[SIGINT, SIGTERM])?;
         let connector = Connector::new(&config.postgres)?;
         let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
@@ -79,7 +80,7 @@ impl BenchArgs {
         }
         let measured = tokio::select! {
             measured = measure(&scratch, &connector, *self) => measured,
-            signal = signal => Err(CommandError::new(exit::TEMPORARY, format!("stopped by {signal}"), "")),
+            signal = signal => Err(Failure::new(FailureKind::Temporary, format!("stopped by {signal}"), "")),
         };
         let cleaned = scratch.clean(&connector).await;
         if let (Err(_), Err(error)) = (&measured, &cleaned) {
@@ -91,7 +92,7 @@ impl BenchArgs {
     }
 }
 
-async fn measure(scratch: &ScratchOutbox, connector: &Connector, args: BenchArgs) -> CommandResult<BenchReport> {
+async fn measure(scratch: &ScratchOutbox, connector: &Connector, args: BenchArgs) -> Fallible<BenchReport> {
     scratch.make(connector).await?;
     let load = LoadGenerator { connector, table: scratch.name(), args };
     let mut report = BenchReport { payload_bytes: args.payload_bytes, ..BenchReport::default() };
@@ -105,7 +106,7 @@ async fn measure(scratch: &ScratchOutbox, connector: &Connector, args: BenchArgs
 }
 
 /// Measures how fast the relay drains a backlog.
-async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<BacklogResult> {
+async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> Fallible<BacklogResult> {
     let wanted = u64::from(args.rows);
     let bar = bar("backlog", wanted);
     let wal_bytes = load.backlog(|rows| bar.set_position(rows)).await?;
@@ -144,7 +145,7 @@ async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchA
 }
 
 /// Measures the latency from commit to acknowledgement under a steady load.
-async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<SteadyLoadResult> {
+async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> Fallible<SteadyLoadResult> {
     let mut relay = MeasuredRelay::start(scratch)?;
     relay.until(|telemetry| telemetry.status().state == State::Streaming).await?;
     let metrics = &relay.telemetry.metrics;
@@ -191,11 +192,11 @@ struct MeasuredRelay {
     telemetry: Arc<Telemetry>,
     stop: watch::Sender<bool>,
     /// The result of the relay. As in `walpost run`, the relay has a thread to itself.
-    relay: oneshot::Receiver<Result<RunOutcome, CatchUpError>>,
+    relay: oneshot::Receiver<Fallible<RunOutcome>>,
 }
 
 impl MeasuredRelay {
-    fn start(scratch: &ScratchOutbox) -> CommandResult<MeasuredRelay> {
+    fn start(scratch: &ScratchOutbox) -> Fallible<MeasuredRelay> {
         let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
         telemetry.metrics.take_fine_latencies();
         let (stop, asked) = watch::channel(false);
@@ -204,7 +205,7 @@ impl MeasuredRelay {
     }
 
     /// Waits until `done` returns true. It fails if the relay exits or stops making progress.
-    async fn until(&mut self, mut done: impl FnMut(&Telemetry) -> bool) -> CommandResult {
+    async fn until(&mut self, mut done: impl FnMut(&Telemetry) -> bool) -> Fallible {
         let mut progress = StallDetector::of(&self.telemetry);
         loop {
             if done(&self.telemetry) {
@@ -212,7 +213,9 @@ impl MeasuredRelay {
             }
             progress.check(&self.telemetry)?;
             if let Ok(Err(gave_up)) = self.relay.try_recv() {
-                return Err(CommandError::caused_by(exit::TEMPORARY, gave_up).context("the relay exited unexpectedly"));
+                return Err(
+                    Failure::caused_by(FailureKind::Temporary, gave_up).context("the relay exited unexpectedly")
+                );
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -238,7 +241,7 @@ impl StallDetector {
     }
 
     /// Fails if no row has been published for [`STUCK_AFTER`].
-    fn check(&mut self, telemetry: &Telemetry) -> CommandResult {
+    fn check(&mut self, telemetry: &Telemetry) -> Fallible {
         let published = telemetry.metrics.messages_published.get();
         if published != self.published {
             *self = StallDetector { published, moved_at: Instant::now() };
@@ -248,7 +251,7 @@ impl StallDetector {
         }
         let status = telemetry.status();
         let reason = format!("no row was published for {} s: {}", STUCK_AFTER.as_secs(), status.reason());
-        Err(CommandError::new(exit::TEMPORARY, reason, status.remedy.unwrap_or_default()))
+        Err(Failure::new(FailureKind::Temporary, reason, status.remedy.unwrap_or_default()))
     }
 }
 

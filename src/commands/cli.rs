@@ -16,7 +16,6 @@ mod flags;
 mod help;
 mod spelling;
 
-pub use super::exit;
 pub use flags::{PropertyFlag, SettingFlags};
 
 /// A parsed command line.

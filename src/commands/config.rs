@@ -4,10 +4,10 @@ use std::io::Write;
 
 use crate::commands::cli::{self, ParsedArguments};
 use crate::commands::import::ImportArgs;
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, LoadedConfig, OnPoison, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::properties::{self, InvalidKafkaSettings};
 use crate::message::router::{Router, check_topic_name};
 use crate::postgres::Connector;
@@ -55,7 +55,7 @@ pub fn run(
     environment: &Environment,
     out: &mut dyn Write,
     err: &mut dyn Write,
-) -> CommandResult {
+) -> Fallible {
     let text = match *command {
         ConfigCommand::Check { json } => return check(cli, json, environment, out),
         ConfigCommand::Show { json } => {
@@ -75,12 +75,12 @@ pub fn run(
     Ok(out.write_all(text.as_bytes())?)
 }
 
-pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> CommandError {
+pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> Failure {
     let _ = writeln!(err, "{errors}");
-    CommandError::reported(exit::CONFIGURATION)
+    Failure::reported(FailureKind::Configuration)
 }
 
-fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut dyn Write) -> CommandResult {
+fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut dyn Write) -> Fallible {
     let (warnings, errors) = match load(cli, environment) {
         Ok(loaded) => {
             let problems = component_problems(&loaded);
@@ -99,7 +99,7 @@ fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut
             Some(errors) => writeln!(out, "{errors}")?,
         }
     }
-    if errors.is_some() { Err(CommandError::reported(exit::CONFIGURATION)) } else { Ok(()) }
+    if errors.is_some() { Err(Failure::reported(FailureKind::Configuration)) } else { Ok(()) }
 }
 
 /// Loads the configuration, and rejects invalid librdkafka properties before any client is created.
@@ -160,34 +160,31 @@ mod tests {
         let Command::Config(command) = &cli.command else { panic!("{line}") };
         let mut out = Vec::new();
         let mut err = Vec::new();
-        let code =
-            run(&cli, command, environment, &mut out, &mut err).map_or_else(|error| error.exit_code(), |()| exit::DONE);
+        let code = run(&cli, command, environment, &mut out, &mut err)
+            .map_or_else(|error| crate::commands::exit::code(error.kind()), |()| 0);
         (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }
 
     #[test]
     fn check_reports_success_or_all_problems() {
         let good: Environment = [("DATABASE_URL", "postgres://h/d"), ("KAFKA_BROKERS", "h:9092")].into_iter().collect();
-        assert_eq!(run_line("walpost config check", &good), (exit::DONE, "OK\n".to_owned(), String::new()));
+        assert_eq!(run_line("walpost config check", &good), (0, "OK\n".to_owned(), String::new()));
         let bad: Environment = [("WALPOST_SLOT", "My-Slot"), ("WALPOST_HTTP", "x")].into_iter().collect();
         let (code, out, _) = run_line("walpost config check", &bad);
-        assert_eq!(code, exit::CONFIGURATION);
+        assert_eq!(code, 78);
         assert!(out.starts_with("the configuration has 4 problems:\n  "), "{out}");
         let (code, out, _) = run_line("walpost config check --json", &bad);
         let value: serde_json::Value = serde_json::from_str(&out).unwrap();
-        assert_eq!((code, value["ok"].as_bool()), (exit::CONFIGURATION, Some(false)));
+        assert_eq!((code, value["ok"].as_bool()), (78, Some(false)));
         assert_eq!(value["problems"][0]["source"], "WALPOST_SLOT");
         let line = "walpost config check --topic {unclosed --database-url postgres://u:hunter2@h:port/d";
         let (code, out, _) = run_line(line, &good);
-        assert_eq!(code, exit::CONFIGURATION);
+        assert_eq!(code, 78);
         assert!(out.contains("\n  --topic: ") && out.contains("\n  --database-url: "), "{out}");
         assert!(!out.contains("hunter2"), "{out}");
         let line = "walpost config check -X linger.ms=99999999 --topic {a}";
         let (code, out, _) = run_line(line, &good);
-        assert!(
-            code == exit::CONFIGURATION && out.contains("--kafka linger.ms: ") && out.contains("0..900000"),
-            "{out}"
-        );
+        assert!(code == 78 && out.contains("--kafka linger.ms: ") && out.contains("0..900000"), "{out}");
         let (_, out, _) = run_line("walpost config check --database-url postgres://u:p@h/d --brokers h", &good);
         assert!(out.starts_with("warning: --database-url") && out.ends_with("OK\n"), "{out}");
     }
@@ -200,15 +197,15 @@ mod tests {
             run_line("walpost config check", &servers.into_iter().chain(dead_letter).collect())
         };
         let (code, out, _) = check("dead_letter");
-        assert!(code == exit::CONFIGURATION && out.contains("WALPOST_DEAD_LETTER_TOPIC: this is not a valid"), "{out}");
-        assert_eq!(check("park").0, exit::DONE);
+        assert!(code == 78 && out.contains("WALPOST_DEAD_LETTER_TOPIC: this is not a valid"), "{out}");
+        assert_eq!(check("park").0, 0);
     }
 
     #[test]
     fn show_prints_the_settings_without_secrets_or_the_problems() {
         let environment: Environment = [("WALPOST_DATABASE_URL", "postgres://u:hunter2@h/d")].into_iter().collect();
         let (code, out, err) = run_line("walpost config show --slot mine", &environment);
-        assert_eq!((code, err.as_str()), (exit::DONE, ""));
+        assert_eq!((code, err.as_str()), (0, ""));
         let has = |start: &str, end: &str| out.lines().any(|line| line.starts_with(start) && line.ends_with(end));
         assert!(has("url = \"***\"", "# WALPOST_DATABASE_URL"), "{out}");
         assert!(has("slot = \"mine\"", "# --slot"), "{out}");
@@ -217,14 +214,14 @@ mod tests {
         let value: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(value["postgres.url"]["value"], "***");
         let (code, out, err) = run_line("walpost config show --http x", &environment);
-        assert_eq!((code, out.as_str()), (exit::CONFIGURATION, ""));
+        assert_eq!((code, out.as_str()), (78, ""));
         assert!(err.contains("--http: "));
     }
 
     #[test]
     fn template_prints_a_file_that_check_accepts() {
         let (code, out, _) = run_line("walpost config template", &Environment::default());
-        assert_eq!(code, exit::DONE);
+        assert_eq!(code, 0);
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("walpost.toml");
         std::fs::write(&path, out).unwrap();

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Write};
 
-use super::{CommandError, CommandResult, exit};
+use crate::failure::{Failure, FailureKind, Fallible};
 
 /// The output and input of a command. It ignores a closed pipe, so that a reader that exits cannot interrupt a change.
 pub struct Console<'a> {
@@ -20,15 +20,15 @@ impl Console<'_> {
     }
 
     /// Prompts `Type <word> to <action>: `, and fails on any other answer. The caller skips this if `--yes` is given.
-    pub fn confirm(&mut self, word: &str, action: &str) -> CommandResult {
+    pub fn confirm(&mut self, word: &str, action: &str) -> Fallible {
         self.ask(&format!("Type {word} to {action}: "), &[word], action)
     }
 
     /// Prints a prompt, and fails unless the answer is one of `accepted`.
-    pub fn ask(&mut self, prompt: &str, accepted: &[&str], action: &str) -> CommandResult {
+    pub fn ask(&mut self, prompt: &str, accepted: &[&str], action: &str) -> Fallible {
         let Some(answers) = &mut self.answers else {
             let reason = "confirmation is required, but standard input is not a terminal";
-            return Err(CommandError::new(exit::USAGE, reason, format!("pass --yes to {action}")));
+            return Err(Failure::new(FailureKind::Usage, reason, format!("pass --yes to {action}")));
         };
         write!(self.out, "{prompt}")?;
         self.out.flush()?;
@@ -36,7 +36,7 @@ impl Console<'_> {
         answers.read_line(&mut answer)?;
         if !accepted.contains(&answer.trim()) {
             let reason = format!("the answer was not {}, so nothing was changed", accepted.join(" or "));
-            return Err(CommandError::new(exit::CHECK_FAILED, reason, ""));
+            return Err(Failure::new(FailureKind::CheckFailed, reason, ""));
         }
         Ok(())
     }
@@ -60,19 +60,19 @@ fn ignore_broken_pipe(error: io::Error) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn confirm(answer: Option<&str>) -> (Result<(), u8>, String) {
+    fn confirm(answer: Option<&str>) -> (Result<(), FailureKind>, String) {
         let mut out = Vec::new();
         let mut answer = answer.map(str::as_bytes);
         let mut console = Console { out: &mut out, answers: answer.as_mut().map(|answer| answer as _) };
-        (console.confirm("orders", "drop it").map_err(|error| error.exit_code()), String::from_utf8(out).unwrap())
+        (console.confirm("orders", "drop it").map_err(|error| error.kind()), String::from_utf8(out).unwrap())
     }
 
     #[test]
     fn only_the_expected_answer_confirms() {
         assert_eq!(confirm(Some(" orders\n")), (Ok(()), "Type orders to drop it: ".to_owned()));
-        assert_eq!(confirm(Some("yes\n")).0, Err(exit::CHECK_FAILED));
-        assert_eq!(confirm(Some("")).0, Err(exit::CHECK_FAILED));
-        assert_eq!(confirm(None), (Err(exit::USAGE), String::new()));
+        assert_eq!(confirm(Some("yes\n")).0, Err(FailureKind::CheckFailed));
+        assert_eq!(confirm(Some("")).0, Err(FailureKind::CheckFailed));
+        assert_eq!(confirm(None), (Err(FailureKind::Usage), String::new()));
     }
 
     #[test]

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::commands::background::{self, SIGHUP, SIGINT, SIGTERM};
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{self, SecretSource};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reader::{ConsumedRecord, ReadError, TopicReader};
+use crate::operations::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
 
@@ -53,7 +53,7 @@ const MEANWHILE_EVERY: Duration = Duration::from_secs(2);
 const ITERATION_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs the demo. It exits with code 69 if the servers cannot be started, and with code 1 after any other failure.
-pub async fn run() -> CommandResult {
+pub async fn run() -> Fallible {
     let signal = background::first_signal(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = Screen::new();
     // A signal drops the demo's future, which stops every process that the demo started.
@@ -61,25 +61,25 @@ pub async fn run() -> CommandResult {
         result = start_and_run(&screen) => return result,
         signal = signal => signal,
     };
-    Err(CommandError::new(
-        exit::CHECK_FAILED,
+    Err(Failure::new(
+        FailureKind::CheckFailed,
         format!("stopped by {signal}; the servers were stopped and their data was deleted"),
         "",
     ))
 }
 
 /// Returns a function for `map_err` that adds `what` as the context of an error.
-fn failed<E: Error + Send + Sync + 'static>(what: impl Into<String>) -> impl FnOnce(E) -> CommandError {
-    |error| CommandError::caused_by(exit::UNREACHABLE, error).context(what.into())
+fn failed<E: Error + Send + Sync + 'static>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
+    |error| Failure::caused_by(FailureKind::Unreachable, error).context(what.into())
 }
 
-impl From<ReadError> for CommandError {
-    fn from(error: ReadError) -> CommandError {
-        CommandError::caused_by(exit::CHECK_FAILED, error)
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        Failure::caused_by(FailureKind::CheckFailed, error)
     }
 }
 
-async fn start_and_run(screen: &Screen) -> CommandResult {
+async fn start_and_run(screen: &Screen) -> Fallible {
     let version = env!("CARGO_PKG_VERSION");
     screen.print(&format!(
         "walpost {version} demo: an application writes each order and its event to Postgres in one transaction."
@@ -93,14 +93,14 @@ async fn start_and_run(screen: &Screen) -> CommandResult {
     let folder = TempDir::create()?;
     // Values are dropped in reverse order, so the relay and the servers stop before the directory is deleted.
     let servers = tokio::try_join!(Postgres::start(&programs, &folder, screen), Broker::start(&folder, screen));
-    let (postgres, broker) = servers.map_err(|error| error.with_exit_code(exit::UNREACHABLE))?;
+    let (postgres, broker) = servers.map_err(|error| error.with_kind(FailureKind::Unreachable))?;
     let http = ([127, 0, 0, 1], servers::free_port()?).into();
     let launch =
         RelayLauncher { postgres: &postgres, brokers: broker.brokers(), http, log: folder.path().join("relay.log") };
-    relay_orders(screen, &launch, &broker).await.map_err(|error| error.with_exit_code(exit::CHECK_FAILED))
+    relay_orders(screen, &launch, &broker).await.map_err(|error| error.with_kind(FailureKind::CheckFailed))
 }
 
-async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> CommandResult {
+async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> Fallible {
     screen.title("Creating the application's table and the outbox")?;
     let session = connect(launch.postgres).await?;
     for sql in [orders::ORDERS_TABLE, OUTBOX_TABLE] {
@@ -129,7 +129,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     conclude(screen, &scenario.ledger.verdict(), broker.is_kafka())
 }
 
-async fn connect(postgres: &Postgres) -> CommandResult<SqlSession> {
+async fn connect(postgres: &Postgres) -> Fallible<SqlSession> {
     let connector = Connector::new(&config::Postgres {
         url: Some(SecretSource::Value(config::Secret::new(format!("{}?sslmode=disable", postgres.url)))),
         password: Some(SecretSource::Value(postgres.password.clone())),
@@ -187,7 +187,7 @@ impl RelayOutageProgress {
 
 impl DemoRunner<'_> {
     /// Runs the first transaction, and shows both its SQL and its message.
-    async fn first(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> CommandResult {
+    async fn first(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> Fallible {
         self.screen.title(
             "One transaction, and the record that a Kafka consumer receives (the first message creates the topic)",
         )?;
@@ -202,7 +202,7 @@ impl DemoRunner<'_> {
 
     /// Runs the remaining transactions and kills the relay once. It returns when all messages have arrived or the wait
     /// times out.
-    async fn write_orders(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> CommandResult {
+    async fn write_orders(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> Fallible {
         self.screen
             .title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
@@ -239,7 +239,7 @@ impl DemoRunner<'_> {
         self.report_hidden()
     }
 
-    fn ending(&mut self, ending: TransactionEnd) -> CommandResult {
+    fn ending(&mut self, ending: TransactionEnd) -> Fallible {
         match ending {
             TransactionEnd::Commit(written) => self.ledger.committed(written),
             TransactionEnd::Rollback(written) => {
@@ -256,7 +256,7 @@ impl DemoRunner<'_> {
     }
 
     /// Kills the relay with `SIGKILL`, and restarts it.
-    fn kill(&mut self) -> CommandResult {
+    fn kill(&mut self) -> Fallible {
         let killed = self.relay.id();
         self.relay.kill();
         let now = Instant::now();
@@ -279,7 +279,7 @@ impl DemoRunner<'_> {
     }
 
     /// Checks the relay, and reports the backlog during the outage.
-    fn run_iteration(&mut self) -> CommandResult {
+    fn run_iteration(&mut self) -> Fallible {
         self.relay.check()?;
         let now = Instant::now();
         if let Some(outage) =
@@ -295,7 +295,7 @@ impl DemoRunner<'_> {
     }
 
     /// Records and shows an arriving message. If `pace` is `None`, the latency class depends on the outage.
-    fn arrived(&mut self, arrival: &ConsumedRecord, pace: Option<LatencyClass>) -> CommandResult {
+    fn arrived(&mut self, arrival: &ConsumedRecord, pace: Option<LatencyClass>) -> Fallible {
         if let Some(outage) = self.outage.as_mut().filter(|outage| arrival.at >= outage.killed) {
             outage.resumed.get_or_insert(arrival.at);
         }
@@ -329,7 +329,7 @@ impl DemoRunner<'_> {
     }
 
     /// Prints how many messages were not shown individually.
-    fn report_hidden(&mut self) -> CommandResult {
+    fn report_hidden(&mut self) -> Fallible {
         let Some(outage) = &mut self.outage else { return Ok(()) };
         for (burst, what) in [(&mut outage.waited, "that were delayed"), (&mut outage.again, "that were duplicates")] {
             if burst.hidden > 0 {
@@ -341,7 +341,7 @@ impl DemoRunner<'_> {
     }
 }
 
-fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> CommandResult {
+fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Fallible {
     let differences = verdict.differences();
     screen.title("Summary")?;
     let DeliveryReport { committed, arrived, lost, out_of_order, rolled_back, rolled_back_arrived, repeated, .. } =
@@ -374,7 +374,7 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Comman
     }
     if !differences.is_empty() {
         screen.verdict(false, &format!("\nThe guarantees were violated: {}", differences.join("; ")))?;
-        return Err(CommandError::new(exit::CHECK_FAILED, format!("the demo failed: {}", differences.join("; ")), ""));
+        return Err(Failure::new(FailureKind::CheckFailed, format!("the demo failed: {}", differences.join("; ")), ""));
     }
     screen.verdict(true, "\nEvery committed event arrived in order, and no other event arrived.")?;
     screen.title("Next")?;

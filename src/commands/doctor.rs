@@ -9,10 +9,11 @@ use std::io::Write;
 use std::time::{Instant, UNIX_EPOCH};
 
 use crate::catalog::{self, Inspection, columns};
-use crate::commands::shards;
-use crate::commands::{CommandError, CommandResult, Console};
+use crate::commands::Console;
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::shards;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
 
@@ -290,9 +291,9 @@ pub struct DoctorArgs {
 }
 
 impl DoctorArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let config = &stored_settings::complete(config).await;
         let passed = run(config, self, kafka::look(config), console).await?;
-        if passed { Ok(()) } else { Err(CommandError::reported(super::exit::CHECK_FAILED)) }
+        if passed { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) }
     }
 }

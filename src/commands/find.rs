@@ -4,9 +4,11 @@
 use std::io::Write as _;
 use std::ops::Range;
 
-use super::{CommandError, CommandResult, Console, connect, exit, relay_settings};
+use super::{Console, relay_settings};
 use crate::config::{self, Config};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Field;
+use crate::operations::connect;
 use crate::postgres::{Client, query};
 
 mod database;
@@ -60,7 +62,7 @@ struct Wanted {
 }
 
 impl FindArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, "walpost find").await?;
         query::to(&session, "set", "the timeouts").batch(LIMITS).await?;
         let consequence = "the command may look in the wrong place";
@@ -71,7 +73,7 @@ impl FindArgs {
         let period = time(&session, "--since", self.since.as_deref(), 0).await?
             ..time(&session, "--until", self.until.as_deref(), i64::MAX).await?;
         if period.is_empty() {
-            return Err(CommandError::new(exit::USAGE, "--since is not before --until", ""));
+            return Err(Failure::new(FailureKind::Usage, "--since is not before --until", ""));
         }
         let wanted = Wanted { field, value, period };
         let mut found = database::read(&session, &config, self.in_table.as_deref(), &wanted).await?;
@@ -97,8 +99,8 @@ impl FindArgs {
         doubts.iter().for_each(|doubt| warn(doubt));
         match (events.is_empty(), doubts.is_empty()) {
             (false, _) => Ok(()),
-            (true, true) => Err(CommandError::new(
-                exit::CHECK_FAILED,
+            (true, true) => Err(Failure::new(
+                FailureKind::CheckFailed,
                 "there is no such event in the table, among the parked messages or in Kafka",
                 format!(
                     "check the value, and whether the application's transaction has committed. A row that was \
@@ -107,14 +109,14 @@ impl FindArgs {
                 ),
             )),
             (true, false) => {
-                Err(CommandError::new(exit::TEMPORARY, "no event was found, but the search was incomplete", ""))
+                Err(Failure::new(FailureKind::Temporary, "no event was found, but the search was incomplete", ""))
             }
         }
     }
 }
 
 /// Converts a time or an age to milliseconds since 1970.
-async fn time(client: &Client, flag: &str, text: Option<&str>, default: i64) -> CommandResult<i64> {
+async fn time(client: &Client, flag: &str, text: Option<&str>, default: i64) -> Fallible<i64> {
     let Some(text) = text else { return Ok(default) };
     if let Ok(age) = config::duration(text) {
         return Ok(jiff::Timestamp::now().as_millisecond() - age.as_millis() as i64);
@@ -123,8 +125,8 @@ async fn time(client: &Client, flag: &str, text: Option<&str>, default: i64) -> 
         .one("SELECT (extract(epoch FROM $1::text::timestamptz) * 1000)::int8", &[&text])
         .await;
     parsed.map_err(|error| match error.sqlstate() {
-        Some(_) => CommandError::new(
-            exit::USAGE,
+        Some(_) => Failure::new(
+            FailureKind::Usage,
             format!("{flag} {text:?} is not a time"),
             "write it like 2026-12-01T08:00Z, or like 2h for two hours ago",
         ),

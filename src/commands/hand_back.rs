@@ -11,13 +11,15 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use super::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use super::teardown::{self, TeardownArgs};
-use super::{CommandError, CommandResult, Console, exit, outbox, relay_settings, shards};
+use super::{Console, relay_settings};
 use crate::catalog::slot;
 use crate::config::{Config, OnPoison};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
+use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
+use crate::operations::{outbox, shards};
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
@@ -46,7 +48,7 @@ pub struct HandBackArgs {
 }
 
 impl HandBackArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
         let consequence = "rows would be marked although the relay's records are not in Kafka";
         let config = &relay_settings::follow(&session, config, consequence, false, console).await?;
@@ -90,7 +92,7 @@ impl HandBackArgs {
         config: &Config,
         relayed: &Config,
         console: &mut Console<'_>,
-    ) -> CommandResult {
+    ) -> Fallible {
         if config.shares_slot() {
             let reason =
                 "the slot also serves other tables ([tables] or a pattern), which would no longer be published";
@@ -104,14 +106,14 @@ impl HandBackArgs {
                  messages.prefix",
             );
         }
-        let shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
+        let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         receipts::create_if_missing(session, config).await?;
         let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
             let reason =
                 format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
             let remedy = "run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE` as the owner";
-            return Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy));
+            return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
         // A role without REPLICATION fails here, before anything is marked.
         let connector = Connector::new(&config.postgres)?;
@@ -176,8 +178,8 @@ impl HandBackArgs {
         let left = cleaner.count(session, evidence).await?;
         if let count @ 1.. = left.with_evidence {
             let reason = format!("{} could not be marked, probably because of locks", counted(count, "published row"));
-            return Err(CommandError::new(
-                exit::TEMPORARY,
+            return Err(Failure::new(
+                FailureKind::Temporary,
                 reason,
                 "run this command again before the polling relay starts",
             ));
@@ -189,7 +191,7 @@ impl HandBackArgs {
     }
 }
 
-async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> CommandResult<u64> {
+async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u64> {
     let mut pass = ReceiptScan::default();
     let mut marked = 0;
     while !pass.is_over() {
@@ -199,7 +201,7 @@ async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> CommandRes
 }
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
-async fn only_shard(session: &SqlSession, config: &Config) -> CommandResult<Config> {
+async fn only_shard(session: &SqlSession, config: &Config) -> Fallible<Config> {
     let layout = shard_layout::read(session, &config.postgres.slot).await?;
     match layout.whole(config) {
         Some(config) if layout.in_state(ShardState::Closing).next().is_none() => Ok(config),
@@ -211,7 +213,7 @@ async fn only_shard(session: &SqlSession, config: &Config) -> CommandResult<Conf
 }
 
 /// Fails if a relay is streaming, or if messages are parked, because the polling relay would not know about them.
-async fn require_idle(session: &SqlSession, config: &Config) -> CommandResult {
+async fn require_idle(session: &SqlSession, config: &Config) -> Fallible {
     let name = &only_shard(session, config).await?.postgres.slot;
     match slot::facts(session, name).await? {
         None => return refuse(format!("there is no slot {name}"), "see `walpost status`"),
@@ -223,13 +225,7 @@ async fn require_idle(session: &SqlSession, config: &Config) -> CommandResult {
 }
 
 /// Relays exactly the rows that committed before `end`.
-async fn relay_until(
-    session: &SqlSession,
-    config: &Config,
-    outbox: &str,
-    end: Lsn,
-    shutdown: Shutdown,
-) -> CommandResult {
+async fn relay_until(session: &SqlSession, config: &Config, outbox: &str, end: Lsn, shutdown: Shutdown) -> Fallible {
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.
@@ -245,8 +241,8 @@ async fn relay_until(
     if confirmed < end {
         let reason =
             format!("rows were published only up to {confirmed} instead of {end}, so the outbox was not handed back");
-        return Err(CommandError::new(
-            exit::TEMPORARY,
+        return Err(Failure::new(
+            FailureKind::Temporary,
             reason,
             "run this command again, or continue with `walpost run`",
         ));

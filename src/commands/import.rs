@@ -4,11 +4,13 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use super::cli::ParsedArguments;
-use super::{CommandError, CommandResult, config, connect, exit};
+use super::config;
 use crate::catalog;
 use crate::config::import::{CatalogTable, ConnectorAndWorkerOptions, ImportError, TableNameSource};
 use crate::config::{Environment, environment};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TableName;
+use crate::operations::connect;
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost config import";
@@ -28,9 +30,9 @@ pub struct ImportArgs {
 }
 
 impl ImportArgs {
-    pub async fn run(&self, cli: &ParsedArguments, environment: &Environment, out: &mut dyn Write) -> CommandResult {
+    pub async fn run(&self, cli: &ParsedArguments, environment: &Environment, out: &mut dyn Write) -> Fallible {
         let files = ConnectorAndWorkerOptions::read(&self.connector, self.worker.as_deref())
-            .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
+            .map_err(|error| Failure::caused_by(FailureKind::Configuration, error))?;
         let table =
             cli.settings.values.get("postgres.table").map(|table| TableName::parse(table.expose())).transpose()?;
         let mut result =
@@ -49,13 +51,13 @@ impl ImportArgs {
             ),
             Err(ImportError::Refused(refusals)) => (refusals[..refusals.len().min(REFUSALS_SHOWN)].join("\n  "), ""),
         };
-        Err(CommandError::new(exit::CONFIGURATION, format!("cannot import the connector: {reason}"), remedy))
+        Err(Failure::new(FailureKind::Configuration, format!("cannot import the connector: {reason}"), remedy))
     }
 }
 
 /// Returns the tables of the database, or `None` unless walpost's own settings name a database. The connection settings
 /// in the connector's file are never used.
-async fn read_catalog(cli: &ParsedArguments, environment: &Environment) -> CommandResult<Option<Vec<CatalogTable>>> {
+async fn read_catalog(cli: &ParsedArguments, environment: &Environment) -> Fallible<Option<Vec<CatalogTable>>> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut std::io::stderr()))?;
     if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {
         return Ok(None);

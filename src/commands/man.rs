@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap_mangen::Man;
 
 use crate::commands::cli::ParsedArguments;
-use crate::commands::{CommandError, CommandResult, exit};
+use crate::failure::{Failure, FailureKind, Fallible};
 
 /// The arguments of `walpost man`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -20,18 +20,18 @@ pub struct ManArgs {
 }
 
 /// Prints the requested page, or writes all pages to a directory.
-pub fn run(args: &ManArgs, out: &mut dyn Write) -> CommandResult {
+pub fn run(args: &ManArgs, out: &mut dyn Write) -> Fallible {
     let mut manual = ParsedArguments::manual().disable_help_subcommand(true);
     // Building the definition gives each command its full name.
     manual.build();
     if let Some(folder) = &args.folder {
         let what = format!("cannot write the manual pages to {}", folder.display());
         return write_all(&manual, folder)
-            .map_err(|error| CommandError::caused_by(exit::TEMPORARY, error).context(what));
+            .map_err(|error| Failure::caused_by(FailureKind::Temporary, error).context(what));
     }
     let Some(command) = args.command.iter().try_fold(&manual, |command, name| command.find_subcommand(name)) else {
         let reason = format!("there is no command `{}`", args.command.join(" "));
-        return Err(CommandError::new(exit::USAGE, reason, "`walpost --help` lists the commands"));
+        return Err(Failure::new(FailureKind::Usage, reason, "`walpost --help` lists the commands"));
     };
     Ok(out.write_all(&page(command)?.1)?)
 }

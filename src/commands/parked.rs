@@ -5,10 +5,12 @@ use std::io::Write;
 
 use serde_json::{Value as Json, json};
 
-use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
+use crate::operations::{connect, shards};
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
@@ -72,7 +74,7 @@ pub struct ParkedSelection {
 }
 
 impl ParkedCommand {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, "walpost parked").await?;
         let slots = &shards::with_parked_messages(&session, config).await?;
         for FormerSlot { slot, messages } in left_behind::all(&session).await? {
@@ -120,10 +122,10 @@ pub(super) fn describe_former(slot: &str, messages: u64) -> String {
     )
 }
 
-async fn find(session: &SqlSession, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {
+async fn find(session: &SqlSession, slots: &[String], id: i64) -> Fallible<ParkedDetails> {
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
     let details = parked::show(session, slots, id).await.map_err(missing)?;
-    details.ok_or(CommandError::new(exit::CHECK_FAILED, reason, "see `walpost parked list`"))
+    details.ok_or(Failure::new(FailureKind::CheckFailed, reason, "see `walpost parked list`"))
 }
 
 /// Joins the names of the slots. A sharded outbox has more than one.
@@ -131,10 +133,10 @@ fn named(slots: &[String]) -> String {
     slots.join(", ")
 }
 
-fn missing(error: QueryError) -> CommandError {
+fn missing(error: QueryError) -> Failure {
     let reason = "no messages can be parked, because there is no table walpost.parked_messages";
     match error.sqlstate() {
-        Some("42P01" | "3F000") => CommandError::new(exit::CONFIGURATION, reason, "run `walpost setup` to create it"),
+        Some("42P01" | "3F000") => Failure::new(FailureKind::Configuration, reason, "run `walpost setup` to create it"),
         _ => error.into(),
     }
 }
@@ -145,7 +147,7 @@ fn list(
     commands: &AdminCommands,
     as_json: bool,
     out: &mut dyn Write,
-) -> CommandResult {
+) -> Fallible {
     if as_json {
         let messages: Vec<Json> = found.iter().map(json_of).collect();
         return Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?);
@@ -185,7 +187,7 @@ fn list(
     Ok(())
 }
 
-fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> CommandResult {
+fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> Fallible {
     let ParkedDetails { message, value, headers, row, position, epoch } = details;
     let mut document = json_of(&message);
     let parsed = |text: &str| serde_json::from_str::<Json>(text).unwrap_or(Json::Null);
@@ -220,7 +222,7 @@ async fn resolve(
     which: &ParkedSelection,
     as_json: bool,
     out: &mut dyn Write,
-) -> CommandResult {
+) -> Fallible {
     for id in &which.ids {
         find(session, slots, *id).await?;
     }

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{CommandError, CommandResult, Console, connect, exit};
+use super::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::read_back::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
 use crate::kafka::reader::ConsumedRecord;
 use crate::message::outbox::EscapedText;
+use crate::operations::connect;
 use crate::relay::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, time_text};
 use crate::status::json_text;
 use crate::store::definition;
@@ -48,7 +50,7 @@ struct FailoverReport {
     error: Option<String>,
     records: Vec<Phantom>,
     #[serde(skip)]
-    exit_code: Option<u8>,
+    kind: Option<FailureKind>,
 }
 
 #[derive(Serialize)]
@@ -64,13 +66,13 @@ struct Phantom {
 }
 
 impl PhantomsArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let (connector, client) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = Arc::new(definition::apply(&client, config).await?);
         let history = failovers::read(&client, config.postgres.outbox()).await?;
         let Some(failovers) = &history.failovers else {
             let reason = format!("the failovers of slot {} are unknown: {NO_NOTES}", history.counting_slot);
-            return Err(CommandError::new(exit::CONFIGURATION, reason, ""));
+            return Err(Failure::new(FailureKind::Configuration, reason, ""));
         };
         let mut reports = Vec::new();
         for failover in failovers.iter().rev() {
@@ -91,15 +93,13 @@ impl PhantomsArgs {
                 }
                 Err(FailoverError::Connect(error)) => return Err(error.into()),
                 Err(FailoverError::Query(error)) => return Err(error.into()),
-                Err(error @ FailoverError::NoFork(_)) => report.fail(exit::CHECK_FAILED, error.to_string()),
+                Err(error @ FailoverError::NoFork(_)) => report.fail(FailureKind::CheckFailed, error.to_string()),
             }
             reports.push(report);
         }
         if self.json { print_json(&reports, console) } else { print_text(&reports, console) }?;
-        let failure = reports.into_iter().find_map(|report| report.exit_code.zip(report.error));
-        failure.map_or(Ok(()), |(code, why)| {
-            Err(CommandError::new(code, format!("the list may be incomplete: {why}"), ""))
-        })
+        let failure = reports.into_iter().find_map(|report| report.kind.zip(report.error));
+        failure.map_or(Ok(()), |(code, why)| Err(Failure::new(code, format!("the list may be incomplete: {why}"), "")))
     }
 }
 
@@ -126,25 +126,25 @@ impl FailoverReport {
         self.records.sort_by(|a, b| a.token.cmp(&b.token));
         if let Err(problem) = result {
             let code = match problem {
-                SearchProblem::NoToken | SearchProblem::OtherCluster(..) => exit::CONFIGURATION,
-                SearchProblem::Denied(_) => exit::NOT_PERMITTED,
-                SearchProblem::Failed(_) => exit::UNREACHABLE,
+                SearchProblem::NoToken | SearchProblem::OtherCluster(..) => FailureKind::Configuration,
+                SearchProblem::Denied(_) => FailureKind::NotPermitted,
+                SearchProblem::Failed(_) => FailureKind::Unreachable,
                 SearchProblem::Limit | SearchProblem::UnknownEpoch { .. } | SearchProblem::UnknownTopic(_) => {
-                    exit::CHECK_FAILED
+                    FailureKind::CheckFailed
                 }
             };
             self.fail(code, problem.to_string());
         } else if bytes > LIST_BYTES_MAX {
             let limit = human_bytes(LIST_BYTES_MAX as u64);
             self.fail(
-                exit::CHECK_FAILED,
+                FailureKind::CheckFailed,
                 format!("only {limit} of records are listed; find the others by their tokens"),
             );
         }
     }
 
-    fn fail(&mut self, exit_code: u8, error: String) {
-        (self.exit_code, self.error) = (Some(exit_code), Some(error));
+    fn fail(&mut self, kind: FailureKind, error: String) {
+        (self.kind, self.error) = (Some(kind), Some(error));
     }
 }
 

@@ -7,8 +7,10 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::commands::progress::bar;
-use crate::commands::{CommandError, CommandResult, Console, exit, outbox, relay_settings};
+use crate::commands::{Console, relay_settings};
 use crate::config::{Config, TableState};
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::outbox;
 use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
@@ -45,7 +47,7 @@ pub struct PruneArgs {
 }
 
 impl PruneArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         if self.older_than.is_none() && config.tables().iter().all(|table| table.prune.older_than.is_none()) {
             return Err(no_age());
         }
@@ -58,7 +60,7 @@ impl PruneArgs {
             tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
         }
         let tables: Vec<Config> = match &self.in_table {
-            Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
+            Some(table) => vec![config.named(table).ok_or_else(|| Failure::unknown_table(table))?],
             // An age on the command line applies to `postgres.table` only.
             None if self.older_than.is_some() => {
                 config.tables_where(|table| table.entry == 0 && table.state == TableState::Served)
@@ -82,7 +84,7 @@ impl PruneArgs {
         config: &Config,
         older_than: Duration,
         console: &mut Console<'_>,
-    ) -> CommandResult {
+    ) -> Fallible {
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
         let outbox = &cleaner.outbox;
         if days::is_by_day(session, &outbox.table).await? {
@@ -139,7 +141,7 @@ impl PruneArgs {
         if self.yes { self.explain(&kept, console) } else { Ok(()) }
     }
 
-    fn explain(&self, rows: &DueRowCounts, console: &mut Console<'_>) -> CommandResult {
+    fn explain(&self, rows: &DueRowCounts, console: &mut Console<'_>) -> Fallible {
         if let kept @ 1.. = rows.without_evidence() {
             write!(console, "{kept} more are kept because they are not known to be in Kafka:\n{rows}")?;
         }
@@ -159,7 +161,7 @@ impl PruneArgs {
         cleaner: &Cleaner,
         older_than: Duration,
         console: &mut Console<'_>,
-    ) -> CommandResult {
+    ) -> Fallible {
         let table = &cleaner.outbox.table;
         let name = table.sql();
         let age = human_seconds(older_than.as_secs_f64());
@@ -204,11 +206,11 @@ impl PruneArgs {
     }
 }
 
-fn no_age() -> CommandError {
-    CommandError::new(exit::USAGE, "no age is specified", "pass --older-than 7d, or set prune.older_than")
+fn no_age() -> Failure {
+    Failure::new(FailureKind::Usage, "no age is specified", "pass --older-than 7d, or set prune.older_than")
 }
 
-fn list_kept(partitions: &[String], console: &mut Console<'_>) -> CommandResult {
+fn list_kept(partitions: &[String], console: &mut Console<'_>) -> Fallible {
     for partition in partitions {
         writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
     }

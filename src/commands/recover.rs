@@ -6,13 +6,14 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::exit_code_for_reconnection;
+use super::Console;
 use super::relay_settings::{self, NO_EVIDENCE};
-use super::slot_admin::check_topics;
-use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
+use crate::operations::slot_admin::check_topics;
+use crate::operations::{connect, shards};
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
@@ -103,7 +104,7 @@ pub struct BackfillArgs {
 }
 
 impl BackfillArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let backfill = RecoverArgs { all_rows: true, unmarked_only: true, backfill: true, ..RecoverArgs::default() };
         RecoverArgs { dry_run: self.dry_run, yes: self.yes, json: self.json, ..backfill }.run(config, console).await
     }
@@ -111,7 +112,7 @@ impl BackfillArgs {
 
 impl RecoverArgs {
     /// Recovers each shard in turn, until one fails.
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, RECOVER).await?;
         let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
         if self.all_rows && !self.backfill && self.join_replacements(&session, config, console).await? {
@@ -151,7 +152,7 @@ struct Recovery<'a> {
 }
 
 impl Recovery<'_> {
-    async fn run(&self, sink: &mut KafkaSink, console: &mut Console<'_>) -> CommandResult {
+    async fn run(&self, sink: &mut KafkaSink, console: &mut Console<'_>) -> Fallible {
         let Some(plan) = self.plan(console).await? else { return Ok(()) };
         let checked =
             if self.is_first_backfill(&plan) { check_topics(&self.control, self.config).await } else { Ok(()) };
@@ -166,11 +167,11 @@ impl Recovery<'_> {
         if self.args.dry_run {
             return Ok(());
         }
-        let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
+        let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         let mut is_recovering = false;
         let result = tokio::select! {
             biased;
-            () = shutdown.asked() => Err(CommandError::new(exit::TEMPORARY, "interrupted", "")),
+            () = shutdown.asked() => Err(Failure::new(FailureKind::Temporary, "interrupted", "")),
             result = self.execute(sink, &mut is_recovering, console) => result.map(drop),
         };
         if is_recovering {
@@ -185,7 +186,7 @@ impl Recovery<'_> {
     }
 
     /// Prints what would be published and, unless this is a dry run, asks for confirmation.
-    async fn preview(&self, plan: &RecoveryPlan, console: &mut Console<'_>) -> CommandResult {
+    async fn preview(&self, plan: &RecoveryPlan, console: &mut Console<'_>) -> Fallible {
         let slot = &self.config.postgres.slot;
         let action = "publish the rows";
         if !self.args.dry_run && console.answers.is_none() {
@@ -219,11 +220,7 @@ impl Recovery<'_> {
 
     /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see
     /// [`TablePublisher::load_parked`].
-    async fn open(
-        &self,
-        plan: &RecoveryPlan,
-        requeue: Option<&Config>,
-    ) -> CommandResult<(TablePublisher<'_>, TableReader)> {
+    async fn open(&self, plan: &RecoveryPlan, requeue: Option<&Config>) -> Fallible<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.args.backfill {
             TableReadingCommand::Backfill
         } else {
@@ -258,7 +255,7 @@ impl Recovery<'_> {
     }
 }
 
-fn replication_failed(error: ConnectError) -> CommandError {
-    let exit_code = exit_code_for_reconnection(&error);
-    CommandError::from(error).with_exit_code(exit_code).context("the replication connection failed")
+fn replication_failed(error: ConnectError) -> Failure {
+    let exit_code = FailureKind::of_reconnection(&error);
+    Failure::from(error).with_kind(exit_code).context("the replication connection failed")
 }

@@ -2,8 +2,9 @@
 
 use std::io::Write as _;
 
-use super::{CommandError, CommandResult, Console, exit};
+use super::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::Client;
 use crate::store::definition;
 
@@ -18,13 +19,13 @@ pub(super) async fn follow(
     consequence: &str,
     is_json: bool,
     console: &mut Console<'_>,
-) -> CommandResult<Config> {
+) -> Fallible<Config> {
     let config = definition::apply(client, config).await?;
     let comparison = config.record_settings.comparison.clone().unwrap_or_default();
     if !comparison.unknown.is_empty() {
         let keys = comparison.unknown.join(", ");
-        return Err(CommandError::new(
-            exit::CONFIGURATION,
+        return Err(Failure::new(
+            FailureKind::Configuration,
             format!("the relay's settings include {keys}, which an earlier release of walpost did not store"),
             "run this command with the relay's configuration, or start a relay of this release first",
         ));

@@ -13,13 +13,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use crate::catalog;
-use crate::commands::error::exit_code_for_sqlstate;
+use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
-use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::{Router, TableReadingCommand, check_topic_name};
+use crate::operations::{connect, outbox, shards};
 use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
@@ -104,29 +105,29 @@ impl ReplayArgs {
         ReplayFilter { since, until, ids, aggregate_type, aggregate_ids, message_ids }
     }
 
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         if self.choice() == ReplayFilter::default() && !self.all {
             let remedy = "use --since, --until, --ids, --type, --key, --message or --all";
-            return Err(CommandError::new(exit::USAGE, "no rows are selected", remedy));
+            return Err(Failure::new(FailureKind::Usage, "no rows are selected", remedy));
         }
         if let Some(topic) = &self.to {
             check_topic_name(topic.as_bytes()).map_err(|why| {
-                CommandError::new(exit::USAGE, format!("--to {topic:?} is not a valid topic name: {why}"), "")
+                Failure::new(FailureKind::Usage, format!("--to {topic:?} is not a valid topic name: {why}"), "")
             })?;
         }
         run(config, self, console).await
     }
 }
 
-async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> CommandResult {
-    let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
+async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
+    let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
     let (connector, session) = connect::postgres(config, APPLICATION_NAME).await?;
     let config = &relay_settings::follow(&session, config, NO_EVIDENCE, args.json, out).await?;
     let config = match &args.in_table {
-        Some(table) => &config.named(table).ok_or_else(|| CommandError::unknown_table(table))?,
+        Some(table) => &config.named(table).ok_or_else(|| Failure::unknown_table(table))?,
         None => &config.named(config.entry().1).ok_or_else(|| {
-            CommandError::new(
-                exit::USAGE,
+            Failure::new(
+                FailureKind::Usage,
                 "postgres.table does not name one existing table",
                 "select a table with --in-table",
             )
@@ -138,7 +139,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
     if table.row_security {
         let reason = format!("row security may hide rows of {} from this role", table.sql());
-        return Err(CommandError::new(exit::NOT_PERMITTED, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
+        return Err(Failure::new(FailureKind::NotPermitted, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
     }
     let to_own_topics = args.to.is_none();
     let scope = match to_own_topics {
@@ -176,7 +177,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let name = &shards.first().unwrap_or(config).postgres.publication;
     let publication = catalog::publication(&session, version, name, Some(table)).await?;
     let missing = format!("there is no publication {name}");
-    let publication = publication.ok_or(CommandError::new(exit::CONFIGURATION, missing, "run `walpost setup`"))?;
+    let publication = publication.ok_or(Failure::new(FailureKind::Configuration, missing, "run `walpost setup`"))?;
     let columns = recovery::columns(&session, table.oid).await?;
     let relation = Arc::new(recovery::streamed_relation(table, &columns, &publication, version));
     // A row that was unsendable before is not in Kafka, and should not stop the replay.
@@ -248,7 +249,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
 }
 
 /// Returns false if the relay publishes to another Kafka cluster. A record here is then no evidence for cleanup.
-async fn is_relays_cluster(session: &SqlSession, config: &Config, cluster: &str) -> CommandResult<bool> {
+async fn is_relays_cluster(session: &SqlSession, config: &Config, cluster: &str) -> Fallible<bool> {
     let recorded = checkpoint::read(session, &config.postgres.slot).await?.and_then(|it| it.kafka_cluster_id);
     let Some(relays) = recorded.filter(|recorded| recorded != cluster) else { return Ok(true) };
     tracing::warn!(
@@ -257,7 +258,7 @@ async fn is_relays_cluster(session: &SqlSession, config: &Config, cluster: &str)
     Ok(false)
 }
 
-fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'_>) -> CommandResult {
+fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'_>) -> Fallible {
     let reasons = [
         (rows.parked, "parked (`walpost parked list`)"),
         (rows.discarded, "discarded after they were parked"),
@@ -277,30 +278,34 @@ async fn choose(
     session: &SqlSession,
     outbox: &InspectedOutbox,
     scope: Option<&str>,
-) -> CommandResult<RowsToReplay> {
+) -> Fallible<RowsToReplay> {
     let mut rows = replay::rows(session, outbox, &args.choice(), scope).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
     if let Some(id) = args.after.as_deref().filter(|_| args.after != rows.before_first())
         && !rows.resume_after(id)
     {
         let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
-        return Err(CommandError::new(exit::USAGE, reason, "omit --after, or select the remaining rows with --since"));
+        return Err(Failure::new(
+            FailureKind::Usage,
+            reason,
+            "omit --after, or select the remaining rows with --since",
+        ));
     }
     Ok(rows)
 }
 
 /// Runs one step of the replay. If it fails or is interrupted, the error tells the user to resume after the id `after`.
 async fn unless_stopped(
-    step: impl Future<Output = CommandResult>,
+    step: impl Future<Output = Fallible>,
     shutdown: &mut Shutdown,
     lock: &mut Option<SlotLock>,
     after: Option<&str>,
-) -> CommandResult {
+) -> Fallible {
     let (rows, remedy) = match after {
         Some(id) => (format!("rows after id {id}"), format!("to resume, pass `--after {id}` with the same selection")),
         None => ("rows".to_owned(), "run this command again".to_owned()),
     };
-    let reason = |reason| Err(CommandError::new(exit::TEMPORARY, reason, ""));
+    let reason = |reason| Err(Failure::new(FailureKind::Temporary, reason, ""));
     let result = tokio::select! {
         biased;
         () = shutdown.asked() => reason("interrupted"),
@@ -308,19 +313,19 @@ async fn unless_stopped(
             stop that relay"),
         result = step => result.map_err(|error| error.context(format!("not all {rows} were published"))),
     };
-    result.map_err(|error| CommandError::new(error.exit_code(), error.to_string(), remedy))
+    result.map_err(|error| Failure::new(error.kind(), error.to_string(), remedy))
 }
 
-impl From<ReplayFilterError> for CommandError {
-    fn from(error: ReplayFilterError) -> CommandError {
+impl From<ReplayFilterError> for Failure {
+    fn from(error: ReplayFilterError) -> Failure {
         let code = match &error {
             // Postgres could not parse a time.
             ReplayFilterError::Read(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
-                exit::USAGE
+                FailureKind::Usage
             }
-            ReplayFilterError::Read(error) => exit_code_for_sqlstate(error.sqlstate()),
-            _ => exit::CONFIGURATION,
+            ReplayFilterError::Read(error) => FailureKind::of_sqlstate(error.sqlstate()),
+            _ => FailureKind::Configuration,
         };
-        CommandError::caused_by(code, error)
+        Failure::caused_by(code, error)
     }
 }

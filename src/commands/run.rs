@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::cleanup::CleanupThread;
 use crate::commands::certificates;
-use crate::commands::{CommandError, CommandResult, Console, background, exit};
+use crate::commands::{Console, exit};
 use crate::config::{Config, Http};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::credentials::Credentials;
 use crate::kafka::{InvalidKafkaSettings, KafkaSink};
 use crate::message::router::Router;
+use crate::operations::background;
 use crate::postgres::Connector;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
@@ -18,12 +21,10 @@ use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 
 mod fleet;
-mod cleanup;
 mod preparation;
 mod systemd;
 pub mod to_stdout;
 
-use cleanup::CleanupThread;
 use preparation::Preparation;
 
 /// The arguments of `walpost run`.
@@ -49,7 +50,7 @@ pub struct RunArgs {
 
 impl RunArgs {
     /// Runs the relay. `events` collects the logged warnings and errors for the status.
-    pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> Fallible {
         let config = Config { is_development: self.dev, ..config.clone() };
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
@@ -68,18 +69,18 @@ impl RunArgs {
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
-pub async fn run(mut config: Config, options: RunOptions, events: Events) -> CommandResult {
+pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Fallible {
     let limit = config.shutdown.timeout;
     let until_caught_up = options.until_caught_up;
-    let forced_exit = if until_caught_up { exit::TEMPORARY } else { exit::DONE };
+    let forced_exit = if until_caught_up { exit::code(FailureKind::Temporary) } else { exit::DONE };
     let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1)), forced_exit);
-    let shutdown = shutdown.map_err(CommandError::signals)?;
+    let shutdown = shutdown.map_err(Failure::signals)?;
     // The relay gets less than the full timeout, so that it has time left to close.
     config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
         Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &config.name).map_err(|error| {
-            CommandError::caused_by(exit::CONFIGURATION, error).context("traces.endpoint is invalid")
+            Failure::caused_by(FailureKind::Configuration, error).context("traces.endpoint is invalid")
         })?)),
         None => None,
     };
@@ -117,7 +118,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     }
     if !outcome? && until_caught_up {
         let reason = "a signal stopped walpost before it had caught up, so rows may be unpublished";
-        return Err(CommandError::new(exit::TEMPORARY, reason, "run this command again"));
+        return Err(Failure::new(FailureKind::Temporary, reason, "run this command again"));
     }
     Ok(())
 }
@@ -141,7 +142,7 @@ pub(super) fn new_relay(
     options: RunOptions,
     telemetry: Arc<Telemetry>,
     shutdown: Shutdown,
-) -> CommandResult<Relay> {
+) -> Fallible<Relay> {
     let connector = Connector::new(&config.postgres)?;
     let router = Router::new(&config)?;
     let config = Arc::new(config);
@@ -150,7 +151,7 @@ pub(super) fn new_relay(
 }
 
 /// Starts the admin server on its own thread, so that it responds while the main loop is busy, and never delays a row.
-async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandResult<Option<Server>> {
+async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> Fallible<Option<Server>> {
     if http.listen.is_none() {
         return Ok(None);
     }
@@ -163,5 +164,5 @@ async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandRe
     started
         .await
         .expect("a panic ends the process")
-        .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))
+        .map_err(|error| Failure::caused_by(FailureKind::Configuration, error))
 }

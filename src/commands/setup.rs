@@ -3,14 +3,16 @@
 
 use std::io::Write;
 
-use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
-use super::{CommandError, CommandResult, Console, connect};
+use super::Console;
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
 use crate::config::{Config, Preset};
+use crate::failure::{Failure, Fallible};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
+use crate::operations::connect;
+use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::postgres::Client;
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
@@ -34,7 +36,6 @@ mod tables;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
-pub(super) use reshard::row_filter as shard_filter;
 pub use tables::RelayLacksTableError;
 
 /// The name of this command's connections in `pg_stat_activity`.
@@ -111,7 +112,7 @@ pub struct SetupArgs {
 }
 
 impl SetupArgs {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
         if self.print_schema {
             return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
         }
@@ -151,7 +152,7 @@ impl SetupArgs {
 
     /// Plans the steps for one table. `shard_filter` replaces `route.row_filter`, but only in a publication that the
     /// plan creates.
-    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<SetupPlan> {
+    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
         self.plan_for(config, &database.table_name, &database.present(), shard_filter)
     }
 
@@ -161,7 +162,7 @@ impl SetupArgs {
         name: &TableName,
         present: &CurrentState<'_>,
         shard_filter: Option<&str>,
-    ) -> CommandResult<SetupPlan> {
+    ) -> Fallible<SetupPlan> {
         let mut wanted = self.wanted(config, name);
         if wanted.without_table {
             return Ok(setup_plan::plan(&wanted, present));
@@ -196,7 +197,7 @@ pub struct Setup<'a> {
 
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
-    pub async fn run(&mut self, config: &Config) -> CommandResult {
+    pub async fn run(&mut self, config: &Config) -> Fallible {
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, config).await?;
         let config = &self.find_tables(config).await?;
@@ -218,7 +219,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn warn_about_side_effects(&mut self, config: &Config) -> CommandResult {
+    async fn warn_about_side_effects(&mut self, config: &Config) -> Fallible {
         // A later step reports why the database cannot be inspected.
         let Ok(database) = inspect(self.client, config).await else { return Ok(()) };
         for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
@@ -228,7 +229,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    fn print_stored_settings(&mut self, config: &Config) -> CommandResult {
+    fn print_stored_settings(&mut self, config: &Config) -> Fallible {
         let Some(comparison) = config.record_settings.comparison.as_ref().filter(|_| !self.args.print) else {
             return Ok(());
         };
@@ -242,7 +243,7 @@ impl Setup<'_> {
     }
 
     /// Sets up the slot that `config` names.
-    pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> CommandResult {
+    pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> Fallible {
         let server = server::server(self.client).await?;
         if server.version < server::OLDEST_VERSION {
             return refuse(
@@ -286,7 +287,7 @@ impl Setup<'_> {
         if let Some(take_over) = self.args.takes_over.as_ref().filter(|_| has_schema) {
             let remedy = "run `walpost setup --grants ROLE` as the owner of the schema walpost, and then this command";
             let saved = take_over.save(self.client, &config.postgres.slot).await;
-            saved.map_err(|error| CommandError::from(error).with_remedy(remedy))?;
+            saved.map_err(|error| Failure::from(error).with_remedy(remedy))?;
         }
         self.add_tables(config, &database, gap == GapDecision::None).await?;
         let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
@@ -318,7 +319,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> CommandResult {
+    async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> Fallible {
         require_primary(database)?;
         if let Some(level) = server.settings.get("wal_level").filter(|level| !server.decodes_at(&level.setting)) {
             let pending = if level.pending_restart { " (a new value takes effect at the next restart)" } else { "" };
@@ -345,7 +346,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> CommandResult {
+    async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> Fallible {
         let slot = &config.postgres.slot;
         let relay = &config.name;
         let Some(checkpoint) = &mut database.checkpoint else {
@@ -374,7 +375,7 @@ impl Setup<'_> {
         database: &mut Inspection,
         shard_filter: Option<&str>,
         is_gapless: bool,
-    ) -> CommandResult<bool> {
+    ) -> Fallible<bool> {
         let table =
             if config.shares_slot() { database.recorded.clone() } else { self.ensure_table(config, database).await? };
         let mut plan = self.args.plan(config, database, shard_filter)?;
@@ -408,7 +409,7 @@ impl Setup<'_> {
         Ok(has_schema)
     }
 
-    async fn run_step(&mut self, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> CommandResult {
+    async fn run_step(&mut self, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Fallible {
         if !step.done {
             steps::run(self.client, step, follow).await?;
         }
@@ -416,7 +417,7 @@ impl Setup<'_> {
     }
 
     /// Returns whether the slot is a new shard that will continue the stream of the current slots without a break.
-    async fn is_successor(&mut self, config: &Config) -> CommandResult<bool> {
+    async fn is_successor(&mut self, config: &Config) -> Fallible<bool> {
         let outbox = config.postgres.outbox();
         let layout = shard_layout::read(self.client, outbox).await?;
         Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == config.postgres.slot)
@@ -425,7 +426,7 @@ impl Setup<'_> {
     }
 
     /// Begins an epoch at the slot's position. Any earlier row may be missing, unless the slot continues other slots.
-    async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> CommandResult {
+    async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> Fallible {
         let slot = &config.postgres.slot;
         let relay = &config.name;
         let new = NewCheckpoint {
@@ -459,6 +460,6 @@ fn following<'a>(
     FingerprintUpdate { slot, fingerprint, publication, table, version, alone: false }
 }
 
-fn step_failed_with(error: &CommandError, sqlstate: &str) -> bool {
+fn step_failed_with(error: &Failure, sqlstate: &str) -> bool {
     error.cause::<StepError>().and_then(StepError::sqlstate) == Some(sqlstate)
 }

@@ -5,8 +5,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use crate::catalog::slot;
-use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::{connect, shards};
 use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
 use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
@@ -27,9 +29,9 @@ pub struct StatusArgs {
 }
 
 impl StatusArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let is_ready = run(config, self.json, read_slot(config), count_parked(config), console).await?;
-        if self.check && !is_ready { Err(CommandError::reported(exit::CHECK_FAILED)) } else { Ok(()) }
+        if self.check && !is_ready { Err(Failure::reported(FailureKind::CheckFailed)) } else { Ok(()) }
     }
 }
 

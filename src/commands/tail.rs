@@ -9,10 +9,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
-use crate::commands::{CommandError, CommandResult, connect, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::sample;
 use crate::names::TablePattern;
+use crate::operations::connect;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::replication::connection::Connection;
@@ -82,11 +83,15 @@ enum StopReason {
 
 impl TailArgs {
     /// Shows messages until a limit is reached or a signal arrives.
-    pub async fn run(&self, config: &Config) -> CommandResult {
+    pub async fn run(&self, config: &Config) -> Fallible {
         if self.compare && config.shard.is_some() {
-            return Err(CommandError::new(exit::USAGE, "--compare reads the marks of the whole table", "omit --shard"));
+            return Err(Failure::new(
+                FailureKind::Usage,
+                "--compare reads the marks of the whole table",
+                "omit --shard",
+            ));
         }
-        let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
+        let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &definition::apply(&control, config).await?;
         let name = TablePattern::parse(&config.postgres.table)?.literal();
@@ -101,7 +106,7 @@ impl TailArgs {
             has_brokers.then(|| sample::partition_counts(&for_kafka, METADATA_TIMEOUT).ok()).flatten()
         });
         let opening = open(&connector, &publications, config.messages.prefix.is_some());
-        let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::CHECK_FAILED)) };
+        let verdict = |equal| if equal { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) };
         let opened = tokio::select! {
             biased;
             // A comparison that never started has not passed.
@@ -113,7 +118,7 @@ impl TailArgs {
                 "could not start reading within {} s, because a new slot waits for all open transactions",
                 self.seconds
             );
-            CommandError::new(exit::TEMPORARY, reason, "end those transactions, or allow more time with --seconds")
+            Failure::new(FailureKind::Temporary, reason, "end those transactions, or allow more time with --seconds")
         })??;
         let mut tail = TailSession {
             stream,
@@ -156,7 +161,7 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 }
 
 /// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
-async fn publications(control: &SqlSession, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
+async fn publications(control: &SqlSession, config: &Config, table: &TableFacts) -> Fallible<Vec<String>> {
     let layout = shard_layout::read(control, &config.postgres.slot).await?;
     let open = layout.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();
@@ -167,14 +172,14 @@ async fn publications(control: &SqlSession, config: &Config, table: &TableFacts)
         if catalog::publication(control, control.server_version(), name, Some(table)).await?.is_none() {
             let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement that `walpost setup --print` \
                 shows; a publication without a slot retains no WAL";
-            return Err(CommandError::new(exit::CONFIGURATION, format!("there is no publication {name}"), remedy));
+            return Err(Failure::new(FailureKind::Configuration, format!("there is no publication {name}"), remedy));
         }
     }
     Ok(names)
 }
 
 /// Creates the temporary slot and starts to read it.
-async fn open(connector: &Connector, publications: &[String], messages: bool) -> CommandResult<(String, Stream)> {
+async fn open(connector: &Connector, publications: &[String], messages: bool) -> Fallible<(String, Stream)> {
     let mut connection = Connection::connect(connector, APPLICATION_NAME).await?;
     connection.ask_for_messages(messages);
     // Without this check, a backend that waits for a transaction would keep the slot after this process has exited.
@@ -219,7 +224,7 @@ impl TailSession {
         slot: &str,
         args: &TailArgs,
         shutdown: &mut Shutdown,
-    ) -> CommandResult<StopReason> {
+    ) -> Fallible<StopReason> {
         let until = Instant::now() + Duration::from_secs(args.seconds);
         let mut feedback = interval(FEEDBACK_EVERY);
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -251,7 +256,7 @@ impl TailSession {
     }
 
     /// Processes buffered frames while the printer has capacity. Returns true if the buffer is empty.
-    fn process(&mut self, args: &TailArgs) -> CommandResult<bool> {
+    fn process(&mut self, args: &TailArgs) -> Fallible<bool> {
         loop {
             if let Some(line) = self.waiting.take() {
                 self.waiting = self.printer.print(line);
@@ -270,7 +275,7 @@ impl TailSession {
                 }
             };
             let event = self.decoder.decode(data).map_err(|error| {
-                CommandError::caused_by(exit::BUG, error).context(format!("cannot decode the WAL at {start}"))
+                Failure::caused_by(FailureKind::Bug, error).context(format!("cannot decode the WAL at {start}"))
             })?;
             match event {
                 Some(SourceEvent::Begin { final_lsn, commit_time, .. }) => {
@@ -284,7 +289,7 @@ impl TailSession {
                     let Some(place) = &mut self.place else { continue };
                     let view = self.previewer.view(&row, *place);
                     place.ordinal += 1;
-                    let view = view.map_err(|problem| CommandError::diagnosed(exit::CONFIGURATION, problem))?;
+                    let view = view.map_err(|problem| Failure::diagnosed(FailureKind::Configuration, problem))?;
                     let Some(view) = view else { continue };
                     self.shown += 1;
                     self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
@@ -296,7 +301,7 @@ impl TailSession {
         }
     }
 
-    async fn give_feedback(&mut self, control: &SqlSession) -> CommandResult {
+    async fn give_feedback(&mut self, control: &SqlSession) -> Fallible {
         let update = StandbyStatusUpdate::new(self.stream.received(), self.confirmed);
         self.stream.send_status(&update).await?;
         if synchronous::standbys(control).await?.count(APPLICATION_NAME) {
@@ -306,7 +311,7 @@ impl TailSession {
     }
 
     /// Prints the results of the comparisons. Returns false if one has found a difference.
-    async fn compare(&mut self, control: &SqlSession, args: &TailArgs) -> CommandResult<bool> {
+    async fn compare(&mut self, control: &SqlSession, args: &TailArgs) -> Fallible<bool> {
         let mut marks = self.compare_marks(control, args).await?;
         marks.iter_mut().for_each(|marks| marks.is_optional = args.records);
         let records = match self.records.take() {
@@ -326,11 +331,7 @@ impl TailSession {
     }
 
     /// Reads the polling relay's marks, reads the WAL up to that moment, and compares the two.
-    async fn compare_marks(
-        &mut self,
-        control: &SqlSession,
-        args: &TailArgs,
-    ) -> CommandResult<Option<MarkComparisonReport>> {
+    async fn compare_marks(&mut self, control: &SqlSession, args: &TailArgs) -> Fallible<Option<MarkComparisonReport>> {
         let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();
         let reached = comparison.read_marks(control).await?;
@@ -340,7 +341,7 @@ impl TailSession {
                 let reason = format!(
                     "cannot compare, because reading the WAL did not catch up with the marks within {SETTLE_WITHIN:?}"
                 );
-                return Err(CommandError::new(exit::TEMPORARY, reason, ""));
+                return Err(Failure::new(FailureKind::Temporary, reason, ""));
             }
             if self.process(args)? {
                 self.stream.listen(true);

@@ -17,12 +17,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::Console;
 use super::setup::{Setup, SetupArgs};
-use super::slot_admin::{check_topics, inspect, lock, refuse, require_free};
-use super::{CommandError, CommandResult, Console, connect, exit};
 use crate::catalog::{self, Inspection, TableFacts, columns, slot};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::connect;
+use crate::operations::slot_admin::{check_topics, inspect, lock, refuse, require_free};
 use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
@@ -55,7 +57,7 @@ pub struct TakeOverArgs {
 }
 
 impl TakeOverArgs {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
         let (postgres, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let client = &*session;
         let config = &definition::apply(&session, config).await?;
@@ -98,13 +100,13 @@ impl TakeOverArgs {
             warn_about_doubts(connector, &tables, out)?;
         }
 
-        let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
+        let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         let unfinished = |reason: &str| {
             let remedy = format!(
                 "keep the connector running if it works, and run this command again. Until then, no relay can start, \
                  and slot {own} retains WAL; `walpost teardown` drops it"
             );
-            Err(CommandError::new(exit::TEMPORARY, reason, remedy))
+            Err(Failure::new(FailureKind::Temporary, reason, remedy))
         };
         tokio::select! {
             followed = connector::follow(client, &mut connectors, progress.start, out) => followed?,
@@ -140,13 +142,13 @@ impl TakeOverArgs {
         database: &Inspection,
         tables: &[TableFacts],
         out: &mut Console<'_>,
-    ) -> CommandResult<Vec<OldConnector>> {
+    ) -> Fallible<Vec<OldConnector>> {
         let own = &config.postgres.slot;
         let mut connectors: Vec<OldConnector> = Vec::new();
         for argument in &self.connector_slot {
             if connectors.iter().any(|connector| connector.slot == argument.slot) {
                 let reason = format!("slot {} is named twice", argument.slot);
-                return Err(CommandError::new(exit::USAGE, reason, "list its tables as in SLOT=TABLE,TABLE"));
+                return Err(Failure::new(FailureKind::Usage, reason, "list its tables as in SLOT=TABLE,TABLE"));
             }
             connectors.push(OldConnector::find(client, config, argument, tables).await?);
         }
@@ -186,7 +188,7 @@ impl TakeOverArgs {
 }
 
 /// Checks the row filters of the connector's publication, which `config import` cannot see in the connector's file.
-fn check_row_filters(connector: &OldConnector, table: &TableFacts, out: &mut Console<'_>) -> CommandResult {
+fn check_row_filters(connector: &OldConnector, table: &TableFacts, out: &mut Console<'_>) -> Fallible {
     let facts = &connector.facts;
     let publications = facts.tables.get(&table.oid).filter(|_| connector.coverage.possible.contains(&table.oid));
     for publication in publications.into_iter().flatten() {
@@ -227,7 +229,7 @@ fn begin(progress: &mut TakeOver, database: &Inspection, connectors: &mut [OldCo
     }
 }
 
-fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut Console<'_>) -> CommandResult {
+fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut Console<'_>) -> Fallible {
     let OldConnector { slot, coverage, facts, .. } = connector;
     let is_in_doubt = |oid| coverage.possible.contains(oid) && !coverage.certain.contains(oid);
     let names = Vec::from_iter(tables.iter().filter(|table| is_in_doubt(&table.oid)).map(TableFacts::sql));
@@ -251,13 +253,7 @@ fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut 
 }
 
 /// Saves the result, and moves walpost's slot to the first row that is not known to be published.
-async fn finish(
-    client: &Client,
-    config: &Config,
-    tables: &[TableFacts],
-    progress: &TakeOver,
-    at: Lsn,
-) -> CommandResult {
+async fn finish(client: &Client, config: &Config, tables: &[TableFacts], progress: &TakeOver, at: Lsn) -> Fallible {
     let own = &config.postgres.slot;
     // No connector is known to publish logical messages, and an unfinished one may still need an earlier position.
     let may_advance = config.messages.prefix.is_none() && progress.unfinished().is_none();
@@ -301,7 +297,7 @@ async fn print_result(
     progress: &TakeOver,
     at: Lsn,
     out: &mut Console<'_>,
-) -> CommandResult {
+) -> Fallible {
     for table in tables {
         let name = table.sql();
         match progress.resumes_at(table.oid) {

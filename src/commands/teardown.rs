@@ -4,13 +4,15 @@
 
 use std::io::Write;
 
-use super::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
-use super::{CommandError, CommandResult, Console, shards};
+use super::Console;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::Config;
+use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
+use crate::operations::shards;
+use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
 use crate::store::{backlog, checkpoint, definition, interval, receipts, shard_layout, steps, take_over};
@@ -35,7 +37,7 @@ pub struct TeardownArgs {
 
 impl TeardownArgs {
     /// Tears down the outbox, with all its shards.
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
         let config = &definition::apply(client, config).await?;
         let outbox = &config.postgres.slot;
@@ -86,7 +88,7 @@ impl TeardownArgs {
     }
 
     /// Tears down the slot that `config` names.
-    pub async fn one_slot(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
+    pub async fn one_slot(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> Fallible {
         let name = &config.postgres.slot;
         let publication_name = quote_ident(&config.postgres.publication);
         let database = inspect(client, config).await?.permitted()?;
@@ -182,13 +184,13 @@ impl TeardownArgs {
 }
 
 /// Returns whether nothing is left to tear down.
-pub(super) async fn is_done(client: &Client, database: &Inspection, slot: &str) -> CommandResult<bool> {
+pub(super) async fn is_done(client: &Client, database: &Inspection, slot: &str) -> Fallible<bool> {
     let has_publication = database.publication.is_some() && other_use(client, database, slot).await?.is_none();
     Ok(database.slot.is_none() && database.checkpoint.is_none() && !has_publication)
 }
 
 /// Describes what else the publication is used for. Returns `None` if it has no other use or does not exist.
-async fn other_use(client: &Client, database: &Inspection, slot: &str) -> CommandResult<Option<String>> {
+async fn other_use(client: &Client, database: &Inspection, slot: &str) -> Fallible<Option<String>> {
     let Some(publication) = &database.publication else { return Ok(None) };
     if !publication.is_only_for(&database.table_name) {
         return Ok(Some("it also includes other tables".to_owned()));
@@ -207,8 +209,8 @@ pub(super) async fn drop_publication(
     client: &Client,
     publication: &PublicationFacts,
     out: &mut (dyn Write + Send),
-) -> CommandResult {
-    let dropped = steps::drop_publication(client, &publication.name).await.map_err(CommandError::from);
+) -> Fallible {
+    let dropped = steps::drop_publication(client, &publication.name).await.map_err(Failure::from);
     dropped.map_err(|error| {
         error.with_remedy(format!("run this command as the publication's owner, {}", publication.owner))
     })?;

@@ -15,9 +15,9 @@ use crossterm::{execute, queue};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::commands::background::{self, SIGHUP, SIGTERM};
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::background::{self, SIGHUP, SIGTERM};
 use crate::status::client::{TIMEOUT, request_status};
 use lines::{LineStyle, StyledLine, Terminal};
 
@@ -26,10 +26,10 @@ mod lines;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
-pub async fn run(config: &Config) -> CommandResult {
+pub async fn run(config: &Config) -> Fallible {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(CommandError::new(
-            exit::USAGE,
+        return Err(Failure::new(
+            FailureKind::Usage,
             "`walpost top` needs a terminal",
             "use `walpost status` to print the state once",
         ));

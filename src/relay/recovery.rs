@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::{CatchUpError, Relay, STANDBY_EVERY, alive};
+use super::{Relay, STANDBY_EVERY, alive};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::failure::{FailureKind, Fallible};
 use crate::status::{State, Telemetry};
 
 /// Recovers the slot of `config`, if `auto_recover` allows that. The future may be dropped at any time.
@@ -29,7 +30,7 @@ pub enum RecoveryOutcome {
 
 impl Relay {
     /// Handles a slot that may have missed rows, and returns the pause before the next start.
-    pub(super) async fn recover(&mut self, state: State, why: Diagnosis) -> Result<Duration, CatchUpError> {
+    pub(super) async fn recover(&mut self, state: State, why: Diagnosis) -> Fallible<Duration> {
         let config = self.starter.config();
         let outcome = match self.recovery.as_mut().filter(|_| state != State::PublicationChanged) {
             Some(hook) => tokio::select! {
@@ -50,9 +51,9 @@ impl Relay {
             RecoveryOutcome::Refused(because) => {
                 let reason = format!("{}; walpost does not recover by itself, because {because}", why.reason);
                 let state = if state == State::Recovering { State::Lost } else { state };
-                self.blocked(state, Diagnosis::new(reason, why.remedy), CatchUpError::Decision)
+                self.blocked(state, Diagnosis::new(reason, why.remedy), FailureKind::Decision)
             }
-            RecoveryOutcome::NotApplicable => self.blocked(state, why, CatchUpError::Decision),
+            RecoveryOutcome::NotApplicable => self.blocked(state, why, FailureKind::Decision),
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::catalog::TableFacts;
 use crate::catalog::columns::{self, ColumnsError};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, FailureKind};
 use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::identity::IdentityReader;
 use crate::message::outbox::{Field, Mapping, is_ahead};
@@ -52,6 +53,18 @@ pub enum PublishError {
     Parked(#[from] QueryError),
     #[error("a record was lost between walpost and librdkafka ({0})")]
     Sink(String),
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Failure {
+        let (kind, remedy) = match &error {
+            PublishError::Read(error) => (FailureKind::of_reconnection(error), error.remedy()),
+            PublishError::Stopped(diagnosis) => (FailureKind::Decision, diagnosis.remedy.clone()),
+            PublishError::Parked(error) => (FailureKind::of_sqlstate(error.sqlstate()), String::new()),
+            PublishError::Sink(_) => (FailureKind::Temporary, String::new()),
+        };
+        Failure::caused_by(kind, error).with_remedy(remedy)
+    }
 }
 
 /// Counts the outcomes of the rows that were read.

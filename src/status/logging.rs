@@ -49,6 +49,14 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("telemetry", "status"),
 ];
 
+/// The modules that have left `commands`, by their former and their current paths. A log filter that selected the
+/// former path also selects the current one.
+const EXTRACTED_MODULES: &[(&str, &str)] = &[
+    ("walpost::commands::recover", "walpost::recovery"),
+    ("walpost::commands::run::cleanup", "walpost::cleanup"),
+    ("walpost::commands::slot_admin", "walpost::operations::slot_admin"),
+];
+
 /// The reasons why logging could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
@@ -108,7 +116,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     let builder = if level.trim().is_empty() { builder.with_default_directive(default) } else { builder };
     // `EnvFilter` does not accept a space after a comma.
     let directives: Vec<String> = level.split(',').map(str::trim).map(with_current_path).collect();
-    let parsed = builder.parse(directives.join(","));
+    let parsed = builder.parse([for_extracted_modules(&directives), directives].concat().join(","));
     parsed.map_err(|source| LoggingError::Filter { level: level.to_owned(), source })
 }
 
@@ -118,6 +126,24 @@ fn with_current_path(directive: &str) -> String {
         Some(format!("walpost::{new}{rest}"))
     });
     moved.unwrap_or_else(|| directive.to_owned())
+}
+
+/// Returns the directives that apply the given ones to [`EXTRACTED_MODULES`]. Of two with the same target, the later one
+/// takes precedence, so those that were more specific come last.
+fn for_extracted_modules(directives: &[String]) -> Vec<String> {
+    let mut given = Vec::from_iter(directives.iter().map(|it| it.split_at(it.find(['=', '[']).unwrap_or(it.len()))));
+    given.sort_by_key(|(target, _)| target.len());
+    let mut added = Vec::new();
+    for (target, level) in given {
+        for (former, current) in EXTRACTED_MODULES {
+            if let Some(child) = target.strip_prefix(former) {
+                added.push(format!("{current}{child}{level}"));
+            } else if former.starts_with(target) && !current.starts_with(target) {
+                added.push(format!("{current}{level}"));
+            }
+        }
+    }
+    added
 }
 
 fn subscriber(
@@ -363,6 +389,21 @@ mod tests {
         for (former, current) in MOVED_MODULES {
             assert_eq!(with_current_path(&format!("walpost::{former}=debug")), format!("walpost::{current}=debug"));
         }
+    }
+
+    #[test]
+    fn a_filter_for_a_command_selects_the_modules_that_have_left_it() {
+        let filter = "info,walpost::commands::run=debug,walpost::commands=off,walpost::commands::recover::plan=warn";
+        let filter = parse_filter(filter).unwrap().to_string();
+        let added = Vec::from_iter(filter.split(',').filter(|directive| !directive.contains("commands")));
+        let expected = [
+            "walpost::operations::slot_admin=off",
+            "walpost::recovery::plan=warn",
+            "walpost::recovery=off",
+            "walpost::cleanup=debug",
+            "info",
+        ];
+        assert_eq!(added, expected);
     }
 
     #[test]

@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls};
 use walpost::catalog::slot;
 use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
+use walpost::commands::Console;
 use walpost::commands::doctor::{self, CheckResult, CheckSeverity};
 use walpost::commands::setup::{Setup, SetupArgs};
 use walpost::commands::teardown::TeardownArgs;
-use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
+use walpost::failure::Failure;
 use walpost::names::TableName;
 use walpost::store::checkpoint::{self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
@@ -138,7 +139,7 @@ impl TestDatabase {
         settings
     }
 
-    pub async fn setup_with(&self, settings: &Settings, options: &SetupArgs) -> (Result<(), CommandError>, String) {
+    pub async fn setup_with(&self, settings: &Settings, options: &SetupArgs) -> (Result<(), Failure>, String) {
         let mut out = Vec::new();
         let result = Setup { client: &self.client, args: options, out: &mut out }.run(settings).await;
         (result, String::from_utf8(out).unwrap())
@@ -151,12 +152,12 @@ impl TestDatabase {
         said
     }
 
-    pub async fn setup_fails(&self, options: SetupArgs) -> CommandError {
+    pub async fn setup_fails(&self, options: SetupArgs) -> Failure {
         let (result, said) = self.setup_with(&self.settings(), &options).await;
         result.expect_err(&said)
     }
 
-    pub async fn teardown(&self, yes: bool, answer: Option<&str>) -> (Result<(), CommandError>, String) {
+    pub async fn teardown(&self, yes: bool, answer: Option<&str>) -> (Result<(), Failure>, String) {
         let mut out = Vec::new();
         let mut answer = answer.map(str::as_bytes);
         let answers = answer.as_mut().map(|answer| answer as &mut (dyn std::io::BufRead + Send));

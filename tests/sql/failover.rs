@@ -2,6 +2,7 @@
 
 use walpost::catalog::slot;
 use walpost::commands::setup::SetupArgs;
+use walpost::failure::FailureKind;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 
@@ -14,7 +15,7 @@ async fn setup_enables_failover_on_an_existing_slot_if_the_server_supports_it() 
     let options = SetupArgs { failover: true, ..SetupArgs::default() };
     if database.version < slot::FAILOVER_SLOTS {
         let refused = database.setup_fails(options).await;
-        assert!(refused.exit_code() == 78, "{refused:?}");
+        assert!(refused.kind() == FailureKind::Configuration, "{refused:?}");
         assert!(refused.to_string().contains("walpost doctor"), "{refused}");
         return database.clean_up().await;
     }

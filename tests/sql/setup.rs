@@ -5,6 +5,7 @@ use walpost::catalog;
 use walpost::catalog::slot;
 use walpost::commands::setup::{OptionalObject, PartitionBy, Setup, SetupArgs};
 use walpost::config::Preset;
+use walpost::failure::FailureKind;
 use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState};
 
 use super::database::*;
@@ -123,7 +124,7 @@ async fn a_slot_older_than_its_publication_is_not_taken_over_silently() {
     let at = slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
     database.insert().await;
     let error = database.setup_fails(SetupArgs::default()).await;
-    assert!(error.exit_code() == 100, "{error:?}");
+    assert!(error.kind() == FailureKind::Decision, "{error:?}");
     let said = database.setup(accept_gap()).await;
     assert!(said.contains("at most 1"), "{said}");
     assert!(database.slot_at().await.unwrap() > at);
@@ -140,7 +141,7 @@ async fn a_lost_slot_is_never_recreated_silently() {
     database.insert().await;
     database.insert().await;
     let error = database.setup_fails(SetupArgs::default()).await;
-    assert!(error.exit_code() == 100, "{error:?}");
+    assert!(error.kind() == FailureKind::Decision, "{error:?}");
     assert!(error.to_string().contains("--accept-gap"), "{error}");
     assert_eq!(database.slot_at().await, None);
     let said = database.setup(accept_gap()).await;
@@ -160,7 +161,7 @@ async fn a_slot_that_was_moved_is_a_gap_until_it_is_accepted() {
     database.insert().await;
     let moved = database.move_slot().await;
     let error = database.setup_fails(SetupArgs::default()).await;
-    assert!(error.exit_code() == 100, "{error:?}");
+    assert!(error.kind() == FailureKind::Decision, "{error:?}");
     database.setup(accept_gap()).await;
     assert_eq!((database.slot_at().await, database.record().await.confirmed_lsn), (Some(moved), moved));
     database.clean_up().await;
@@ -193,7 +194,7 @@ async fn a_checkpoint_of_another_relay_is_refused_until_it_is_adopted() {
     database.setup(create_table()).await;
     database.sql("UPDATE walpost.checkpoint SET relay_name = 'staging', kafka_cluster_id = 'kafka-a'").await;
     let error = database.setup_fails(SetupArgs::default()).await;
-    assert!(error.exit_code() == 78 && error.to_string().contains("staging"), "{error:?}");
+    assert!(error.kind() == FailureKind::Configuration && error.to_string().contains("staging"), "{error:?}");
     let epoch = database.record().await.epoch;
     database.setup(SetupArgs { adopt: true, ..SetupArgs::default() }).await;
     let record = database.record().await;
@@ -235,7 +236,7 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
         .one_slot(&database.settings(), None)
         .await
         .unwrap_err();
-    assert_eq!(error.exit_code(), 77, "{error:?}");
+    assert_eq!(error.kind(), FailureKind::NotPermitted, "{error:?}");
     assert!(error.to_string().contains("--print"), "{error}");
     assert_eq!(database.slot_at().await, None);
     // After the owner has created the publication, `setup` succeeds and reports that gap detection is off.

@@ -4,6 +4,7 @@
 use walpost::catalog::slot;
 use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::SetupArgs;
+use walpost::failure::FailureKind;
 use walpost::names::quote_ident;
 use walpost::store::shard_layout::{self, ShardRelayNextStep, ShardSlot, ShardState};
 use walpost::store::shards::{Shard, ShardingRequestError, reopened};
@@ -151,7 +152,10 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     let divide = |count| SetupArgs { shards: Some(count), ..SetupArgs::default() };
     if database.version < COLUMN_LISTS {
         let error = database.setup_fails(divide(2)).await;
-        assert!(error.exit_code() == 78 && error.to_string().contains("does not support row filters"), "{error:?}");
+        assert!(
+            error.kind() == FailureKind::Configuration && error.to_string().contains("does not support row filters"),
+            "{error:?}"
+        );
         return database.clean_up().await;
     }
     let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) \
@@ -186,7 +190,7 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     assert_eq!(reopened(closing.unwrap().unwrap().row_filter().unwrap()), "true");
 
     let error = database.setup_fails(divide(3)).await;
-    assert!(error.exit_code() == 75 && error.to_string().contains("is not finished"), "{error:?}");
+    assert!(error.kind() == FailureKind::Temporary && error.to_string().contains("is not finished"), "{error:?}");
     // These are the steps that a relay takes after it has sent all rows of the closing slot.
     slot::drop(&database.client, &database.slot).await.unwrap();
     walpost::store::checkpoint::end(&database.client, &database.slot).await.unwrap();
@@ -208,12 +212,12 @@ async fn a_table_that_cannot_be_sharded_is_refused_and_unchanged() {
     database.sql("CREATE PUBLICATION walpost_1_1 FOR TABLE outbox_messages").await;
     let two = || SetupArgs { shards: Some(2), ..SetupArgs::default() };
     let error = database.setup_fails(two()).await;
-    assert!(error.exit_code() == 78 && error.diagnosis.reason.contains("walpost_1_1"), "{error:?}");
+    assert!(error.kind() == FailureKind::Configuration && error.diagnosis.reason.contains("walpost_1_1"), "{error:?}");
     database
         .sql("DROP PUBLICATION walpost_1_1; ALTER PUBLICATION walpost SET TABLE outbox_messages WHERE (id > 7)")
         .await;
     let error = database.setup_fails(two()).await;
-    assert!(error.exit_code() == 100, "the publication has a user-defined filter: {error:?}");
+    assert!(error.kind() == FailureKind::Decision, "the publication has a user-defined filter: {error:?}");
     let slots = "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database()";
     assert_eq!(database.one(slots).await, "1");
     assert_eq!(database.one("SELECT count(*)::text FROM pg_publication").await, "1");

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use walpost::catalog::slot;
 use walpost::commands::setup::SetupArgs;
-use walpost::commands::slot_admin::SlotInUseError;
+use walpost::failure::FailureKind;
+use walpost::operations::slot_admin::SlotInUseError;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::store::checkpoint;
@@ -26,8 +27,10 @@ async fn teardown_refuses_a_slot_in_use_and_asks_before_it_drops() {
     while slot::facts(&database.client, &database.slot).await.unwrap().unwrap().active {
         assert!(began.elapsed() < WITHIN);
     }
-    assert!(matches!(database.teardown(false, None).await.0, Err(error) if error.exit_code() == 2));
-    assert!(matches!(database.teardown(false, Some("yes\n")).await.0, Err(error) if error.exit_code() == 1));
+    assert!(matches!(database.teardown(false, None).await.0, Err(error) if error.kind() == FailureKind::Usage));
+    assert!(
+        matches!(database.teardown(false, Some("yes\n")).await.0, Err(error) if error.kind() == FailureKind::CheckFailed)
+    );
     assert!(database.slot_at().await.is_some());
     let (result, said) = database.teardown(false, Some(&format!("{}\n", database.slot))).await;
     result.unwrap();

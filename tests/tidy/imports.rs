@@ -5,13 +5,15 @@ use crate::{RepositoryFile, assert_no_violations, code_lines, files, production_
 
 /// Top-level modules, lowest first.
 const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names config token pgoutput message \
-                      postgres catalog store table kafka status relay commands allocator main lib";
+                      postgres catalog store table kafka status failure relay operations recovery cleanup commands \
+                      allocator main lib";
 
 /// Crates that may be named only under these paths.
 const DRIVERS: &[(&str, &[&str])] = &[
     ("tokio_postgres", &["src/postgres", "src/catalog", "src/store", "src/table"]),
     ("postgres_protocol", &["src/postgres"]),
     ("tokio_openssl", &["src/postgres", "src/status"]),
+    ("clap", &["src/commands"]),
     ("rdkafka", &["src/kafka"]),
     ("rdkafka_sys", &["src/kafka"]),
 ];

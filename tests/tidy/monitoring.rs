@@ -170,7 +170,7 @@ fn each_exit_code_has_a_section() {
     let runbook = RepositoryFile::read(RUNBOOK).text;
     let sections: Vec<&str> = headings(&runbook).filter_map(|heading| heading.strip_prefix("Exit code ")).collect();
     assert_eq!(sections, codes);
-    assert_eq!(codes.last(), Some(&walpost::commands::cli::exit::DECISION.to_string()));
+    assert_eq!(codes.last(), Some(&walpost::commands::exit::code(walpost::failure::FailureKind::Decision).to_string()));
 }
 
 #[test]

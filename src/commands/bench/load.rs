@@ -7,7 +7,7 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 use tokio::time::{Instant, interval_at};
 
 use super::BenchArgs;
-use crate::commands::CommandResult;
+use crate::failure::Fallible;
 use crate::names::quote_ident;
 use crate::postgres::{Connector, query};
 use crate::sql::fill;
@@ -37,7 +37,7 @@ impl LoadGenerator<'_> {
     }
 
     /// Writes rows as fast as possible. Returns the bytes of WAL that this produced.
-    pub async fn backlog(&self, progress: impl Fn(u64)) -> CommandResult<u64> {
+    pub async fn backlog(&self, progress: impl Fn(u64)) -> Fallible<u64> {
         let BenchArgs { rows, rows_per_commit, keys, .. } = self.args;
         let session = self.connector.sql("walpost bench").await?;
         // This reads the insert position, because the commits of the backlog do not flush the WAL.
@@ -62,7 +62,7 @@ impl LoadGenerator<'_> {
     }
 
     /// Commits single rows at `--rate` for `time`. A writer that falls behind catches up as fast as it can.
-    pub async fn steady(&self, time: Duration) -> CommandResult<LoadTotals> {
+    pub async fn steady(&self, time: Duration) -> Fallible<LoadTotals> {
         let writers = self.args.writers.min(self.args.rate);
         let statement = &fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
         let mut sessions = Vec::new();
@@ -83,7 +83,7 @@ impl LoadGenerator<'_> {
                 let number = rows.fetch_add(1, Ordering::Relaxed).cast_signed();
                 session.execute(&insert, &[&number, &keys, &self.text_bytes()]).await.map_err(failed)?;
             }
-            CommandResult::Ok(())
+            Fallible::Ok(())
         });
         tasks.collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
         Ok(LoadTotals { rows: rows.load(Ordering::Relaxed), took: started.elapsed() })

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::commands::Console;
 use crate::commands::setup::{Setup, SetupArgs};
-use crate::commands::slot_admin::SlotInUseError;
 use crate::commands::teardown::TeardownArgs;
-use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, OnPoison, Preset, TopicsCreate};
+use crate::failure::{Failure, Fallible};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::properties;
 use crate::names::quote_ident;
+use crate::operations::slot_admin::SlotInUseError;
 use crate::postgres::{Client, Connector, query};
 
 /// The replication factor of the temporary topic, if the cluster has that many brokers.
@@ -28,11 +29,11 @@ pub struct ScratchOutbox {
 
 impl ScratchOutbox {
     /// Chooses a name and reports the leftovers of killed measurements. Creates nothing.
-    pub async fn prepare(config: &Config, connector: &Connector, partitions: u16) -> CommandResult<ScratchOutbox> {
+    pub async fn prepare(config: &Config, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
         properties::check(config)?;
         let settings = config.clone();
         let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&settings)).await;
-        let brokers = cluster.expect("a panic ends the process").map_err(CommandError::no_broker)?.identity.brokers;
+        let brokers = cluster.expect("a panic ends the process").map_err(Failure::no_broker)?.identity.brokers;
 
         let session = connector.sql("walpost bench").await?;
         for slot in query::read(&session, "the slots").all::<String>(statement!(bench, left), &[]).await? {
@@ -75,7 +76,7 @@ impl ScratchOutbox {
 
     /// Creates the table, the publication and the slot. Progress goes to standard error, because creating a slot can
     /// wait for other transactions.
-    pub async fn make(&self, connector: &Connector) -> CommandResult {
+    pub async fn make(&self, connector: &Connector) -> Fallible {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
         let created = Setup { client: &session, args, out: &mut std::io::stderr() }.one_slot(&self.config, None).await;
@@ -83,10 +84,10 @@ impl ScratchOutbox {
     }
 
     /// Deletes every object that was created. It drops the slot first, because the slot retains WAL.
-    pub async fn clean(&self, connector: &Connector) -> CommandResult {
+    pub async fn clean(&self, connector: &Connector) -> Fallible {
         let name = self.name();
         let session = connector.sql("walpost bench").await.map_err(|error| {
-            CommandError::from(error)
+            Failure::from(error)
                 .context(format!("the temporary slot, publication, table and topic {name} could not be removed"))
                 .with_remedy("drop them manually once Postgres is reachable, starting with the slot, which retains WAL")
         })?;
@@ -112,11 +113,11 @@ impl ScratchOutbox {
                 .with_remedy("drop them manually, because the slot retains WAL")
         })?;
         dropped.map_err(|error| {
-            CommandError::from(error).context(format!("the temporary table {name} must be dropped manually"))
+            Failure::from(error).context(format!("the temporary table {name} must be dropped manually"))
         })
     }
 
-    async fn tear_down(&self, client: &Client) -> CommandResult {
+    async fn tear_down(&self, client: &Client) -> Fallible {
         let until = Instant::now() + self.config.shutdown.timeout + FREE_WITHIN;
         loop {
             let args = TeardownArgs { yes: true, ..TeardownArgs::default() };

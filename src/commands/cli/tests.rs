@@ -131,7 +131,7 @@ fn each_command_requires_only_the_servers_that_it_uses() {
 #[test]
 fn an_invalid_command_line_is_a_usage_error() {
     for line in ["", "config", "--slot a", "start", "run --slto a", "setup --preset x", "run --slot a --slot b"] {
-        assert_eq!(parse(line).unwrap_err().exit_code(), i32::from(exit::USAGE), "{line:?}");
+        assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line:?}");
     }
     assert!(parse("run --slto a").unwrap_err().to_string().contains("'--slot'"));
 }

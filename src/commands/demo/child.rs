@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::screen::Screen;
-use crate::commands::{CommandError, CommandResult, exit};
+use crate::failure::{Failure, FailureKind, Fallible};
 
 /// The timeout for starting or stopping a program. It is generous, to allow for a cold disk and a busy machine.
 const WAIT_AT_MOST: Duration = Duration::from_secs(90);
@@ -64,21 +64,21 @@ impl Child {
     }
 
     /// Returns an error that quotes the end of the program's log.
-    pub fn failure(&self, what: &str) -> CommandError {
-        CommandError::new(
-            exit::CHECK_FAILED,
+    pub fn failure(&self, what: &str) -> Failure {
+        Failure::new(
+            FailureKind::CheckFailed,
             format!("{} {what}; its log ends with:\n{}", self.name, tail(&self.log)),
             "",
         )
     }
 
     /// Fails if the program is no longer running.
-    pub fn check(&mut self) -> CommandResult {
+    pub fn check(&mut self) -> Fallible {
         self.ended().map_or(Ok(()), |status| Err(self.failure(&format!("exited ({status})"))))
     }
 
     /// Waits until the program exits, and fails unless its exit code is 0.
-    pub async fn wait_success(&mut self) -> CommandResult {
+    pub async fn wait_success(&mut self) -> Fallible {
         let started = Instant::now();
         while started.elapsed() < WAIT_AT_MOST {
             match self.ended() {
@@ -91,7 +91,7 @@ impl Child {
     }
 
     /// Waits until `not_ready` returns `None`, and periodically prints the reason that it returns until then.
-    pub async fn wait_ready(&mut self, screen: &Screen, not_ready: impl AsyncFn() -> Option<String>) -> CommandResult {
+    pub async fn wait_ready(&mut self, screen: &Screen, not_ready: impl AsyncFn() -> Option<String>) -> Fallible {
         let started = Instant::now();
         let mut reported = Instant::now();
         while let Some(reason) = not_ready().await {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::commands::CommandResult;
+use crate::failure::Fallible;
 use crate::postgres::{SqlError, SqlSession};
 
 use super::ledger::WrittenRow;
@@ -125,7 +125,7 @@ impl OrderWriter {
     }
 
     /// Runs one transaction as a user would type it, and prints its SQL.
-    pub async fn example(&mut self, session: &SqlSession, screen: &Screen) -> CommandResult<WrittenRow> {
+    pub async fn example(&mut self, session: &SqlSession, screen: &Screen) -> Fallible<WrittenRow> {
         let step = self.next();
         let sql = format!(
             "BEGIN;\n\

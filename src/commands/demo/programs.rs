@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::commands::{CommandError, CommandResult, exit};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::subprocess::output_limited;
 
 /// The oldest major version of Postgres that walpost supports.
@@ -34,12 +34,12 @@ pub struct KafkaPrograms {
 }
 
 impl PostgresPrograms {
-    pub fn find() -> CommandResult<PostgresPrograms> {
+    pub fn find() -> Fallible<PostgresPrograms> {
         let unusable = |reason: String| {
             let remedy = "run `make demo` in walpost's repository, which finds or downloads Postgres and Kafka; or \
                 install Postgres 14 or later (Debian, Ubuntu: apt-get install postgresql), and set PG_BINDIR to the \
                 directory that contains its programs";
-            CommandError::new(exit::UNREACHABLE, reason, remedy)
+            Failure::new(FailureKind::Unreachable, reason, remedy)
         };
         let not_found = "Postgres was not found on the PATH or in /usr/lib/postgresql/*/bin, and PG_BINDIR is not set";
         let bindir = match env_value("PG_BINDIR").map(PathBuf::from) {

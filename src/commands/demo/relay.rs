@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use super::child::{self, Child};
 use super::failed;
 use super::servers::Postgres;
-use crate::commands::CommandResult;
 use crate::config::Http;
+use crate::failure::Fallible;
 use crate::status::client::{TIMEOUT, request_status};
 
 /// The arguments with which the demo starts and restarts the relay.
@@ -30,7 +30,7 @@ impl RelayLauncher<'_> {
         format!("$ walpost {arguments}\n# the password is in the environment, as WALPOST_POSTGRES_PASSWORD")
     }
 
-    pub fn start(&self) -> CommandResult<Child> {
+    pub fn start(&self) -> Fallible<Child> {
         let walpost = std::env::current_exe().map_err(failed("cannot find walpost's own binary"))?;
         let mut command = child::command(&walpost, &["WALPOST_", "PG", "KAFKA_", "DATABASE_URL", "RUST_LOG"]);
         command.args(self.arguments().join(" ").split(' '));

@@ -11,8 +11,8 @@ use std::process::Command;
 
 use libc::{SIGKILL, SIGQUIT};
 
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Secret;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader;
@@ -33,7 +33,7 @@ pub struct TempDir {
 }
 
 impl TempDir {
-    pub fn create() -> CommandResult<TempDir> {
+    pub fn create() -> Fallible<TempDir> {
         let path = std::env::temp_dir().join(format!("walpost-demo-{}-{:08x}", std::process::id(), random() as u32));
         // Postgres may run as another user, who must be able to enter the directory. Its data directory is private.
         fs::DirBuilder::new().mode(0o755).create(&path).map_err(failed(format!("cannot create {}", path.display())))?;
@@ -61,7 +61,7 @@ pub struct Postgres {
 
 impl Postgres {
     /// Creates a database cluster, starts it, and waits until it accepts connections.
-    pub async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> CommandResult<Postgres> {
+    pub async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> Fallible<Postgres> {
         let version = &programs.version;
         screen.step(&format!("Postgres {version}: creating a database cluster (initdb)"))?;
         let owner = SystemUser::of_servers();
@@ -109,7 +109,7 @@ pub enum Broker {
 
 impl Broker {
     /// Starts Kafka. If Kafka is not installed, it starts the mock broker and prints a warning.
-    pub async fn start(folder: &TempDir, screen: &Screen) -> CommandResult<Broker> {
+    pub async fn start(folder: &TempDir, screen: &Screen) -> Fallible<Broker> {
         match KafkaPrograms::find() {
             Ok(programs) => Broker::kafka(&programs, folder, screen).await,
             Err(why) => {
@@ -126,7 +126,7 @@ impl Broker {
         }
     }
 
-    async fn kafka(programs: &KafkaPrograms, folder: &TempDir, screen: &Screen) -> CommandResult<Broker> {
+    async fn kafka(programs: &KafkaPrograms, folder: &TempDir, screen: &Screen) -> Fallible<Broker> {
         let name = match &programs.version {
             Some(version) => format!("Apache Kafka {version}"),
             None => "Apache Kafka".to_owned(),
@@ -236,13 +236,7 @@ fn program(path: &Path, folder: &Path, owner: Option<&SystemUser>) -> Command {
     command
 }
 
-fn spawn(
-    command: Command,
-    name: &str,
-    folder: &TempDir,
-    stop: Signal,
-    owner: Option<&SystemUser>,
-) -> CommandResult<Child> {
+fn spawn(command: Command, name: &str, folder: &TempDir, stop: Signal, owner: Option<&SystemUser>) -> Fallible<Child> {
     Child::spawn(name, command, folder.path().join(format!("{name}.log")), stop).map_err(|error| match owner {
         Some(owner) if error.kind() == io::ErrorKind::PermissionDenied => {
             let what = format!(
@@ -275,11 +269,11 @@ fn create_home(home: &Path, password_file: &Path, owner: Option<&SystemUser>) ->
 
 /// Returns a port that is currently free. Another process can take it before it is used, but the large range makes that
 /// unlikely.
-pub fn free_port() -> CommandResult<u16> {
+pub fn free_port() -> Fallible<u16> {
     let size = u64::from(PORTS.end - PORTS.start);
     let candidates = std::iter::repeat_with(|| PORTS.start + (random() % size) as u16).take(100);
     let mut free = candidates.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
-    free.next().ok_or(CommandError::new(exit::UNREACHABLE, format!("no port in {PORTS:?} is free on 127.0.0.1"), ""))
+    free.next().ok_or(Failure::new(FailureKind::Unreachable, format!("no port in {PORTS:?} is free on 127.0.0.1"), ""))
 }
 
 /// Returns a number that differs between calls and between processes. It is not suitable for secrets.

@@ -1,9 +1,9 @@
 //! Checks that published rows can be marked or deleted, if cleanup is configured.
 
 use super::CheckResult;
-use crate::commands::outbox;
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::operations::outbox;
 use crate::postgres::SqlSession;
 use crate::status::client::{TIMEOUT, request_status};
 use crate::table::cleanup::CleanupMode;

@@ -2,8 +2,8 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog;
-use crate::commands::connect;
 use crate::config::{Config, TableOrigin, TableState};
+use crate::operations::connect;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::joiner::JoinAttempts;
 use crate::store::{definition, table_list};

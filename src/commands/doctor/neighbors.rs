@@ -2,8 +2,8 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{Inspection, neighbors};
-use crate::commands::outbox;
 use crate::config::Config;
+use crate::operations::outbox;
 use crate::postgres::{QueryError, SqlSession};
 use crate::table::cleanup::CleanupMode;
 use crate::table::days;

@@ -1,9 +1,9 @@
 //! Checks that walpost's records match those that the previous producer wrote to the existing topics.
 
 use super::CheckResult;
-use crate::commands::connect;
 use crate::config::{Config, OnMovedKeys};
 use crate::kafka::sample::TopicSample;
+use crate::operations::connect;
 use crate::relay::continuity::{self, MismatchSeverity, TopicFinding, compare};
 use crate::store::definition;
 

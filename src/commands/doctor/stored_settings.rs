@@ -1,8 +1,8 @@
 //! Completes the settings of `doctor` with those that the relay has stored, and reports how they differ.
 
 use super::CheckResult;
-use crate::commands::connect;
 use crate::config::Config;
+use crate::operations::connect;
 use crate::store::definition;
 
 const NAME: &str = "settings.stored";

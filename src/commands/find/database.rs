@@ -9,12 +9,13 @@ use super::event::{Event, Fate, RelayFacts};
 use super::{EVENTS_MAX, Wanted, warn};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, columns};
-use crate::commands::slot_admin::{inspect, refuse};
-use crate::commands::{CommandError, CommandResult, outbox, shards};
 use crate::config::{AfterPublish, Config, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::failure::{Failure, Fallible};
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
+use crate::operations::slot_admin::{inspect, refuse};
+use crate::operations::{outbox, shards};
 use crate::pgoutput::Row;
 use crate::pgoutput::oid::TIMESTAMPTZ;
 use crate::postgres::query::{Json, Params};
@@ -48,7 +49,7 @@ pub(super) async fn read(
     config: &Config,
     table: Option<&str>,
     wanted: &Wanted,
-) -> CommandResult<Findings> {
+) -> Fallible<Findings> {
     let relay = relay_facts(session, config).await?;
     let mut found = Findings {
         events: Vec::new(),
@@ -60,7 +61,7 @@ pub(super) async fn read(
         id_is_message_id: false,
     };
     let tables = match table {
-        Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
+        Some(table) => vec![config.named(table).ok_or_else(|| Failure::unknown_table(table))?],
         None => {
             found.templates.extend(config.list.entries().iter().map(|entry| entry.settings.topic.clone()));
             found.templates.extend(config.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
@@ -82,7 +83,7 @@ pub(super) async fn read(
     Ok(found)
 }
 
-async fn relay_facts(session: &SqlSession, config: &Config) -> CommandResult<RelayFacts> {
+async fn relay_facts(session: &SqlSession, config: &Config) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
     let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None };
     for shard in &shards::of(session, config).await? {
@@ -119,7 +120,7 @@ async fn relay_facts(session: &SqlSession, config: &Config) -> CommandResult<Rel
 }
 
 impl Findings {
-    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable, wanted: &Wanted) -> CommandResult {
+    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable, wanted: &Wanted) -> Fallible {
         let InspectedTable { config, facts, .. } = table;
         let (name, mapping) = (facts.sql(), columns::mapping(config, facts)?);
         let mut router = Router::new(config)?;
@@ -256,7 +257,7 @@ async fn unsent(session: &SqlSession, config: &Config, message_id: &str) -> Resu
 }
 
 /// Describes the record that the relay's settings give a row.
-fn describe(config: &Config, router: &mut Router, row: &Row, known: TableRowFacts) -> CommandResult<Event> {
+fn describe(config: &Config, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
     let mapping = Mapping::of_stream(&row.relation, config)?;
     router.bind(&row.relation, &mapping)?;
     let readable = mapping.readable(row);

@@ -17,11 +17,13 @@ use super::{RECOVER, RecoverArgs, Recovery};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
 use crate::catalog::{Inspection, columns};
-use crate::commands::outbox::find_table;
-use crate::commands::slot_admin::{inspect, require_primary};
-use crate::commands::{CommandError, CommandResult, Console, connect, exit};
+use crate::commands::Console;
 use crate::config::{AutoRecover, Config};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
+use crate::operations::connect;
+use crate::operations::outbox::find_table;
+use crate::operations::slot_admin::{inspect, require_primary};
 use crate::postgres::{Client, Connector, query};
 use crate::relay::recovery::{RecoveryHook, RecoveryOutcome};
 use crate::status::{ConnectionStatus, State, Target, Telemetry};
@@ -47,14 +49,14 @@ struct AutomaticRecovery {
     refusal: Option<(String, i64, Instant)>,
 }
 
-impl From<RecoveryRefusal> for CommandError {
-    fn from(refusal: RecoveryRefusal) -> CommandError {
-        CommandError::caused_by(exit::DECISION, refusal)
+impl From<RecoveryRefusal> for Failure {
+    fn from(refusal: RecoveryRefusal) -> Failure {
+        Failure::caused_by(FailureKind::Decision, refusal)
     }
 }
 
-fn is_temporary(error: &CommandError) -> bool {
-    matches!(error.exit_code(), exit::TEMPORARY | exit::UNREACHABLE)
+fn is_temporary(error: &Failure) -> bool {
+    matches!(error.kind(), FailureKind::Temporary | FailureKind::Unreachable)
 }
 
 impl RecoveryHook for AutomaticRecovery {
@@ -72,7 +74,7 @@ impl RecoveryHook for AutomaticRecovery {
 }
 
 impl AutomaticRecovery {
-    async fn attempt(&mut self, config: &Config, telemetry: &Telemetry) -> CommandResult<RecoveryOutcome> {
+    async fn attempt(&mut self, config: &Config, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
         if config.auto_recover == AutoRecover::Never {
             return Ok(RecoveryOutcome::NotApplicable);
         }
@@ -133,14 +135,14 @@ async fn find_cause(
     connector: &Connector,
     config: &Config,
     database: &Inspection,
-) -> CommandResult<Option<(RecoveryCause, RecoveryNote)>> {
+) -> Fallible<Option<(RecoveryCause, RecoveryNote)>> {
     let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
     let resume_facts = database.slot_history(config, None);
     Ok(auto_recovery::cause(&resume_facts, config.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
-pub(super) async fn missing_rows(client: &Client, config: &Config) -> CommandResult<Option<String>> {
+pub(super) async fn missing_rows(client: &Client, config: &Config) -> Fallible<Option<String>> {
     if config.messages.prefix.is_some() {
         return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
     }
@@ -154,7 +156,7 @@ pub(super) async fn missing_rows(client: &Client, config: &Config) -> CommandRes
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub async fn obstacle(client: &Client, config: &Config) -> CommandResult<Option<String>> {
+pub async fn obstacle(client: &Client, config: &Config) -> Fallible<Option<String>> {
     if config.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
     }
@@ -185,14 +187,18 @@ impl Recovery<'_> {
         database: &Inspection,
         sink: &mut KafkaSink,
         has_kafka: bool,
-    ) -> CommandResult<Option<u64>> {
+    ) -> Fallible<Option<u64>> {
         let old = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.timeline);
         let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
         let is_restored = ends.iter().any(|end| end.is_restore);
         let missing_rows = if has_kafka { missing_rows(&self.control, self.config).await? } else { None };
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
         if definition::topic_refusal(&self.control, self.config, database.table()).await?.is_some() {
-            return Err(CommandError::new(exit::DECISION, "the check of an existing topic has stopped the relay", ""));
+            return Err(Failure::new(
+                FailureKind::Decision,
+                "the check of an existing topic has stopped the relay",
+                "",
+            ));
         }
         let console = &mut Console { out: &mut io::sink(), answers: None };
         self.plan(console).await?;
@@ -202,10 +208,10 @@ impl Recovery<'_> {
     }
 
     /// Checks the conditions under the lock, and counts the attempt. This does nothing for an operator's command.
-    pub(super) async fn begin_attempt(&self, plan: &RecoveryPlan) -> CommandResult {
+    pub(super) async fn begin_attempt(&self, plan: &RecoveryPlan) -> Fallible {
         let Some(telemetry) = self.relay else { return Ok(()) };
         let Some((cause, note)) = find_cause(&self.control, &self.connector, self.config, &plan.database).await? else {
-            return Err(CommandError::new(exit::TEMPORARY, format!("`{RECOVER}` has begun a recovery"), ""));
+            return Err(Failure::new(FailureKind::Temporary, format!("`{RECOVER}` has begun a recovery"), ""));
         };
         notes::write(&self.control, &self.config.postgres.slot, RecoveryNote::KEY, &note.with_attempt(cause)).await?;
         telemetry.connected(Target::Postgres, ConnectionStatus::connected());
@@ -215,20 +221,20 @@ impl Recovery<'_> {
     }
 
     /// Fails if rows were deleted while an automatic recovery was waiting for its snapshot.
-    pub(super) async fn require_rows(&self) -> CommandResult {
+    pub(super) async fn require_rows(&self) -> Fallible {
         let reason = if self.relay.is_some() { missing_rows(&self.control, self.config).await? } else { None };
         reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
     }
 
     /// Fails an automatic recovery as soon as a migration waits for the session `reader`, because the application's
     /// writes queue up behind that migration.
-    pub(super) async fn yield_to_migrations(&self, reader: Option<i32>) -> CommandResult<Infallible> {
+    pub(super) async fn yield_to_migrations(&self, reader: Option<i32>) -> Fallible<Infallible> {
         let Some(pid) = self.relay.and(reader) else { return std::future::pending().await };
         let locks = query::read(&self.control, "pg_locks");
         while locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await?.is_none() {
             sleep(Duration::from_millis(250)).await;
         }
-        Err(CommandError::new(exit::TEMPORARY, "another session needed an exclusive lock on the table", ""))
+        Err(Failure::new(FailureKind::Temporary, "another session needed an exclusive lock on the table", ""))
     }
 
     /// Lets an operator's command wait for a relay's recovery, so that a scheduled `walpost recover` does not fail.

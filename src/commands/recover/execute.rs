@@ -15,12 +15,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::plan::{RecoveryPlan, SlotHandling};
 use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
-use crate::commands::slot_admin::{
+use crate::commands::Console;
+use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::kafka::KafkaSink;
+use crate::operations::shards;
+use crate::operations::slot_admin::{
     CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
 };
-use crate::commands::{CommandError, CommandResult, Console, exit, shards};
-use crate::diagnosis::ErrorChainText as _;
-use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::relay::table_publisher::ValidatedTable;
@@ -41,7 +43,7 @@ impl Recovery<'_> {
         sink: &mut KafkaSink,
         is_recovering: &mut bool,
         console: &mut Console<'_>,
-    ) -> CommandResult<Option<u64>> {
+    ) -> Fallible<Option<u64>> {
         self.wait_for_relay().await;
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
         shards::follow_earlier_slots(&self.control, self.config).await?;
@@ -104,7 +106,7 @@ impl Recovery<'_> {
 
     /// Stores a checkpoint for a slot that another tool created and that cannot send every row, because the recovery
     /// needs one.
-    async fn save_inferred_checkpoint(&self) -> CommandResult {
+    async fn save_inferred_checkpoint(&self) -> Fallible {
         let Ok(None) = checkpoint::read(&self.control, &self.config.postgres.slot).await else { return Ok(()) };
         let database = self.inspect(self.config).await?;
         let Some(inferred) = &database.checkpoint else { return Ok(()) };
@@ -122,7 +124,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the receipt policy of each table. Rows outside the horizon's scope need receipts, even in a plain table.
-    async fn receipt_policies(&self, plan: &RecoveryPlan) -> CommandResult<Vec<Arc<ReceiptPolicy>>> {
+    async fn receipt_policies(&self, plan: &RecoveryPlan) -> Fallible<Vec<Arc<ReceiptPolicy>>> {
         let mut policies = Vec::new();
         for rows in plan.tables() {
             let policy =
@@ -155,7 +157,7 @@ impl Recovery<'_> {
     }
 
     /// Commits the state `recovering`.
-    async fn begin(&self, plan: &RecoveryPlan) -> CommandResult {
+    async fn begin(&self, plan: &RecoveryPlan) -> Fallible {
         let control = &self.control;
         checkpoint::make_durable(control).await?;
         // A backend that waits for a lock must not write the checkpoint long after this process has exited. If the
@@ -170,7 +172,7 @@ impl Recovery<'_> {
 
     /// Recreates the slot, and returns its consistent point. `reader` stays in the slot's snapshot, with a lock on each
     /// table.
-    async fn recreate_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> CommandResult<Lsn> {
+    async fn recreate_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> Fallible<Lsn> {
         let control = &self.control;
         let name = &self.config.postgres.slot;
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
@@ -211,7 +213,7 @@ impl Recovery<'_> {
     }
 
     /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
-    async fn drop_slot(&self, plan: &RecoveryPlan) -> CommandResult {
+    async fn drop_slot(&self, plan: &RecoveryPlan) -> Fallible {
         let name = &self.config.postgres.slot;
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Some(existing) = slot::facts(&self.control, name).await? {
@@ -235,7 +237,7 @@ impl Recovery<'_> {
     }
 
     /// Watches the new slot, if there is one, and returns an error as soon as it becomes unusable.
-    async fn watch_slot(&self, consistent_point: Option<Lsn>) -> CommandResult<Infallible> {
+    async fn watch_slot(&self, consistent_point: Option<Lsn>) -> Fallible<Infallible> {
         let Some(consistent_point) = consistent_point else { return std::future::pending().await };
         loop {
             sleep(SLOT_CHECK_INTERVAL).await;
@@ -243,7 +245,7 @@ impl Recovery<'_> {
         }
     }
 
-    async fn check_slot(&self, consistent_point: Lsn) -> CommandResult {
+    async fn check_slot(&self, consistent_point: Lsn) -> Fallible {
         let name = &self.config.postgres.slot;
         let slot = slot::facts(&self.control, name).await?;
         let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
@@ -256,7 +258,7 @@ impl Recovery<'_> {
     }
 
     /// Writes the new slot's checkpoint.
-    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> CommandResult<NewEpochValues> {
+    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> Fallible<NewEpochValues> {
         let database = &plan.database;
         let table = &database.recorded;
         let publication = &self.config.postgres.publication;
@@ -290,8 +292,8 @@ impl Recovery<'_> {
     }
 }
 
-fn try_again<T>(reason: impl Into<String>) -> CommandResult<T> {
-    Err(CommandError::new(exit::TEMPORARY, reason, "run this command again"))
+fn try_again<T>(reason: impl Into<String>) -> Fallible<T> {
+    Err(Failure::new(FailureKind::Temporary, reason, "run this command again"))
 }
 
 /// Runs a statement and logs while it is waiting, because Postgres does not report a wait for a lock.

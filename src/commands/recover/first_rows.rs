@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use super::{KAFKA_TIMEOUT, RecoverArgs, Recovery};
 use crate::catalog::{InspectedTable, columns};
-use crate::commands::{CommandResult, Console, connect};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
+use crate::operations::connect;
 use crate::postgres::Client;
 use crate::store::checkpoint::{self, HoldingCommand};
 use crate::store::table_list;
@@ -17,7 +19,7 @@ use crate::table::recovery;
 use crate::units::counted;
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
-pub async fn publish(client: &Client, config: &Config, tables: &[InspectedTable], rows: ExistingRows) -> CommandResult {
+pub async fn publish(client: &Client, config: &Config, tables: &[InspectedTable], rows: ExistingRows) -> Fallible {
     let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,

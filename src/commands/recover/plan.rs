@@ -10,10 +10,11 @@ use super::{RELEASE_TIMEOUT, Recovery, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::{RECOVER_ALL, ResumeVerdict};
 use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
-use crate::commands::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
-use crate::commands::{CommandError, CommandResult, Console, exit};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::MARK;
+use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
@@ -77,7 +78,7 @@ enum RepublishDecision {
 
 impl Recovery<'_> {
     /// Returns the plan. If there is nothing to do, it prints that and returns `None`.
-    pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan>> {
+    pub(super) async fn plan(&self, console: &mut Console<'_>) -> Fallible<Option<RecoveryPlan>> {
         let client = &self.control;
         let slot = &self.config.postgres.slot;
         if self.args.backfill
@@ -116,7 +117,7 @@ impl Recovery<'_> {
         }
     }
 
-    pub(super) async fn inspect(&self, config: &Config) -> CommandResult<Inspection> {
+    pub(super) async fn inspect(&self, config: &Config) -> Fallible<Inspection> {
         let database = inspect(&self.control, config).await?;
         require_primary(&database)?;
         let mut database = database.permitted()?;
@@ -133,7 +134,7 @@ impl Recovery<'_> {
 
     /// Returns whether this is a late backfill: a relay has already streamed, and the rows from before the slot were
     /// never backfilled.
-    async fn is_late_backfill(&self, database: &Inspection) -> CommandResult<bool> {
+    async fn is_late_backfill(&self, database: &Inspection) -> Fallible<bool> {
         if !self.args.backfill || database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused) {
             return Ok(false);
         }
@@ -141,7 +142,7 @@ impl Recovery<'_> {
     }
 
     /// Decides what `walpost recover` does.
-    fn action(&self, database: &Inspection) -> CommandResult<RepublishDecision> {
+    fn action(&self, database: &Inspection) -> Fallible<RepublishDecision> {
         let slot = &self.config.postgres.slot;
         match database.verdict(self.config, self.cluster_id.as_deref()) {
             ResumeVerdict::Refused(diagnosis) | ResumeVerdict::NotSetUp(diagnosis) => {
@@ -173,7 +174,7 @@ impl Recovery<'_> {
     }
 
     /// Decides what `walpost backfill` does. `is_late` is the result of [`Recovery::is_late_backfill`].
-    fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RepublishDecision> {
+    fn backfill_action(&self, database: &Inspection, is_late: bool) -> Fallible<RepublishDecision> {
         let slot = &self.config.postgres.slot;
         let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
         match database.verdict(self.config, self.cluster_id.as_deref()) {
@@ -220,12 +221,7 @@ impl Recovery<'_> {
         }
     }
 
-    async fn select_rows(
-        &self,
-        mut database: Inspection,
-        reason: String,
-        keeps_slot: bool,
-    ) -> CommandResult<RecoveryPlan> {
+    async fn select_rows(&self, mut database: Inspection, reason: String, keeps_slot: bool) -> Fallible<RecoveryPlan> {
         // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
         let config = &if self.config.shares_slot() {
             definition::apply(&self.control, self.config).await?
@@ -296,8 +292,8 @@ impl Recovery<'_> {
             if let RowsAtRisk::Since(horizon) = at_risk
                 && !self.knows(table, &checkpoint, &database, horizon).await?
             {
-                return Err(CommandError::new(
-                    exit::DECISION,
+                return Err(Failure::new(
+                    FailureKind::Decision,
                     format!(
                         "{reason}. The checkpoint does not include {}, so its rows at risk are unknown",
                         table.facts.sql()
@@ -315,8 +311,8 @@ impl Recovery<'_> {
                     "{} has no column published_at, so it is unknown which rows another relay has published",
                     table.facts.sql()
                 );
-                return Err(CommandError::new(
-                    exit::USAGE,
+                return Err(Failure::new(
+                    FailureKind::Usage,
                     reason,
                     "set columns.published_at to the column that the other relay marks",
                 ));
@@ -333,7 +329,7 @@ impl Recovery<'_> {
         checkpoint: &Checkpoint,
         database: &Inspection,
         horizon: u64,
-    ) -> CommandResult<bool> {
+    ) -> Fallible<bool> {
         let InspectedTable { config, facts, .. } = table;
         if checkpoint.fingerprint.newer_than_slot().is_none() {
             return Ok(!config.shares_slot()
@@ -352,16 +348,16 @@ fn is_backfill(database: &Inspection) -> bool {
     database.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill))
 }
 
-fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> CommandError {
-    CommandError::new(
-        exit::DECISION,
+fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> Failure {
+    Failure::new(
+        FailureKind::Decision,
         format!("{reason}. A recovery would drop slot {slot}, which may hold the only copy of some events: {doubt}"),
         "run `walpost setup --accept-gap`, which keeps the slot, so that the relay publishes those events. It also \
          prints which rows the slot may have omitted, and `walpost replay` can publish them",
     )
 }
 
-fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> CommandError {
+fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> Failure {
     let upgrade =
         "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
     let remedy = format!(
@@ -369,5 +365,5 @@ fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> CommandError {
          setup --accept-gap` continues without recovering",
         if matches!(cause, RowsAtRiskError::Cluster { .. }) { upgrade } else { "" }
     );
-    CommandError::new(exit::DECISION, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
+    Failure::new(FailureKind::Decision, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
 }

@@ -6,11 +6,12 @@ use super::{RecoverArgs, Recovery};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::setup_plan::{SetupObjectKind, SetupStep, filter_clause, lock_briefly};
 use crate::catalog::{self, Inspection, PublishedTable};
-use crate::commands::setup::shard_filter;
-use crate::commands::slot_admin::inspect;
-use crate::commands::{CommandResult, Console, outbox};
+use crate::commands::Console;
 use crate::config::{Config, TableOrigin, TableState};
+use crate::failure::Fallible;
 use crate::names::quote_ident;
+use crate::operations::slot_admin::inspect;
+use crate::operations::{outbox, shards};
 use crate::postgres::Client;
 use crate::store::table_list::{Watches, some_of};
 use crate::store::{shard_layout, steps};
@@ -25,7 +26,7 @@ impl RecoverArgs {
         client: &Client,
         config: &Config,
         console: &mut Console<'_>,
-    ) -> CommandResult<bool> {
+    ) -> Fallible<bool> {
         let tables = config.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
         if !config.shares_slot() || tables.is_empty() {
             return Ok(false);
@@ -77,7 +78,7 @@ impl RecoverArgs {
 impl Recovery<'_> {
     /// If the only table was replaced, this makes the inspection show it as published, and returns the step that
     /// publishes it.
-    pub(super) async fn assume_published(&self, database: &mut Inspection) -> CommandResult<Option<SetupStep>> {
+    pub(super) async fn assume_published(&self, database: &mut Inspection) -> Fallible<Option<SetupStep>> {
         let config = self.config;
         let (Some(table), Some(checkpoint), Some(publication)) =
             (database.lookup.found(), &database.checkpoint, &mut database.publication)
@@ -93,7 +94,7 @@ impl Recovery<'_> {
         }
         let layout = shard_layout::read(&self.control, config.postgres.outbox()).await?;
         let row_filter = match layout.places.iter().find(|shard| shard.slot == config.postgres.slot) {
-            Some(shard) => shard_filter(config, table, shard)?,
+            Some(shard) => shards::row_filter(config, table, shard)?,
             None => Some(config.route.row_filter.clone()).filter(|filter| !filter.is_empty()),
         };
         let (name, sql) = (quote_ident(&publication.name), table.sql());
@@ -110,7 +111,7 @@ impl Recovery<'_> {
     }
 
     /// Adds a table that has replaced the outbox to the publication.
-    pub(super) async fn publish_replacement(&self) -> CommandResult {
+    pub(super) async fn publish_replacement(&self) -> Fallible {
         if self.args.all_rows
             && let Some(step) = self.assume_published(&mut inspect(&self.control, self.config).await?).await?
         {

@@ -5,8 +5,8 @@ use std::io::Write;
 
 use super::plan::RecoveryPlan;
 use super::{FilteredRowsPolicy, RecoverArgs, Recovery};
-use crate::commands::CommandResult;
 use crate::config::{Config, OnPoison};
+use crate::failure::Fallible;
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
 use crate::table::recovery::RowsAtRisk;
@@ -66,18 +66,18 @@ impl Recovery<'_> {
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
-    ) -> CommandResult {
+    ) -> Fallible {
         Ok(writeln!(out, "{:#}", self.args.report(self.config, reason, rows, new_epoch))?)
     }
 
-    pub(super) fn print_nothing_to_do(&self, reason: &str, out: &mut dyn Write) -> CommandResult {
+    pub(super) fn print_nothing_to_do(&self, reason: &str, out: &mut dyn Write) -> Fallible {
         if self.args.json {
             return self.print_json(reason, None, None, out);
         }
         Ok(writeln!(out, "nothing to {}: {reason}", if self.args.backfill { "publish" } else { "recover" })?)
     }
 
-    pub(super) fn print_preview(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
+    pub(super) fn print_preview(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
         for rows in plan.tables() {
@@ -104,7 +104,7 @@ impl Recovery<'_> {
         tally: &RowCounts,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
-    ) -> CommandResult {
+    ) -> Fallible {
         if self.args.json {
             return self.print_json(&plan.reason, Some((plan, tally)), new_epoch, out);
         }
@@ -126,7 +126,7 @@ impl Recovery<'_> {
         )?)
     }
 
-    fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
+    fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         let which = match plan.at_risk {
             RowsAtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
             RowsAtRisk::All if self.args.backfill => "not marked as published",
@@ -147,7 +147,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    fn print_notes(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
+    fn print_notes(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         let counts = [
             (tally.skipped, "skipped, as configured"),
             (

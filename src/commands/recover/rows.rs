@@ -6,11 +6,12 @@ use super::plan::SlotHandling;
 use super::{FilteredRowsPolicy, Recovery, replication_failed};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
-use crate::commands::slot_admin::{refuse, refuse_if};
-use crate::commands::{CommandError, CommandResult, exit, outbox};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
+use crate::operations::outbox;
+use crate::operations::slot_admin::{refuse, refuse_if};
 use crate::pgoutput::Relation;
 use crate::postgres::{ErrorKind, query};
 use crate::store::{interval, shards};
@@ -36,7 +37,7 @@ pub(super) struct TableRowSelection {
 
 impl TableRowSelection {
     /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
-    pub async fn open(&self, reader: &mut TableReader) -> CommandResult {
+    pub async fn open(&self, reader: &mut TableReader) -> Fallible {
         let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
         let (ErrorKind::NotPermitted, Some(failure)) = (error.kind(), error.failure()) else {
             return Err(replication_failed(error));
@@ -47,7 +48,7 @@ impl TableRowSelection {
             "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also run \
              ALTER ROLE ... BYPASSRLS as a superuser"
         );
-        Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy))
+        Err(Failure::new(FailureKind::NotPermitted, reason, remedy))
     }
 }
 
@@ -59,7 +60,7 @@ impl Recovery<'_> {
         at_risk: RowsAtRisk,
         is_late: bool,
         slot: SlotHandling,
-    ) -> CommandResult<TableRowSelection> {
+    ) -> Fallible<TableRowSelection> {
         let publication = &publication.clone().unwrap_or_default();
         let mapping = columns::mapping(config, table)?;
         let columns = recovery::columns(&self.control, table.oid).await?;
@@ -144,7 +145,7 @@ impl Recovery<'_> {
         outbox: &InspectedOutbox,
         filter: Option<&str>,
         is_at_risk: &str,
-    ) -> CommandResult<Option<String>> {
+    ) -> Fallible<Option<String>> {
         let RowFilter { own: Some(own), shard } = RowFilter::parse(filter) else {
             return Ok(filter.map(str::to_owned));
         };
@@ -167,8 +168,8 @@ impl Recovery<'_> {
         };
         let rows = counted(rows.unsigned_abs(), "row");
         let changing = changing.join(", ");
-        Err(CommandError::new(
-            exit::DECISION,
+        Err(Failure::new(
+            FailureKind::Decision,
             format!(
                 "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE \
                  of {changing}"
@@ -193,7 +194,7 @@ pub(super) fn changing_columns<'a>(
 }
 
 /// Fails unless the publication will include the rows that commit after the new slot is created.
-pub(super) fn require_publication(config: &Config, database: &Inspection) -> CommandResult {
+pub(super) fn require_publication(config: &Config, database: &Inspection) -> Fallible {
     columns::mapped_columns(config, database.usable_table()?)?;
     let publication = database.publication.as_ref();
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {

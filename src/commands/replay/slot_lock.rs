@@ -7,9 +7,10 @@ use tokio::time::sleep;
 
 use super::APPLICATION_NAME;
 use crate::catalog::TableFacts;
-use crate::commands::{CommandError, CommandResult, exit, shards};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::shards;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
 use crate::relay::resume_state::TAKEOVER_DELAY;
@@ -38,7 +39,7 @@ impl SlotLock {
         connector: &Connector,
         session: &SqlSession,
         table: &TableFacts,
-    ) -> CommandResult<SlotLock> {
+    ) -> Fallible<SlotLock> {
         let mut held = Vec::new();
         // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
         let whole = &Config { shard: None, ..config.clone() };
@@ -57,7 +58,7 @@ impl SlotLock {
                 format!("{parked} messages are parked, and the messages that are queued behind them are not in Kafka");
             let remedy =
                 "first retry or discard them (see `walpost parked list`), or publish to another topic with --to";
-            return Err(CommandError::new(exit::DECISION, reason, remedy));
+            return Err(Failure::new(FailureKind::Decision, reason, remedy));
         }
         let mut streams = Vec::new();
         let mut writers = Vec::new();
@@ -124,10 +125,10 @@ async fn keep_alive(streams: &mut [Stream]) {
     }
 }
 
-fn in_use(slot: &str) -> CommandError {
+fn in_use(slot: &str) -> Failure {
     let reason =
         format!("slot {slot} is in use, so old records would be mixed with new records that have the same key");
     let remedy = "stop the relay, run this command, and start the relay again (Postgres retains new rows in the \
         meantime); or publish to another topic with --to";
-    CommandError::new(exit::TEMPORARY, reason, remedy)
+    Failure::new(FailureKind::Temporary, reason, remedy)
 }

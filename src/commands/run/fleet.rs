@@ -8,8 +8,9 @@ use tokio::sync::watch;
 
 use super::{new_relay, telemetry_of};
 use crate::commands::recover::automatic;
-use crate::commands::{CommandResult, background};
 use crate::config::Config;
+use crate::failure::Fallible;
+use crate::operations::background;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{ProcessStatus, Telemetry, TraceExporter};
@@ -23,7 +24,7 @@ pub(super) async fn run(
     telemetry: Arc<Telemetry>,
     status: &ProcessStatus,
     shutdown: Shutdown,
-) -> CommandResult<bool> {
+) -> Fallible<bool> {
     let until_caught_up = options.until_caught_up;
     loop {
         status.show(vec![telemetry.clone()]);
@@ -58,7 +59,7 @@ async fn shards(
     status: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<TraceExporter>>,
-) -> CommandResult<RunOutcome> {
+) -> Fallible<RunOutcome> {
     let mut places = layout.served_by(config.shard);
     // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed. A run that
     // must catch up includes it now, so that the run fails if an old shard cannot be closed.

@@ -12,10 +12,11 @@ use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
 use crate::catalog::{self, InspectedTable, Inspection, TableLookup, slot};
 use crate::commands::recover::first_rows;
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
-use crate::commands::slot_admin::{SlotInUseError, inspect, refuse, require_free};
-use crate::commands::{CommandError, CommandResult, exit, shards};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::shards;
+use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::status::State;
@@ -56,9 +57,11 @@ impl SetupHook for Preparation {
             } else {
                 self.prepare_ordinary(session).await
             };
-            result.map_err(|error| match error.exit_code() {
+            result.map_err(|error| match error.kind() {
                 // A relay that keeps running tries again, because the row can still be corrected in the table.
-                exit::DECISION if self.is_brief => StartBlocked::DecisionRequired(State::Stopped, error.diagnosis),
+                FailureKind::Decision if self.is_brief => {
+                    StartBlocked::DecisionRequired(State::Stopped, error.diagnosis)
+                }
                 _ => blocked(error, &self.config.postgres.slot),
             })
         })
@@ -70,7 +73,7 @@ impl Preparation {
         Preparation { config, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
     }
 
-    async fn prepare_ordinary(&mut self, session: &SqlSession) -> CommandResult {
+    async fn prepare_ordinary(&mut self, session: &SqlSession) -> Fallible {
         // The relay's own inspection reports a failure in more detail.
         let _ = self.note_missing_tables(session).await;
         if self.sets_up {
@@ -105,7 +108,7 @@ impl Preparation {
     }
 
     /// Remembers if a relay that has never streamed has no table. With `--setup`, that knowledge outlasts the process.
-    async fn note_missing_tables(&mut self, session: &SqlSession) -> CommandResult {
+    async fn note_missing_tables(&mut self, session: &SqlSession) -> Fallible {
         if self.config.is_development
             || matches!(checkpoint::read(session, &self.config.postgres.slot).await, Ok(Some(it)) if !it.is_unused())
         {
@@ -133,7 +136,7 @@ impl Preparation {
         Ok(watches.store_without_tables(session, config, watches.now).await?)
     }
 
-    async fn set_up(&mut self, client: &SqlSession) -> CommandResult {
+    async fn set_up(&mut self, client: &SqlSession) -> Fallible {
         // A column list would make Postgres refuse some of a developer's migrations.
         let args = &SetupArgs {
             at_start: true,
@@ -144,13 +147,13 @@ impl Preparation {
         let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.config).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =
-            |error: &CommandError| error.exit_code() == exit::DECISION || error.cause::<SlotInUseError>().is_some();
+            |error: &Failure| error.kind() == FailureKind::Decision || error.cause::<SlotInUseError>().is_some();
         result.or_else(|error| if is_reported(&error) { Ok(()) } else { Err(error) })?;
         self.sets_up = false;
         Ok(())
     }
 
-    async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> CommandResult {
+    async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> Fallible {
         let config = &definition::apply(session, &self.config).await?;
         let mut database = inspect(session, config).await?.permitted()?;
         if !config.shares_slot() {
@@ -195,12 +198,7 @@ impl Preparation {
     }
 }
 
-async fn are_new(
-    session: &SqlSession,
-    config: &Config,
-    tables: &[InspectedTable],
-    moment: Moment,
-) -> CommandResult<bool> {
+async fn are_new(session: &SqlSession, config: &Config, tables: &[InspectedTable], moment: Moment) -> Fallible<bool> {
     let watches = Watches::read(session, config).await?;
     for table in tables {
         if !watches.is_new(session, &table.facts, moment).await? {
@@ -211,7 +209,7 @@ async fn are_new(
 }
 
 /// Creates the schema `walpost`, unless the setup would first have to warn about its effect on a logical replica.
-async fn create_schema(session: &SqlSession, config: &Config, database: &Inspection) -> CommandResult {
+async fn create_schema(session: &SqlSession, config: &Config, database: &Inspection) -> Fallible {
     let plan = setup_plan::plan(&DesiredState::new(config, &database.table_name), &database.present());
     let Some(step) = plan.steps.iter().find(|step| step.kind == SetupObjectKind::Schema && !step.done) else {
         return Ok(());
@@ -236,14 +234,14 @@ async fn require_development_database(session: &SqlSession, config: &Config) -> 
     )))
 }
 
-fn blocked(error: CommandError, slot: &str) -> StartBlocked {
+fn blocked(error: Failure, slot: &str) -> StartBlocked {
     let holder = error.cause().map(|it: &RelayLacksTableError| &it.holder);
     if let Some(holder) = holder.or(error.cause().map(|it: &SlotInUseError| &it.holder)) {
         return held(slot, holder);
     }
-    match error.exit_code() {
+    match error.kind() {
         _ if matches!(error.cause(), Some(QueryError::TooManyTables)) => StartBlocked::Refused(error.diagnosis),
-        exit::TEMPORARY => {
+        FailureKind::Temporary => {
             let remedy = "walpost retries automatically, so no action is needed unless the error persists";
             StartBlocked::Transient(ErrorKind::Other, Diagnosis::new(error.to_string(), remedy))
         }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::time::{Instant, sleep};
 
-use crate::commands::{CommandResult, background};
+use crate::failure::Fallible;
+use crate::operations::background;
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 
@@ -18,7 +19,7 @@ const POLL_EVERY_AT_START: Duration = Duration::from_millis(50);
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Starts the notifications if systemd is listening. They continue until the process exits.
-pub(super) fn start(process: Arc<ProcessStatus>, shutdown: Shutdown) -> CommandResult {
+pub(super) fn start(process: Arc<ProcessStatus>, shutdown: Shutdown) -> Fallible {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }

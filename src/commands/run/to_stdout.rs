@@ -9,18 +9,18 @@ use std::io::Write;
 use serde_json::{Map, json};
 
 use super::RunArgs;
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TopicsCreate};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader::{self, ConsumedRecord};
 use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
 /// Relays the pending rows to the mock broker, and prints their records.
-pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send)) -> CommandResult {
+pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
     if let Some(brokers) = &config.kafka.brokers {
-        return Err(CommandError::new(
-            exit::USAGE,
+        return Err(Failure::new(
+            FailureKind::Usage,
             format!(
                 "--to-stdout is for use without Kafka, but kafka.brokers is set to {brokers}, which would not receive \
                  these records"
@@ -28,7 +28,7 @@ pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send
             "unset the brokers (including KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or omit --to-stdout",
         ));
     }
-    let broker = MockBroker::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;
+    let broker = MockBroker::start().map_err(|error| Failure::caused_by(FailureKind::Bug, error))?;
     config.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
     config.topics.create = TopicsCreate::Broker;
     config.http.listen = None;
@@ -39,7 +39,7 @@ pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")
-        .map_err(|error| CommandError::caused_by(exit::BUG, error).context("cannot read the records back"))?;
+        .map_err(|error| Failure::caused_by(FailureKind::Bug, error).context("cannot read the records back"))?;
     // Only the token determines the order across topics and partitions.
     records.sort_by(|a, b| a.header(&token).cmp(&b.header(&token)));
     for record in &records {

@@ -3,10 +3,10 @@
 
 use super::Setup;
 use crate::catalog::{TableFacts, columns};
-use crate::commands::CommandResult;
-use crate::commands::slot_admin::refuse_if;
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::Fallible;
+use crate::operations::slot_admin::refuse_if;
 use crate::relay::continuity;
 use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition::{self, DefinitionWriter};
@@ -16,7 +16,7 @@ use crate::table::days;
 impl Setup<'_> {
     /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
     /// neither the partitions nor the interval, so a failure to create them is only printed.
-    pub(super) async fn finish_table(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn finish_table(&mut self, config: &Config) -> Fallible {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
         let client = self.client;
@@ -47,7 +47,7 @@ impl Setup<'_> {
 
     /// Before the first run, compares the existing topics with the records that walpost would write for the existing
     /// rows.
-    pub(super) async fn warn_about_topics(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn warn_about_topics(&mut self, config: &Config) -> Fallible {
         let checkpoint = checkpoint::read(self.client, &config.postgres.slot).await;
         if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {
             return Ok(());
@@ -62,7 +62,7 @@ impl Setup<'_> {
     }
 
     /// Saves and prints which rows of one table the slot will never send.
-    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &SlotCreationSnapshot) -> CommandResult {
+    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &SlotCreationSnapshot) -> Fallible {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         if let Err(error) = backlog::note(self.client, &config.postgres.slot, table.oid, backlog).await {
             writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
@@ -77,7 +77,7 @@ impl Setup<'_> {
         table: &TableFacts,
         backlog: &SlotCreationSnapshot,
         remedy: &str,
-    ) -> CommandResult {
+    ) -> Fallible {
         if self.args.publishes_first_rows {
             return Ok(());
         }

@@ -5,15 +5,16 @@ use crate::catalog::provider::set_and_reload;
 use crate::catalog::server::{self, PhysicalReplica};
 use crate::catalog::slot::{self, FAILOVER_SLOTS};
 use crate::commands::doctor::{CheckSeverity, DoctorReport, standby};
-use crate::commands::slot_admin::{refuse, require_free};
-use crate::commands::{CommandResult, shards};
 use crate::config::Config;
+use crate::failure::Fallible;
+use crate::operations::shards;
+use crate::operations::slot_admin::{refuse, require_free};
 use crate::postgres::Connector;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::mark_for_failover;
 
 impl Setup<'_> {
-    pub(super) async fn enable_failover(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn enable_failover(&mut self, config: &Config) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
         let server = server::server(client).await?;

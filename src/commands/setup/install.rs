@@ -3,11 +3,11 @@
 use super::{Setup, step_failed_with};
 use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
 use crate::catalog::{self, ColumnFacts, TableFacts, columns};
-use crate::commands::CommandResult;
-use crate::commands::slot_admin::refuse;
 use crate::config::{Config, Preset};
+use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
+use crate::operations::slot_admin::refuse;
 use crate::sql::fill;
 
 /// An optional SQL object.
@@ -28,7 +28,7 @@ impl OptionalObject {
         table: &str,
         preset: Preset,
         payload: Option<&ColumnFacts>,
-    ) -> CommandResult<SetupStep> {
+    ) -> Fallible<SetupStep> {
         let step = |title: &str, sql| Ok(SetupStep::todo(SetupObjectKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
@@ -71,7 +71,7 @@ impl OptionalObject {
 }
 
 impl Setup<'_> {
-    pub(super) async fn install(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn install(&mut self, config: &Config) -> Fallible {
         let objects = &self.args.install;
         if objects.is_empty() {
             return Ok(());
@@ -92,7 +92,7 @@ impl Setup<'_> {
         let mapping = columns::mapping(config, &table)?;
         let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
         // If one object cannot be installed, none is.
-        let steps: CommandResult<Vec<SetupStep>> =
+        let steps: Fallible<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
         for (object, step) in objects.iter().zip(steps?) {
             if self.args.print {
@@ -120,7 +120,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn set_privileges(&mut self, object: OptionalObject, table: &str) -> CommandResult {
+    async fn set_privileges(&mut self, object: OptionalObject, table: &str) -> Fallible {
         let client = self.client;
         let out = &mut self.out;
         match object {

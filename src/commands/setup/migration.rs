@@ -7,14 +7,15 @@ use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns};
-use crate::commands::{CommandResult, connect};
 use crate::config::{Config, Preset};
+use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{TablePattern, quote_ident, quote_literal};
+use crate::operations::connect;
 use crate::sql::fill;
 
 impl SetupArgs {
-    pub(super) async fn print_migration(&self, config: &Config, out: &mut (dyn Write + Send)) -> CommandResult {
+    pub(super) async fn print_migration(&self, config: &Config, out: &mut (dyn Write + Send)) -> Fallible {
         let session = connect::postgres(config, APPLICATION_NAME).await.ok();
         let name = TablePattern::parse(&config.postgres.table)?.literal();
         let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(config, &name) };
@@ -49,7 +50,7 @@ impl SetupArgs {
         Ok(())
     }
 
-    fn table_steps(&self, config: &Config, table: &TableFacts, is_found: bool) -> CommandResult<Vec<SetupStep>> {
+    fn table_steps(&self, config: &Config, table: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
         let name = table.sql();
         let present = CurrentState { table: is_found.then_some(table), ..CurrentState::default() };
         let mut steps = self.plan_for(config, &table.table_name(), &present, None)?.steps;

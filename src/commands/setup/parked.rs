@@ -3,15 +3,16 @@
 use super::Setup;
 use crate::catalog::slot;
 use crate::commands::parked::describe_former;
-use crate::commands::slot_admin::{refuse, require_free};
-use crate::commands::{CommandResult, shards};
 use crate::config::Config;
+use crate::failure::Fallible;
+use crate::operations::shards;
+use crate::operations::slot_admin::{refuse, require_free};
 use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::shards::is_slot_of;
 use crate::units::counted;
 
 impl Setup<'_> {
-    pub(super) async fn inherit_parked(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn inherit_parked(&mut self, config: &Config) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         let is_adopted = |slot: &str| self.args.adopt_parked.as_ref().is_some_and(|other| is_slot_of(other, slot));

@@ -6,14 +6,14 @@ use super::{Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
 use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupPlan};
-use crate::commands::CommandResult;
-use crate::commands::slot_admin::inspect;
 use crate::config::{Config, TableState};
+use crate::failure::Fallible;
 use crate::names::TablePattern;
+use crate::operations::slot_admin::inspect;
 
 impl Setup<'_> {
     /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
-    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> CommandResult {
+    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> Fallible {
         for table in config.list.tables().iter().filter(|table| table.state != TableState::Gone) {
             let config = &config.for_table(table);
             if let TableState::Waiting(_) = table.state {
@@ -35,7 +35,7 @@ impl Setup<'_> {
 
 impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
-    pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> CommandResult {
+    pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> Fallible {
         let table = TablePattern::parse(&config.postgres.table)?.literal();
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
@@ -56,7 +56,7 @@ fn add_steps(plan: &mut SetupPlan, of_table: SetupPlan) {
     plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
 }
 
-fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
+fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
     for step in &plan.steps {
         writeln!(out)?;
         if step.done {

@@ -17,11 +17,11 @@ use crate::catalog::history::ResumeVerdict;
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::setup_plan::SetupObjectKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
-use crate::commands::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::commands::teardown::drop_publication;
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
-use crate::message::outbox::Field;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::shards::row_filter;
+use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::Client;
 use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::checkpoint::{self, Checkpoint};
@@ -42,7 +42,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Setup<'_> {
     /// Sets up the slot, or each shard if the outbox is sharded.
-    pub(super) async fn each_shard(&mut self, config: &Config) -> CommandResult {
+    pub(super) async fn each_shard(&mut self, config: &Config) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         let layout = shard_layout::read(client, outbox).await?;
@@ -75,7 +75,7 @@ impl Setup<'_> {
     }
 
     /// Applies `--adopt` and `--accept-gap` to the slots that still drain after a resharding, and reports their gaps.
-    async fn old_shards(&mut self, config: &Config, layout: &ShardLayout) -> CommandResult {
+    async fn old_shards(&mut self, config: &Config, layout: &ShardLayout) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         for shard in layout.served_by(config.shard).into_iter().filter(|shard| shard.state == ShardState::Closing) {
@@ -109,7 +109,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
+    pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         refuse_if(shards::conflict(config, count))?;
@@ -120,7 +120,7 @@ impl Setup<'_> {
             let reason =
                 format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
             let remedy = "start the relay for that slot, or see `walpost status`";
-            return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
+            return Err(Failure::new(FailureKind::Temporary, reason, remedy));
         }
         self.remove_leftovers(config).await?;
         // A new shard may get the name of a slot that was torn down, but not its keys.
@@ -191,7 +191,7 @@ impl Setup<'_> {
     }
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
-    async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
+    async fn prepare_schema(&mut self, config: &Config) -> Fallible<TableFacts> {
         if config.shares_slot() {
             let reason = "the slot serves several tables ([tables] or a pattern), but only a slot with one table \
                 can be sharded";
@@ -217,7 +217,7 @@ impl Setup<'_> {
         config: &Config,
         table: &TableFacts,
         filters: &ShardFilters<'_>,
-    ) -> CommandResult {
+    ) -> Fallible {
         let mut attempts = 0;
         while let Err(error) = switch(self.client, config, table, filters).await {
             // The session may have ended with the error.
@@ -236,7 +236,7 @@ impl Setup<'_> {
     }
 
     /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
-    async fn remove_leftovers(&mut self, config: &Config) -> CommandResult {
+    async fn remove_leftovers(&mut self, config: &Config) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
         for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
@@ -259,7 +259,7 @@ impl Setup<'_> {
     }
 
     /// Waits until the running relays, if there are any, have drained the old slots.
-    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardSlot]) -> CommandResult {
+    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardSlot]) -> Fallible {
         let mut has_relay = false;
         for shard in old {
             shard_layout::closes_at(self.client, &shard.slot).await?;
@@ -290,7 +290,7 @@ impl Setup<'_> {
 type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
 /// Runs the transaction in which the new shards replace the old ones.
-async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
+async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
     let version = catalog::server_version(client).await?;
     let mut mapped = columns::mapped_columns(config, table)?;
     let key: Vec<String> = columns::key_columns(config, table).into_iter().filter(|it| !mapped.contains(it)).collect();
@@ -325,27 +325,8 @@ fn is_leftover(shard: &ShardSlot) -> bool {
     matches!(shard.state, ShardState::Prepared | ShardState::Closed)
 }
 
-/// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
-pub fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> CommandResult<Option<String>> {
-    let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
-    if shard.count == 1 {
-        return Ok(configured.cloned());
-    }
-    let mapping = columns::mapping(config, table)?;
-    let shard = Shard::new(shard.generation, shard.index, shard.count)?;
-    // With a list of key columns, the rows of one key could belong to different shards.
-    let is_single = mapping.found(Field::AggregateId).is_some_and(|key| key.alternatives().count() == 1);
-    let key = mapping.column_name(Field::AggregateId).filter(|_| is_single).and_then(|name| table.column(name));
-    let Some(key) = key else {
-        let reason = format!("{} cannot be sharded, because its key is not a single whole column", table.sql());
-        return refuse(reason, "store the key in one column and name it in columns.aggregate_id, or use a single slot");
-    };
-    let filter = shard.row_filter(&key.name, key.type_oid, &key.type_name)?;
-    Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
-}
-
 /// Returns the new shards. A single shard uses the configured names again.
-fn new_shards(config: &Config, layout: &ShardLayout, count: u32) -> CommandResult<Vec<ShardSlot>> {
+fn new_shards(config: &Config, layout: &ShardLayout, count: u32) -> Fallible<Vec<ShardSlot>> {
     let generation = layout.generation() + 1;
     let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
     if count == 1 {
@@ -366,7 +347,7 @@ fn undivided(config: &Config) -> ShardSlot {
 }
 
 /// Fails unless new shards can safely replace this shard.
-async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
+async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot) -> Fallible {
     let config = shard.config(config);
     let database = inspect(client, &config).await?;
     match database.verdict(&config, None) {
@@ -405,7 +386,7 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
 }
 
 /// Fails if the rows of a whole table were left parked, because they cannot be assigned to shards.
-async fn require_known_keys(client: &Client, slot: &str) -> CommandResult {
+async fn require_known_keys(client: &Client, slot: &str) -> Fallible {
     let store = ParkedStore { slot: slot.to_owned(), system_identifier: String::new(), epoch: 0, holder: None };
     if !store.load(client).await?.queues.has_tables() {
         return Ok(());
@@ -418,7 +399,7 @@ async fn require_known_keys(client: &Client, slot: &str) -> CommandResult {
 
 /// Fails if an object already has a new shard's name, because it would send rows too early or be dropped with the
 /// shard.
-async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
+async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlot) -> Fallible {
     let database = inspect(client, &shard.config(config)).await?;
     let taken = match (database.publication, database.slot) {
         (None, None) => return Ok(()),

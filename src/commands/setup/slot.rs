@@ -3,10 +3,10 @@
 use super::{APPLICATION_NAME, Setup};
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::{Inspection, slot};
-use crate::commands::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
-use crate::commands::{CommandError, CommandResult};
 use crate::config::Config;
+use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
+use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
 use crate::postgres::Connector;
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::table::reader::TableReader;
@@ -20,7 +20,7 @@ impl Setup<'_> {
         server: &ServerFacts,
         database: &Inspection,
         recreate: bool,
-    ) -> CommandResult<Option<SlotCreationSnapshot>> {
+    ) -> Fallible<Option<SlotCreationSnapshot>> {
         let client = self.client;
         let out = &mut self.out;
         let name = &config.postgres.slot;
@@ -56,7 +56,7 @@ impl Setup<'_> {
                 } else {
                     replication_remedy(&role, self.args.grants.as_deref())
                 };
-                return Err(CommandError::from(error).with_remedy(remedy));
+                return Err(Failure::from(error).with_remedy(remedy));
             }
             created => created?,
         };

@@ -6,11 +6,11 @@ use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
 use crate::catalog::setup_plan::{CurrentState, SetupObjectKind};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
-use crate::commands::slot_admin::{inspect, refuse, refuse_if};
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TableOrigin, TableState};
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
+use crate::operations::slot_admin::{inspect, refuse, refuse_if};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::FingerprintUpdate;
@@ -31,17 +31,13 @@ pub struct RelayLacksTableError {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_table(&mut self, config: &Config) -> CommandResult<Option<TableFacts>> {
+    pub(super) async fn find_table(&mut self, config: &Config) -> Fallible<Option<TableFacts>> {
         let lookup = catalog::table(self.client, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
         Ok(lookup.found().cloned())
     }
 
     /// Returns the table, and creates it first if it is missing and `--create-table` is given.
-    pub(super) async fn ensure_table(
-        &mut self,
-        config: &Config,
-        database: &mut Inspection,
-    ) -> CommandResult<TableFacts> {
+    pub(super) async fn ensure_table(&mut self, config: &Config, database: &mut Inspection) -> Fallible<TableFacts> {
         for step in
             self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Table)
         {
@@ -57,7 +53,7 @@ impl Setup<'_> {
         config: &Config,
         server: &ServerFacts,
         database: &Inspection,
-    ) -> CommandResult {
+    ) -> Fallible {
         for InspectedTable { config, facts: table, .. } in &self.inspect_tables(config, database).await? {
             catalog::usable(&table.table_name(), &TableLookup::Found(Box::new(table.clone())))?;
             let not_sent = columns::not_sent(table, &columns::mapped_columns(config, table)?, server.version);
@@ -76,7 +72,7 @@ impl Setup<'_> {
     }
 
     /// Returns the settings with their tables. A named table must exist or be created, unless a relay will wait for it.
-    pub(super) async fn find_tables(&mut self, given: &Config) -> CommandResult<Config> {
+    pub(super) async fn find_tables(&mut self, given: &Config) -> Fallible<Config> {
         let config = definition::apply(self.client, given).await?;
         let missing = Vec::from_iter(config.list.tables().iter().filter(|it| it.state == TableState::Missing));
         if missing.is_empty() || self.args.print || self.args.at_start && missing.len() < config.list.entries().len() {
@@ -96,19 +92,14 @@ impl Setup<'_> {
         })
     }
 
-    async fn inspect_tables(&mut self, config: &Config, database: &Inspection) -> CommandResult<Vec<InspectedTable>> {
+    async fn inspect_tables(&mut self, config: &Config, database: &Inspection) -> Fallible<Vec<InspectedTable>> {
         let tables = self.wanted_tables(config, database.checkpoint.is_some());
         Ok(catalog::inspect_tables(self.client, database.version, tables).await?)
     }
 
     /// Adds the tables of a shared slot to the publication. This loses no rows, so a checkpoint that `is_gapless` is updated
     /// for the change.
-    pub(super) async fn add_tables(
-        &mut self,
-        config: &Config,
-        database: &Inspection,
-        is_gapless: bool,
-    ) -> CommandResult {
+    pub(super) async fn add_tables(&mut self, config: &Config, database: &Inspection, is_gapless: bool) -> Fallible {
         if !config.shares_slot() {
             return Ok(());
         }
@@ -167,7 +158,7 @@ impl Setup<'_> {
     }
 
     /// Stores the definitions and the settings, and lets the waiting tables join. `watches` must be older than the list.
-    pub(super) async fn finish_tables(&mut self, config: &Config, watches: &Watches) -> CommandResult {
+    pub(super) async fn finish_tables(&mut self, config: &Config, watches: &Watches) -> Fallible {
         let client = self.client;
         for config in &self.wanted_tables(config, watches.last_run.is_some()) {
             self.finish_table(config).await?;
@@ -182,7 +173,7 @@ impl Setup<'_> {
         joined
     }
 
-    async fn join_tables(&mut self, config: &Config, watches: &Watches) -> CommandResult {
+    async fn join_tables(&mut self, config: &Config, watches: &Watches) -> Fallible {
         let client = self.client;
         let database = inspect(client, config).await?;
         let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
@@ -206,7 +197,7 @@ impl Setup<'_> {
         result
     }
 
-    async fn join_table(&mut self, config: &Config, database: &Inspection) -> CommandResult {
+    async fn join_table(&mut self, config: &Config, database: &Inspection) -> Fallible {
         let (Some(table), Some(TableState::Waiting(origin))) =
             (self.find_table(config).await?, config.list.selected.as_ref().map(|it| it.state))
         else {
@@ -252,6 +243,6 @@ impl Setup<'_> {
     }
 }
 
-fn relay_lacks(config: &Config, holder: String) -> CommandError {
-    CommandError::caused_by(exit::TEMPORARY, RelayLacksTableError { table: config.postgres.table.clone(), holder })
+fn relay_lacks(config: &Config, holder: String) -> Failure {
+    Failure::caused_by(FailureKind::Temporary, RelayLacksTableError { table: config.postgres.table.clone(), holder })
 }

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::view::RowPreview;
 use crate::catalog::TableFacts;
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::postgres::Client;
 use crate::table::marks::PollerMarkReader;
@@ -70,12 +70,12 @@ impl MarkComparison {
         config: &Config,
         table: &TableFacts,
         is_optional: bool,
-    ) -> CommandResult<Option<MarkComparison>> {
+    ) -> Fallible<Option<MarkComparison>> {
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
         let reason =
             format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
         let no_mark =
-            CommandError::new(exit::CONFIGURATION, reason, "add --records to compare with the records in Kafka");
+            Failure::new(FailureKind::Configuration, reason, "add --records to compare with the records in Kafka");
         let Some(marks) = PollerMarkReader::of(table, &mapping) else {
             return if is_optional { Ok(None) } else { Err(no_mark) };
         };
@@ -105,7 +105,7 @@ impl MarkComparison {
     }
 
     /// Reads the current marks, and returns a WAL position that is after all marked rows.
-    pub async fn read_marks(&mut self, client: &Client) -> CommandResult<Lsn> {
+    pub async fn read_marks(&mut self, client: &Client) -> Fallible<Lsn> {
         if let Some(last_id) = self.last_id.filter(|_| self.report.not_looked_at == 0) {
             self.marked = self.marks.marked_since(client, last_id).await?;
         }
@@ -113,7 +113,7 @@ impl MarkComparison {
     }
 
     /// Returns the result. A row that was read within the grace period before `ended` may still be unmarked.
-    pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<MarkComparisonReport> {
+    pub async fn report(self, client: &Client, ended: Instant) -> Fallible<MarkComparisonReport> {
         let mut unmarked = Vec::new();
         let ids: Vec<&String> = self.seen.keys().collect();
         for ids in ids.chunks(IDS_PER_QUERY) {

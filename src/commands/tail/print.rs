@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::commands::{CommandResult, background};
+use crate::failure::Fallible;
+use crate::operations::background;
 
 /// The capacity of the queue.
 const LINES: usize = 1_000;
@@ -21,7 +22,7 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    pub fn start() -> CommandResult<Printer> {
+    pub fn start() -> Fallible<Printer> {
         let (lines, mut queue) = mpsc::channel::<String>(LINES);
         let written = background::spawn("output", || async move {
             while let Some(line) = queue.recv().await {

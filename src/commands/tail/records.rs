@@ -10,8 +10,8 @@ use serde::Serialize;
 
 use super::compare::GRACE_PERIOD;
 use super::view::RowPreview;
-use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
@@ -91,11 +91,11 @@ impl RecordComparer {
     }
 
     /// Reads the most recent records of the rows' topics, and compares them with the expected records.
-    pub async fn report(self) -> CommandResult<RecordReport> {
+    pub async fn report(self) -> Fallible<RecordReport> {
         tokio::task::spawn_blocking(move || self.compare()).await.expect("a panic ends the process")
     }
 
-    fn compare(mut self) -> CommandResult<RecordReport> {
+    fn compare(mut self) -> Fallible<RecordReport> {
         let began = Instant::now();
         let mut topics: BTreeMap<Arc<str>, Vec<(usize, &ExpectedRecord)>> = BTreeMap::new();
         for (position, row) in self.rows.iter().enumerate() {
@@ -110,8 +110,12 @@ impl RecordComparer {
             let total_bytes = 8 * BYTES_MAX;
             let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
             let mut sample = sampler.read(&self.config, &topic, size).map_err(|error| {
-                let code = if matches!(error, SampleError::Denied) { exit::NOT_PERMITTED } else { exit::UNREACHABLE };
-                CommandError::caused_by(code, error).context(format!("cannot compare with the topic {topic}"))
+                let code = if matches!(error, SampleError::Denied) {
+                    FailureKind::NotPermitted
+                } else {
+                    FailureKind::Unreachable
+                };
+                Failure::caused_by(code, error).context(format!("cannot compare with the topic {topic}"))
             })?;
             sample.records.retain(|record| !is_own(&self.config, record));
             let expected = Vec::from_iter(rows.iter().map(|(_, row)| *row));

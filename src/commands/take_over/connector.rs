@@ -10,10 +10,11 @@ use tokio::time::{Instant, sleep};
 use super::coverage::{ConnectorFacts, Coverage};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, TableFacts, connector};
-use crate::commands::slot_admin::{NEXT_PROGRESS, refuse};
-use crate::commands::{CommandError, CommandResult, Console, exit};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TableName;
+use crate::operations::slot_admin::{NEXT_PROGRESS, refuse};
 use crate::postgres::Client;
 use crate::units::{Lsn, human_bytes};
 
@@ -60,7 +61,7 @@ impl OldConnector {
         config: &Config,
         argument: &ConnectorArgument,
         tables: &[TableFacts],
-    ) -> CommandResult<OldConnector> {
+    ) -> Fallible<OldConnector> {
         let name = &argument.slot;
         if *name == config.postgres.slot {
             let reason = format!("the connector and walpost cannot both use slot {name}");
@@ -87,7 +88,11 @@ impl OldConnector {
             let oid = catalog::table(client, table).await?.found().map(|found| found.oid);
             let Some(oid) = oid.filter(|oid| tables.iter().any(|table| table.oid == *oid)) else {
                 let reason = format!("{table} is not one of the relay's tables");
-                return Err(CommandError::new(exit::USAGE, reason, "name only tables that are in walpost's settings"));
+                return Err(Failure::new(
+                    FailureKind::Usage,
+                    reason,
+                    "name only tables that are in walpost's settings",
+                ));
             };
             named.insert(oid);
         }
@@ -104,7 +109,7 @@ impl OldConnector {
 
     /// Reads the publications, and decides which tables the connector publishes. Fails if it cannot be publishing the
     /// named tables, or any table of the relay.
-    pub(super) async fn inspect(&mut self, client: &Client, tables: &[TableFacts]) -> CommandResult {
+    pub(super) async fn inspect(&mut self, client: &Client, tables: &[TableFacts]) -> Fallible {
         let OldConnector { slot, facts, .. } = self;
         for table in tables {
             facts.tables.insert(table.oid, connector::publications(client, table.oid, &facts.own, slot).await?);
@@ -125,7 +130,7 @@ impl OldConnector {
     }
 
     /// Reads the slot again, and returns whether the connector has stopped.
-    async fn poll(&mut self, client: &Client, start: Lsn) -> CommandResult<bool> {
+    async fn poll(&mut self, client: &Client, start: Lsn) -> Fallible<bool> {
         let name = &self.slot;
         let Some(theirs) = slot::facts(client, name).await? else {
             // This happens with slot.drop.on.stop. The connector has published at least up to the last position seen.
@@ -154,7 +159,7 @@ pub(super) async fn follow(
     connectors: &mut [OldConnector],
     start: Lsn,
     out: &mut Console<'_>,
-) -> CommandResult {
+) -> Fallible {
     writeln!(out, "Step 2 of 4: waiting until the connector has confirmed {start}. Do not stop it yet.")?;
     let mut has_asked = false;
     let mut report_at = Instant::now() + CRASHED_AFTER + STOPPED_AFTER;
@@ -197,7 +202,7 @@ pub(super) async fn follow(
     }
 }
 
-fn usable(theirs: &SlotFacts) -> CommandResult {
+fn usable(theirs: &SlotFacts) -> Fallible {
     let Some(why) = theirs.lost() else { return Ok(()) };
     let remedy = "the connector cannot continue either; run `walpost setup` (with --accept-gap if a takeover was begun), \
         and publish the missing rows with `walpost replay`";

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use super::connector::OldConnector;
 use crate::catalog::{self, TableFacts, connector};
-use crate::commands::slot_admin::refuse;
-use crate::commands::{CommandError, CommandResult, Console, connect, exit};
+use crate::commands::Console;
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
+use crate::operations::connect;
+use crate::operations::slot_admin::refuse;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::postgres::{Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
@@ -52,7 +54,7 @@ struct WaitingTable<'a> {
 }
 
 impl<'a> WaitingEvents<'a> {
-    pub(super) async fn publish(&self, progress: &mut TakeOver, out: &mut Console<'_>) -> CommandResult {
+    pub(super) async fn publish(&self, progress: &mut TakeOver, out: &mut Console<'_>) -> Fallible {
         let mut missing = MissingPublications::new();
         if self.connectors.iter().all(|connector| connector.position >= progress.start) {
             return Ok(());
@@ -121,7 +123,7 @@ impl<'a> WaitingEvents<'a> {
 
     /// Returns for each table the position from which walpost's slot has all its rows. That is `start` at the latest,
     /// but only the slot itself shows where the rows of a table that was added to it begin.
-    async fn ends(&self, wanted: &[WantedTable], start: Lsn) -> CommandResult<BTreeMap<u32, Lsn>> {
+    async fn ends(&self, wanted: &[WantedTable], start: Lsn) -> Fallible<BTreeMap<u32, Lsn>> {
         let (slot, from) = (&self.checkpoint.slot_name, self.checkpoint.confirmed_lsn);
         let mut ends: BTreeMap<u32, Lsn> = self.tables.iter().map(|table| (table.oid, start)).collect();
         ends.insert(MESSAGES_OID, from);
@@ -148,7 +150,7 @@ impl<'a> WaitingEvents<'a> {
         progress: &TakeOver,
         ends: &BTreeMap<u32, Lsn>,
         missing: &MissingPublications,
-    ) -> CommandResult<Vec<WaitingTable<'a>>> {
+    ) -> Fallible<Vec<WaitingTable<'a>>> {
         let is_readable = |connector: &OldConnector, oid: u32| {
             !connector.facts.sources(oid, missing.get(&connector.position).unwrap_or(&BTreeSet::new())).is_empty()
         };
@@ -194,7 +196,7 @@ impl<'a> WaitingEvents<'a> {
         section: &SlotSection<'_>,
         waiting: &mut [WaitingTable<'_>],
         progress: &TakeOver,
-    ) -> CommandResult {
+    ) -> Fallible {
         let is_in_doubt = |table: &&mut WaitingTable| {
             let OldConnector { coverage, facts, .. } = table.source;
             !progress.published.contains_key(&table.oid)
@@ -244,7 +246,7 @@ impl<'a> WaitingEvents<'a> {
         Ok(())
     }
 
-    async fn wanted_tables(&self) -> CommandResult<Vec<WantedTable>> {
+    async fn wanted_tables(&self) -> Fallible<Vec<WantedTable>> {
         let name = &self.config.postgres.publication;
         let mut wanted = Vec::new();
         for table in self.tables {
@@ -257,7 +259,7 @@ impl<'a> WaitingEvents<'a> {
         Ok(wanted)
     }
 
-    async fn publisher(&self, config: &'a Arc<Config>) -> CommandResult<WaitingRowsPublisher<'a>> {
+    async fn publisher(&self, config: &'a Arc<Config>) -> Fallible<WaitingRowsPublisher<'a>> {
         let mut sink = KafkaSink::start(config.clone())?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
@@ -289,7 +291,7 @@ impl<'a> WaitingTable<'a> {
 }
 
 /// Returns the publications through which the next section of these tables is read.
-fn publications(waiting: &[WaitingTable<'_>], missing: &MissingPublications) -> CommandResult<Vec<String>> {
+fn publications(waiting: &[WaitingTable<'_>], missing: &MissingPublications) -> Fallible<Vec<String>> {
     let none = BTreeSet::new();
     let mut names = BTreeSet::new();
     // Logical messages are sent with any publication.
@@ -307,25 +309,25 @@ fn publications(waiting: &[WaitingTable<'_>], missing: &MissingPublications) -> 
     Ok(Vec::from_iter(names))
 }
 
-fn unreadable(slot: &str) -> CommandError {
+fn unreadable(slot: &str) -> Failure {
     let reason = format!(
         "the events that are waiting in slot {slot} cannot be read, because no publication included their table when \
          they were written"
     );
-    CommandError::new(exit::TEMPORARY, reason, ALTERNATIVES)
+    Failure::new(FailureKind::Temporary, reason, ALTERNATIVES)
 }
 
-fn failed(slot: &str, error: CopiedSlotError) -> CommandError {
+fn failed(slot: &str, error: CopiedSlotError) -> Failure {
     let again = "run this command again, which continues where it stopped";
     let error = match error {
         CopiedSlotError::Stopped(why) => {
-            CommandError::new(exit::DECISION, why.reason, format!("{}; instead of a relay, {again}", why.remedy))
+            Failure::new(FailureKind::Decision, why.reason, format!("{}; instead of a relay, {again}", why.remedy))
         }
         CopiedSlotError::Connect(error) => (*error).into(),
-        CopiedSlotError::Stream(error) => CommandError::from(error).with_remedy(format!("{again}; or {ALTERNATIVES}")),
+        CopiedSlotError::Stream(error) => Failure::from(error).with_remedy(format!("{again}; or {ALTERNATIVES}")),
         CopiedSlotError::Query(error) => error.into(),
         CopiedSlotError::Decode(_) | CopiedSlotError::Sink(_) => {
-            CommandError::caused_by(exit::TEMPORARY, error).with_remedy(again)
+            Failure::caused_by(FailureKind::Temporary, error).with_remedy(again)
         }
     };
     error.context(format!("not all events that are waiting in slot {slot} were published"))

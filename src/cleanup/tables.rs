@@ -12,8 +12,8 @@ use super::turns::TableCall;
 use super::worker::{RETRY_EVERY, TableWorker};
 use crate::catalog::RelationKind;
 use crate::catalog::members::{self, SurveyedTable};
-use crate::commands::{CommandError, CommandResult};
 use crate::config::{AfterPublish, Config};
+use crate::failure::{Failure, Fallible};
 use crate::postgres::SqlSession;
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
@@ -107,7 +107,7 @@ impl ScheduledTables {
         self.has_cleanup && self.survey_at.is_some() || self.started.values().any(|table| table.call.is_working.get())
     }
 
-    pub(super) fn on_failure(&mut self, error: &CommandError, is_last_pass: bool) {
+    pub(super) fn on_failure(&mut self, error: &Failure, is_last_pass: bool) {
         if self.has_cleanup && self.started.is_empty() {
             self.status.cleanup.set_failure(&self.config.postgres.table, Some(error.to_string()));
         }
@@ -122,7 +122,7 @@ impl ScheduledTables {
 
     /// Calls the tables that have new receipts, and one other table in turn, so that idle tables cost no more together
     /// than a few do. It passes new workers to `start`.
-    pub(super) async fn call(&mut self, session: &SqlSession, start: impl Fn(Rc<ScheduledTable>)) -> CommandResult {
+    pub(super) async fn call(&mut self, session: &SqlSession, start: impl Fn(Rc<ScheduledTable>)) -> Fallible {
         let Some(survey_at) = self.survey_at else {
             self.started
                 .values()
@@ -149,7 +149,7 @@ impl ScheduledTables {
         Ok(())
     }
 
-    async fn survey(&mut self, session: &SqlSession) -> CommandResult {
+    async fn survey(&mut self, session: &SqlSession) -> Fallible {
         if self.started.is_empty() {
             self.status.cleanup.forget_failure(&self.config.postgres.table);
         }
@@ -169,7 +169,7 @@ impl ScheduledTables {
         Ok(())
     }
 
-    async fn with_work(&mut self, session: &SqlSession, is_surveyed: bool) -> CommandResult<Vec<u32>> {
+    async fn with_work(&mut self, session: &SqlSession, is_surveyed: bool) -> Fallible<Vec<u32>> {
         let list = &self.config.list;
         let (mut due, mut watched, mut in_turn) = (Vec::new(), Vec::new(), Vec::new());
         for (oid, table) in &self.listed {

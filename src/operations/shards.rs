@@ -1,11 +1,15 @@
 //! Lists the shards for a command that works on one slot at a time. `--shard` restricts the list to one shard.
 
-use super::{CommandError, CommandResult, exit};
+use crate::catalog::{TableFacts, columns};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::message::outbox::Field;
+use crate::operations::slot_admin::refuse;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::closing::{self, CloseOutcome};
 use crate::store::parked::{self, left_behind};
-use crate::store::shard_layout::{self, ShardState};
+use crate::store::shard_layout::{self, ShardSlot, ShardState};
+use crate::store::shards::Shard;
 
 /// Returns the settings of each open or closing shard. It returns the outbox's own settings if the outbox is not
 /// sharded, or if Postgres is unavailable, in which case the command reports the error later.
@@ -50,7 +54,7 @@ pub async fn count_parked(client: &Client, config: &Config) -> Result<u64, Query
 
 /// Prepares the slot of `config` for publishing rows from the table, which must not overtake the rows of earlier slots.
 /// It closes those slots, and takes over their parked messages.
-pub async fn follow_earlier_slots(client: &Client, config: &Config) -> CommandResult {
+pub async fn follow_earlier_slots(client: &Client, config: &Config) -> Fallible {
     let outbox = config.postgres.outbox();
     let layout = shard_layout::read(client, outbox).await?;
     if let shard_layout::ShardRelayNextStep::Wait { former } = layout.next_step(&config.postgres.slot) {
@@ -58,9 +62,28 @@ pub async fn follow_earlier_slots(client: &Client, config: &Config) -> CommandRe
             if !matches!(closing::close_if_drained(client, config, outbox, slot).await?, CloseOutcome::Closed) {
                 let reason = format!("the outbox was resharded, and the old slot {slot} must send its rows first");
                 let remedy = "run the relay until it has dropped that slot, and then run this command again";
-                return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
+                return Err(Failure::new(FailureKind::Temporary, reason, remedy));
             }
         }
     }
     Ok(left_behind::inherit(client, config, outbox).await?)
+}
+
+/// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
+pub fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Fallible<Option<String>> {
+    let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
+    if shard.count == 1 {
+        return Ok(configured.cloned());
+    }
+    let mapping = columns::mapping(config, table)?;
+    let shard = Shard::new(shard.generation, shard.index, shard.count)?;
+    // With a list of key columns, the rows of one key could belong to different shards.
+    let is_single = mapping.found(Field::AggregateId).is_some_and(|key| key.alternatives().count() == 1);
+    let key = mapping.column_name(Field::AggregateId).filter(|_| is_single).and_then(|name| table.column(name));
+    let Some(key) = key else {
+        let reason = format!("{} cannot be sharded, because its key is not a single whole column", table.sql());
+        return refuse(reason, "store the key in one column and name it in columns.aggregate_id, or use a single slot");
+    };
+    let filter = shard.row_filter(&key.name, key.type_oid, &key.type_name)?;
+    Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
 }

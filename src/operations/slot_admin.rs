@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{CommandError, CommandResult, exit};
 use crate::catalog::Inspection;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
 use crate::postgres::Client;
 use crate::relay::continuity;
@@ -29,23 +29,23 @@ pub struct SlotInUseError {
     pub holder: String,
 }
 
-impl From<SlotInUseError> for CommandError {
-    fn from(held: SlotInUseError) -> CommandError {
-        CommandError::caused_by(exit::TEMPORARY, held)
+impl From<SlotInUseError> for Failure {
+    fn from(held: SlotInUseError) -> Failure {
+        Failure::caused_by(FailureKind::Temporary, held)
             .with_remedy("stop that relay first, and then run this command again")
     }
 }
 
 /// Returns an error that the user must fix in the settings or in the database.
-pub fn refuse<T>(reason: impl Into<String>, remedy: impl Into<String>) -> CommandResult<T> {
-    Err(CommandError::new(exit::CONFIGURATION, reason, remedy))
+pub fn refuse<T>(reason: impl Into<String>, remedy: impl Into<String>) -> Fallible<T> {
+    Err(Failure::new(FailureKind::Configuration, reason, remedy))
 }
 
-pub fn refuse_if(problem: Option<Diagnosis>) -> CommandResult {
+pub fn refuse_if(problem: Option<Diagnosis>) -> Fallible {
     problem.map_or(Ok(()), |problem| refuse(problem.reason, problem.remedy))
 }
 
-pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspection> {
+pub async fn inspect(client: &Client, config: &Config) -> Fallible<Inspection> {
     let mut database =
         Inspection::read(client, config, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
@@ -57,15 +57,15 @@ pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspecti
 
 /// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other
 /// differences.
-pub async fn check_topics(client: &Client, config: &Config) -> CommandResult {
+pub async fn check_topics(client: &Client, config: &Config) -> Fallible {
     let findings = continuity::check_tables(client, config).await;
     let refusal = continuity::decide(config, findings, |difference| tracing::warn!("{difference}"));
-    refusal.map_or(Ok(()), |why| Err(CommandError::new(exit::DECISION, why.reason, why.remedy)))
+    refusal.map_or(Ok(()), |why| Err(Failure::new(FailureKind::Decision, why.reason, why.remedy)))
 }
 
-pub fn require_primary(database: &Inspection) -> CommandResult {
+pub fn require_primary(database: &Inspection) -> Fallible {
     let standby =
-        || CommandError::new(exit::TEMPORARY, "this server is a standby (in recovery)", "connect to the primary");
+        || Failure::new(FailureKind::Temporary, "this server is a standby (in recovery)", "connect to the primary");
     database.identity.timeline.map(drop).ok_or_else(standby)
 }
 
@@ -76,11 +76,11 @@ pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotInUseError> {
 
 /// Takes the lock that excludes recoveries and resharding until the session ends. `activity` describes what another
 /// holder of the lock would be doing.
-pub async fn lock(client: &Client, slot: &str, activity: &str) -> CommandResult {
+pub async fn lock(client: &Client, slot: &str, activity: &str) -> Fallible {
     let Some(holder) = recovery::lock(client, slot).await? else { return Ok(()) };
     let reason = format!("slot {slot} is being {activity} by {holder}");
-    Err(CommandError::new(
-        exit::TEMPORARY,
+    Err(Failure::new(
+        FailureKind::Temporary,
         reason,
         "wait for that command to finish or stop it, and then run this command again",
     ))
@@ -95,7 +95,7 @@ pub async fn wait_for_creation<T>(
     own_pid: Option<i32>,
     limit: Duration,
     mut report: impl FnMut(String),
-) -> CommandResult<T> {
+) -> Fallible<T> {
     let deadline = Instant::now() + limit;
     let mut creation = std::pin::pin!(creation);
     let mut pause = FIRST_PROGRESS;
@@ -116,7 +116,7 @@ pub async fn wait_for_creation<T>(
         }
         if Instant::now() >= deadline {
             let reason = format!("slot {name} could not be created within {} s: {waiting}", limit.as_secs());
-            return Err(CommandError::new(exit::TEMPORARY, reason, "end those transactions, or try again"));
+            return Err(Failure::new(FailureKind::Temporary, reason, "end those transactions, or try again"));
         }
         report(format!("slot {name}: {waiting}"));
     }
@@ -133,7 +133,7 @@ mod tests {
             wait_for_creation("orders", std::future::pending::<()>(), None, None, Duration::from_secs(2), |line| {
                 reports.push(line)
             });
-        assert_eq!(waited.await.unwrap_err().exit_code(), exit::TEMPORARY);
+        assert_eq!(waited.await.unwrap_err().kind(), FailureKind::Temporary);
         assert!(reports.len() == 1 && reports[0].starts_with("slot orders: waiting"), "{reports:?}");
     }
 }

@@ -12,8 +12,9 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::commands::{CommandError, CommandResult, background, exit};
 use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::background;
 use crate::postgres::{Connector, query, refusals_by_limit};
 use crate::relay::shutdown::Shutdown;
 use crate::status::{ProcessStatus, State};
@@ -27,7 +28,7 @@ mod worker;
 use tables::{ScheduledTable, ScheduledTables};
 use turns::SharedSession;
 
-/// The name of this command's connections in `pg_stat_activity`.
+/// The name of cleanup's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost sweeper";
 const PASS_EVERY: Duration = Duration::from_secs(1);
 const STATE_CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -37,7 +38,7 @@ const START_WITHIN: Duration = Duration::from_secs(10);
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
 
 /// The thread that cleans up all tables.
-pub(super) struct CleanupThread {
+pub struct CleanupThread {
     last_pass: watch::Sender<bool>,
     /// This channel closes when the tables that have `after_publish` have made their last passes.
     end: mpsc::Receiver<()>,
@@ -46,12 +47,12 @@ pub(super) struct CleanupThread {
 impl CleanupThread {
     /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
     /// could end before its partitions are created, so its cleanup does not wait for the relay.
-    pub(super) fn start(
+    pub fn start(
         config: &Config,
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
         is_brief: bool,
-    ) -> CommandResult<CleanupThread> {
+    ) -> Fallible<CleanupThread> {
         let (last_pass, is_last_pass) = watch::channel(false);
         let scheduler = CleanupScheduler {
             connector: Connector::new(&config.postgres)?,
@@ -72,7 +73,7 @@ impl CleanupThread {
     }
 
     /// Waits while `after_publish` handles the last published rows. It is used by `run --until-caught-up`.
-    pub(super) async fn finish(mut self) {
+    pub async fn finish(mut self) {
         let _ = self.last_pass.send(true);
         self.end.recv().await;
     }
@@ -110,7 +111,7 @@ impl CleanupScheduler {
     }
 
     /// Uses one connection, until it is no longer needed or fails.
-    async fn serve(&self, tables: &mut ScheduledTables) -> CommandResult {
+    async fn serve(&self, tables: &mut ScheduledTables) -> Fallible {
         let shared = &SharedSession::new(self.connector.sql(APPLICATION_NAME).await?);
         query::within(query::to(&shared.session, "set", "lock_timeout").batch(LOCK_TIMEOUT)).await?;
         let (start, mut started) = mpsc::unbounded_channel::<Rc<ScheduledTable>>();
@@ -130,7 +131,7 @@ impl CleanupScheduler {
         shared: &SharedSession,
         tables: &mut ScheduledTables,
         start: impl Fn(Rc<ScheduledTable>),
-    ) -> CommandResult {
+    ) -> Fallible {
         let refusals = refusals_by_limit();
         tables.started().for_each(&start);
         let mut turn = shared.turn().await;
@@ -140,14 +141,14 @@ impl CleanupScheduler {
             sleep(PASS_EVERY).await;
             if refusals_by_limit() != refusals {
                 let reason = "cleanup has released its connection, because a connection limit has refused the relay";
-                return Err(CommandError::new(exit::TEMPORARY, reason, "allow the relay's role more connections"));
+                return Err(Failure::new(FailureKind::Temporary, reason, "allow the relay's role more connections"));
             }
             turn = shared.turn().await;
             if !tables.need_connection() || self.is_standby() && !self.last_pass.is_asked() {
                 return Ok(());
             }
             if shared.session.is_closed() {
-                return Err(CommandError::new(exit::TEMPORARY, "the connection to Postgres was closed", ""));
+                return Err(Failure::new(FailureKind::Temporary, "the connection to Postgres was closed", ""));
             }
         }
     }

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{CommandError, CommandResult};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, Fallible};
 use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, SqlSession};
 
 /// Opens a SQL session, and also returns the connector for opening more.
-pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<(Connector, SqlSession)> {
+pub async fn postgres(config: &Config, application_name: &str) -> Fallible<(Connector, SqlSession)> {
     let connector = Connector::new(&config.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))
 }
 
 /// Waits until a broker responds, and returns the id of its cluster.
-pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> CommandResult<String> {
+pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Fallible<String> {
     let until = Instant::now() + within;
     loop {
         sink.run_iteration(Instant::now(), &mut Vec::new());
@@ -29,7 +29,7 @@ pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Command
         };
         if Instant::now() >= until {
             let silence = || Diagnosis::new(failure.as_deref().unwrap_or("the request timed out"), "");
-            return Err(CommandError::no_broker(sink.connection().1.unwrap_or_else(silence)));
+            return Err(Failure::no_broker(sink.connection().1.unwrap_or_else(silence)));
         }
         if failure.is_some() {
             sink.request_cluster();

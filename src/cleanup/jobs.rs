@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep};
 
 use super::turns::Turn;
 use crate::catalog::ColumnFacts;
-use crate::commands::CommandResult;
 use crate::config::Config;
+use crate::failure::Fallible;
 use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
 use crate::store::receipts::ReceiptAccess;
@@ -47,7 +47,7 @@ pub(super) struct JobContext<'a, 'session> {
 }
 
 impl JobContext<'_, '_> {
-    async fn evidence(&self) -> CommandResult<HorizonEvidence> {
+    async fn evidence(&self) -> Fallible<HorizonEvidence> {
         Ok(self.outbox.horizon(self.session, false).await??)
     }
 
@@ -65,7 +65,7 @@ impl JobContext<'_, '_> {
     }
 
     /// Sweeps the rows after `id` that the horizon covers, and returns the finished scan.
-    async fn sweep(&self, cleaner: &Cleaner, evidence: &HorizonEvidence, id: i64) -> CommandResult<CleanupScan> {
+    async fn sweep(&self, cleaner: &Cleaner, evidence: &HorizonEvidence, id: i64) -> Fallible<CleanupScan> {
         let mut pass = CleanupScan::after(id);
         while !pass.is_over {
             self.on_changed(cleaner.mode, cleaner.sweep(self.session, evidence, &mut pass).await?).await;
@@ -110,12 +110,7 @@ pub(super) struct AfterPublishJob {
 }
 
 impl AfterPublishJob {
-    pub(super) async fn run(
-        &mut self,
-        context: &JobContext<'_, '_>,
-        cleaner: &Cleaner,
-        is_last: bool,
-    ) -> CommandResult {
+    pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner, is_last: bool) -> Fallible {
         if !is_last && self.next_at.is_some_and(|at| at > Instant::now()) {
             return Ok(());
         }
@@ -176,7 +171,7 @@ impl AfterPublishJob {
         Ok(())
     }
 
-    async fn needs_sweep(&mut self, context: &JobContext<'_, '_>, horizon: u64) -> CommandResult<bool> {
+    async fn needs_sweep(&mut self, context: &JobContext<'_, '_>, horizon: u64) -> Fallible<bool> {
         let session = context.session;
         if self.sweeps_until.is_none() {
             self.parked_changes = parked::changes(session).await?;
@@ -211,7 +206,7 @@ pub(super) struct PruneJob {
 
 impl PruneJob {
     /// Runs one pass if it is due. Without a `cleaner`, it only removes receipts.
-    pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> CommandResult {
+    pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> Fallible {
         if self.next_at.is_some_and(|at| at > Instant::now()) {
             return Ok(());
         }
@@ -229,7 +224,7 @@ impl PruneJob {
     }
 
     /// Prunes the rows that the horizon covers, and returns the earliest time for the next pass.
-    async fn prune_by_horizon(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> CommandResult<Instant> {
+    async fn prune_by_horizon(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> Fallible<Instant> {
         let session = context.session;
         let evidence = context.evidence().await?;
         let started = Instant::now();
@@ -256,8 +251,8 @@ impl PruneJob {
         Ok(Instant::now() + (pass.cursor_time.unwrap_or_default() * 20).min(SWEEP_PAUSE.1))
     }
 
-    async fn go_through_receipts(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> CommandResult {
-        let step = async |pass: &mut ReceiptScan| -> CommandResult {
+    async fn go_through_receipts(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> Fallible {
+        let step = async |pass: &mut ReceiptScan| -> Fallible {
             let rows = pass.step(context.session, context.outbox, cleaner).await?;
             if let Some(cleaner) = cleaner {
                 context.on_changed(cleaner.mode, rows).await;

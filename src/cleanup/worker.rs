@@ -11,9 +11,10 @@ use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
 use super::turns::{SharedSession, TableCall, Turn};
 use crate::catalog::RelationKind;
-use crate::commands::{CommandError, CommandResult, outbox};
 use crate::config::Config;
 use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::outbox;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
@@ -39,8 +40,8 @@ pub(super) struct TableWorker {
     config: Config,
     status: Arc<ProcessStatus>,
     modes: Vec<CleanupMode>,
-    /// The kind of the last failure, as its exit code, and the time at which it was logged.
-    warned: Option<(u8, Instant)>,
+    /// The kind of the last failure, and the time at which it was logged.
+    warned: Option<(FailureKind, Instant)>,
     /// Whether the last failure was not reported, and no pass has succeeded since.
     is_retrying_quietly: bool,
     /// The time of the next check for missing daily partitions.
@@ -134,7 +135,7 @@ impl TableWorker {
     }
 
     /// Reports a failure, and schedules the next attempt.
-    pub(super) fn on_failure(&mut self, error: &CommandError, is_last_pass: bool) {
+    pub(super) fn on_failure(&mut self, error: &Failure, is_last_pass: bool) {
         // If the slot was created with SQL, the first relay is about to write the checkpoint.
         let is_brief = matches!(error.cause(), Some(HorizonUnavailable::NoCheckpoint(_)))
             || error.cause().is_some_and(QueryError::is_lock_timeout);
@@ -153,20 +154,20 @@ impl TableWorker {
             Instant::now() + if is_brief && self.is_retrying_quietly { 2 * PASS_EVERY } else { RETRY_EVERY };
     }
 
-    fn report_failure(&mut self, error: &CommandError) {
+    fn report_failure(&mut self, error: &Failure) {
         // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
         let mut text = error.to_string();
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
         self.status.cleanup.set_failure(&self.config.postgres.table, Some(text.clone()));
-        if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
+        if self.warned.is_none_or(|(kind, at)| kind != error.kind() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("cannot mark or delete published rows (retrying): {text}");
-            self.warned = Some((error.exit_code(), Instant::now()));
+            self.warned = Some((error.kind(), Instant::now()));
         }
     }
 
     /// Runs passes until an error occurs. If the table needs no cleanup from this process, it returns the time after
     /// which that may change, or `None` if it cannot.
-    async fn clean(&mut self, turn: &Turn<'_>, call: &TableCall) -> CommandResult<Option<Duration>> {
+    async fn clean(&mut self, turn: &Turn<'_>, call: &TableCall) -> Fallible<Option<Duration>> {
         let session = turn.session();
         let mut pass = turn.begin_pass().await;
         if call.is_gone.get() {
@@ -179,7 +180,7 @@ impl TableWorker {
             let is_by_day = days::is_by_day(session, &table).await?;
             let has_work =
                 !self.modes.is_empty() || is_by_day || has_receipts(&outbox::find(session, &self.config).await?);
-            CommandResult::<_>::Ok((table.kind, is_by_day, has_work))
+            Fallible::<_>::Ok((table.kind, is_by_day, has_work))
         })
         .await?;
         if !has_work {
@@ -232,7 +233,7 @@ impl TableWorker {
         inspected: Option<Box<InspectedTable>>,
         is_by_day: bool,
         is_last_pass: bool,
-    ) -> CommandResult<Box<InspectedTable>> {
+    ) -> Fallible<Box<InspectedTable>> {
         let session = turn.session();
         // Partitions are created first, because inserts depend on them and the remaining steps may fail.
         if is_by_day && self.days_at <= Instant::now() {
@@ -274,7 +275,7 @@ impl TableWorker {
         Ok(table)
     }
 
-    async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> CommandResult<InspectedTable> {
+    async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> Fallible<InspectedTable> {
         self.config = definition::apply(session, &self.config).await?;
         let mut modes = self.modes.clone();
         let at = Instant::now();
@@ -301,7 +302,7 @@ impl TableWorker {
     }
 
     /// Creates the partitions for the coming days, and returns the time until the next check.
-    async fn create_partitions(&self, session: &SqlSession) -> CommandResult<Duration> {
+    async fn create_partitions(&self, session: &SqlSession) -> Fallible<Duration> {
         let table = outbox::find_table(session, &self.config).await?;
         if !days::is_by_day(session, &table).await? {
             return Ok(PRUNE_EVERY);

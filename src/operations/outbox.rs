@@ -1,8 +1,8 @@
 //! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
-use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
 use crate::config::{Config, OnPoison};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
 use crate::postgres::{Client, SqlSession};
 use crate::store::receipts::{self, ReceiptAccess};
@@ -11,13 +11,13 @@ use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
-pub(super) async fn find_table(session: &Client, config: &Config) -> CommandResult<TableFacts> {
+pub async fn find_table(session: &Client, config: &Config) -> Fallible<TableFacts> {
     let name = TablePattern::parse(&config.postgres.table)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub(super) async fn cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+pub async fn cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> Fallible<Cleaner> {
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
@@ -25,13 +25,13 @@ pub(super) async fn cleaner(session: &SqlSession, config: &Config, mode: Cleanup
         let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered \
             message could be mistaken for a published row";
         let remedy = "run `walpost setup --grants ROLE` as the owner, and restart the relay";
-        return Err(CommandError::new(exit::CONFIGURATION, reason, remedy));
+        return Err(Failure::new(FailureKind::Configuration, reason, remedy));
     }
     Ok(Cleaner::new(&outbox, mode)?)
 }
 
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub(super) async fn usable_cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+pub async fn usable_cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> Fallible<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
     let InspectedOutbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
@@ -39,8 +39,8 @@ pub(super) async fn usable_cleaner(session: &SqlSession, config: &Config, mode: 
             "the rows of {} need receipts, because {why}, but walpost.receipts is missing or not accessible",
             table.sql()
         );
-        return Err(CommandError::new(
-            exit::CONFIGURATION,
+        return Err(Failure::new(
+            FailureKind::Configuration,
             reason,
             "run `walpost setup --grants ROLE` as the owner, and restart the relay",
         ));
@@ -48,31 +48,27 @@ pub(super) async fn usable_cleaner(session: &SqlSession, config: &Config, mode: 
     Ok(cleaner)
 }
 
-pub(super) fn require_id_header(config: &Config) -> CommandResult {
+pub fn require_id_header(config: &Config) -> Fallible {
     if config.headers.id.is_empty() {
         let reason = "headers.id is empty, so a parked row could be mistaken for a published row";
-        return Err(CommandError::new(exit::CONFIGURATION, reason, "set headers.id to a header name"));
+        return Err(Failure::new(FailureKind::Configuration, reason, "set headers.id to a header name"));
     }
     Ok(())
 }
 
-async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccessKind) -> CommandResult {
+async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccessKind) -> Fallible {
     let hidden = catalog::hidden_rows(session, table, access).await?;
-    hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
+    hidden.map_or(Ok(()), |diagnosis| Err(Failure::diagnosed(FailureKind::NotPermitted, diagnosis)))
 }
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
-pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult<InspectedOutbox> {
+pub async fn find(session: &SqlSession, config: &Config) -> Fallible<InspectedOutbox> {
     inspect(session, config, find_table(session, config).await?).await
 }
 
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
-pub(super) async fn inspect(
-    session: &SqlSession,
-    config: &Config,
-    table: TableFacts,
-) -> CommandResult<InspectedOutbox> {
+pub async fn inspect(session: &SqlSession, config: &Config, table: TableFacts) -> Fallible<InspectedOutbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
     let mapping = columns::mapping(config, &table)?;
@@ -118,23 +114,23 @@ pub(super) async fn inspect(
 }
 
 /// Adds the remedy for a missing privilege to mark or delete rows.
-pub(super) fn with_grant_hint(error: impl Into<CommandError>) -> CommandError {
+pub fn with_grant_hint(error: impl Into<Failure>) -> Failure {
     let error = error.into();
     let remedy = "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that \
         prune.older_than and after_publish need";
-    if error.exit_code() == exit::NOT_PERMITTED { error.with_remedy(remedy) } else { error }
+    if error.kind() == FailureKind::NotPermitted { error.with_remedy(remedy) } else { error }
 }
 
-impl From<CleanupUnsupported> for CommandError {
-    fn from(error: CleanupUnsupported) -> CommandError {
-        CommandError::diagnosed(exit::CONFIGURATION, error.0)
+impl From<CleanupUnsupported> for Failure {
+    fn from(error: CleanupUnsupported) -> Failure {
+        Failure::diagnosed(FailureKind::Configuration, error.0)
     }
 }
 
-impl From<HorizonUnavailable> for CommandError {
-    fn from(error: HorizonUnavailable) -> CommandError {
+impl From<HorizonUnavailable> for Failure {
+    fn from(error: HorizonUnavailable) -> Failure {
         let needs_setup = matches!(error, HorizonUnavailable::NoCheckpoint(_));
-        let code = if needs_setup { exit::CONFIGURATION } else { exit::TEMPORARY };
-        CommandError::caused_by(code, error).context("cannot determine which rows are in Kafka")
+        let code = if needs_setup { FailureKind::Configuration } else { FailureKind::Temporary };
+        Failure::caused_by(code, error).context("cannot determine which rows are in Kafka")
     }
 }

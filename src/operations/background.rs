@@ -7,7 +7,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use super::{CommandError, CommandResult};
+use crate::failure::{Failure, Fallible};
 
 pub const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT");
 pub const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
@@ -17,21 +17,21 @@ pub const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
 pub fn spawn<F: Future<Output: Send + 'static>>(
     name: &str,
     task: impl FnOnce() -> F + Send + 'static,
-) -> CommandResult<oneshot::Receiver<F::Output>> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
+) -> Fallible<oneshot::Receiver<F::Output>> {
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(Failure::thread)?;
     let (sender, result) = oneshot::channel();
     let run = move || {
         let _ = sender.send(runtime.block_on(task()));
         runtime.shutdown_background();
     };
-    thread::Builder::new().name(name.to_owned()).spawn(run).map_err(CommandError::thread)?;
+    thread::Builder::new().name(name.to_owned()).spawn(run).map_err(Failure::thread)?;
     Ok(result)
 }
 
 /// Installs handlers for the signals, and returns a future that yields the name of the first signal that arrives.
-pub fn first_signal(signals: &'static [(SignalKind, &str)]) -> CommandResult<impl Future<Output = &'static str>> {
+pub fn first_signal(signals: &'static [(SignalKind, &str)]) -> Fallible<impl Future<Output = &'static str>> {
     let handlers: Result<Vec<_>, _> = signals.iter().map(|(kind, _)| signal(*kind)).collect();
-    let mut handlers = handlers.map_err(CommandError::signals)?;
+    let mut handlers = handlers.map_err(Failure::signals)?;
     Ok(async move {
         let (_, index, _) = select_all(handlers.iter_mut().map(|handler| Box::pin(handler.recv()))).await;
         signals[index].1
