@@ -47,6 +47,7 @@ pub mod status;
 pub mod failure;
 pub mod relay;
 pub mod operations;
+mod recovery;
 mod cleanup;
 pub mod commands;
 

@@ -1,5 +1,5 @@
-//! Lets a relay recover from the table when it finds its slot unusable. The recovery itself is that of `walpost
-//! recover`, which the command `run` supplies as a [`RecoveryHook`].
+//! Lets a relay recover from the table when it finds its slot unusable. The module `recovery` uses the relay's publisher,
+//! so the relay knows it only as a [`RecoveryHook`].
 
 use std::time::Duration;
 

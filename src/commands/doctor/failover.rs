@@ -10,9 +10,9 @@ use crate::catalog::history::timelines;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::FAILOVER_SLOTS;
-use crate::commands::recover::automatic;
 use crate::config::{AutoRecover, Config};
 use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::recovery::automatic;
 use crate::store::notes;
 use crate::units::Lsn;
 

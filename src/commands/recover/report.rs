@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use super::plan::RecoveryPlan;
-use super::{FilteredRowsPolicy, RecoverArgs, Recovery};
+use super::RecoveryCommand;
 use crate::config::{Config, OnPoison};
 use crate::failure::Fallible;
+use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
 use crate::table::recovery::RowsAtRisk;
@@ -15,7 +15,7 @@ use crate::units::counted;
 /// The text output lists this many topics, and only counts the rest.
 const TOPICS_SHOWN: usize = 20;
 
-impl RecoverArgs {
+impl RecoveryCommand {
     /// Returns the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
     pub(super) fn report(
         &self,
@@ -57,34 +57,39 @@ impl RecoverArgs {
             "streams_from": new_epoch.map(|new| new.confirmed_lsn.to_string()),
         })
     }
-}
 
-impl Recovery<'_> {
     pub(super) fn print_json(
         &self,
+        config: &Config,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> Fallible {
-        Ok(writeln!(out, "{:#}", self.args.report(self.config, reason, rows, new_epoch))?)
+        Ok(writeln!(out, "{:#}", self.report(config, reason, rows, new_epoch))?)
     }
 
-    pub(super) fn print_nothing_to_do(&self, reason: &str, out: &mut dyn Write) -> Fallible {
-        if self.args.json {
-            return self.print_json(reason, None, None, out);
+    pub(super) fn print_nothing_to_do(&self, config: &Config, reason: &str, out: &mut dyn Write) -> Fallible {
+        if self.json {
+            return self.print_json(config, reason, None, None, out);
         }
-        Ok(writeln!(out, "nothing to {}: {reason}", if self.args.backfill { "publish" } else { "recover" })?)
+        Ok(writeln!(out, "nothing to {}: {reason}", if self.kind.is_backfill() { "publish" } else { "recover" })?)
     }
 
-    pub(super) fn print_preview(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
+    pub(super) fn print_preview(
+        &self,
+        config: &Config,
+        plan: &RecoveryPlan,
+        tally: &RowCounts,
+        out: &mut dyn Write,
+    ) -> Fallible {
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
         for rows in plan.tables() {
             writeln!(out, "  {}", rows.select)?;
         }
         if let Some(first) = &tally.first_unsendable {
-            let effect = match self.config.on_poison {
+            let effect = match config.on_poison {
                 OnPoison::Park => {
                     "be parked, together with later rows that have the same topic and key (on_poison = \"park\")"
                 }
@@ -100,20 +105,22 @@ impl Recovery<'_> {
 
     pub(super) fn print_result(
         &self,
+        config: &Config,
         plan: &RecoveryPlan,
         tally: &RowCounts,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> Fallible {
-        if self.args.json {
-            return self.print_json(&plan.reason, Some((plan, tally)), new_epoch, out);
+        if self.json {
+            return self.print_json(config, &plan.reason, Some((plan, tally)), new_epoch, out);
         }
-        let (verb, done) = if self.args.backfill { ("published", "done") } else { ("published again", "recovered") };
+        let (verb, done) =
+            if self.kind.is_backfill() { ("published", "done") } else { ("published again", "recovered") };
         write!(out, "{verb}: ")?;
         self.print_rows(plan, tally, out)?;
         self.print_notes(plan, tally, out)?;
-        let slot = &self.config.postgres.slot;
-        let relay = &self.config.name;
+        let slot = &config.postgres.slot;
+        let relay = &config.name;
         if let Some(NewEpochValues { confirmed_lsn, .. }) = new_epoch {
             writeln!(out, "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}")?;
         } else {
@@ -129,7 +136,7 @@ impl Recovery<'_> {
     fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         let which = match plan.at_risk {
             RowsAtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
-            RowsAtRisk::All if self.args.backfill => "not marked as published",
+            RowsAtRisk::All if self.kind.is_backfill() => "not marked as published",
             RowsAtRisk::All => "all of them",
         };
         let tables = Vec::from_iter(plan.tables().map(|rows| rows.table.sql()));
@@ -173,14 +180,14 @@ impl Recovery<'_> {
                 counted(tally.early, "row")
             )?;
         }
-        if self.args.backfill {
+        if self.kind.is_backfill() {
             writeln!(
                 out,
                 "note: cleanup applies to the rows that the backfill publishes. Rows that the polling relay has marked \
                  stay in the table until you delete them with `walpost prune --include-earlier`"
             )?;
         }
-        for rows in plan.tables().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish)) {
+        for rows in plan.tables().filter(|_| self.kind.filtered_rows() != Some(FilteredRowsPolicy::Publish)) {
             if let Some(filter) = &rows.row_filter {
                 let table = rows.table.sql();
                 writeln!(
@@ -196,7 +203,7 @@ impl Recovery<'_> {
                  the rows that are in the table now, unless they have a receipt or you pass --include-earlier"
             )?;
         }
-        let caveat = match self.args.backfill {
+        let caveat = match self.kind.is_backfill() {
             true => "a row is duplicated if the polling relay published it but stopped before marking it",
             false => "rows that were already deleted from the table cannot be recovered",
         };

@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::{new_relay, telemetry_of};
-use crate::commands::recover::automatic;
 use crate::config::Config;
 use crate::failure::Fallible;
 use crate::operations::background;
+use crate::recovery::automatic;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{ProcessStatus, Telemetry, TraceExporter};

@@ -1,19 +1,18 @@
-//! Decides, without changing anything, whether the slot needs a recovery and which rows are at risk.
+//! Inspects the slot and the tables, and plans a recovery without changing anything.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::automatic::missing_rows;
+use super::decision::{SlotContents, SlotSituation};
 use super::rows::TableRowSelection;
-use super::{RELEASE_TIMEOUT, Recovery, former_tables};
+use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
-use crate::catalog::history::{RECOVER_ALL, ResumeVerdict};
+use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
-use crate::commands::Console;
 use crate::config::Config;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::message::outbox::MARK;
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::table_list::{self, Moment, Watches};
@@ -22,7 +21,7 @@ use crate::table::joining;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
-pub(super) struct RecoveryPlan {
+pub struct RecoveryPlan {
     pub reason: String,
     pub slot: SlotHandling,
     /// The names of the checkpoint's tables that can no longer be read.
@@ -31,17 +30,6 @@ pub(super) struct RecoveryPlan {
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
     tables: Vec<TableRowSelection>,
-}
-
-/// What a recovery does with the existing slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SlotHandling {
-    /// A new slot continues from the point at which the tables are read.
-    Replace,
-    /// The slot is intact and unused. No relay may stream from it until the older rows are published.
-    Keep,
-    /// The slot is intact and in use. Its checkpoint does not change, and only older rows are published.
-    Leave,
 }
 
 impl RecoveryPlan {
@@ -70,18 +58,12 @@ impl RecoveryPlan {
     }
 }
 
-/// Whether rows must be published, with the reason.
-enum RepublishDecision {
-    Nothing(String),
-    Publish(String),
-}
-
 impl Recovery<'_> {
-    /// Returns the plan. If there is nothing to do, it prints that and returns `None`.
-    pub(super) async fn plan(&self, console: &mut Console<'_>) -> Fallible<Option<RecoveryPlan>> {
+    /// Returns the plan, as soon as no other session reads the slot.
+    pub async fn plan(&self) -> Fallible<Work<RecoveryPlan>> {
         let client = &self.control;
         let slot = &self.config.postgres.slot;
-        if self.args.backfill
+        if self.kind.is_backfill()
             && shard_layout::is_known(client).await?
             && shard_layout::closes_at(client, slot).await?.is_some()
         {
@@ -95,17 +77,14 @@ impl Recovery<'_> {
         let mut is_logged = false;
         loop {
             let database = self.inspect(self.config).await?;
-            let is_late = self.is_late_backfill(&database).await?;
-            let action =
-                if self.args.backfill { self.backfill_action(&database, is_late) } else { self.action(&database) };
-            let reason = match action? {
-                RepublishDecision::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
-                RepublishDecision::Publish(reason) => reason,
+            let situation = self.situation(&database).await?;
+            let reason = match situation.work(self.kind)? {
+                Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
+                Work::Rows(reason) => reason,
             };
             // After an interrupted recovery, the step that drops the slot waits for that recovery's session.
-            let was_interrupted = recovery::is_under_way(database.checkpoint.as_ref());
-            let Err(held) = require_free(database.slot.as_ref().filter(|_| !was_interrupted)) else {
-                return self.select_rows(database, reason, is_late && !was_interrupted).await.map(Some);
+            let Err(held) = require_free(database.slot.as_ref().filter(|_| !situation.was_interrupted())) else {
+                return self.select_rows(database, reason, &situation).await.map(Work::Rows);
             };
             if Instant::now() >= deadline {
                 return Err(held.into());
@@ -132,96 +111,36 @@ impl Recovery<'_> {
         Ok(database)
     }
 
-    /// Returns whether this is a late backfill: a relay has already streamed, and the rows from before the slot were
-    /// never backfilled.
-    async fn is_late_backfill(&self, database: &Inspection) -> Fallible<bool> {
-        if !self.args.backfill || database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused) {
-            return Ok(false);
-        }
-        Ok(backlog::is_pending(&self.control, &self.config.postgres.slot).await?)
-    }
-
-    /// Decides what `walpost recover` does.
-    fn action(&self, database: &Inspection) -> Fallible<RepublishDecision> {
+    async fn situation(&self, database: &Inspection) -> Fallible<SlotSituation<'_>> {
         let slot = &self.config.postgres.slot;
-        match database.verdict(self.config, self.cluster_id.as_deref()) {
-            ResumeVerdict::Refused(diagnosis) | ResumeVerdict::NotSetUp(diagnosis) => {
-                refuse(diagnosis.reason, diagnosis.remedy)
-            }
-            ResumeVerdict::FirstUse { streams_from } => refuse(
-                format!(
-                    "slot {slot}, at {streams_from}, has no checkpoint, so it is unknown which rows were published"
-                ),
-                "first run `walpost setup`, which adopts the slot or reports what is missing",
-            ),
-            // A recovery would miss the rows that the polling relay left unpublished before the slot was created.
-            ResumeVerdict::Recovering(diagnosis) if is_backfill(database) => {
-                refuse(diagnosis.reason, "run `walpost backfill --where-unpublished` again")
-            }
-            ResumeVerdict::Resume { start_lsn } => {
-                let reader =
-                    database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
-                Ok(RepublishDecision::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
-            }
-            ResumeVerdict::NewEpoch { why, .. } => Ok(RepublishDecision::Nothing(format!(
-                "slot {slot} is healthy; the next run starts a new epoch, because {why}"
-            ))),
-            ResumeVerdict::Lost(diagnosis)
-            | ResumeVerdict::Gap { diagnosis, .. }
-            | ResumeVerdict::PublicationChanged(diagnosis)
-            | ResumeVerdict::Recovering(diagnosis) => Ok(RepublishDecision::Publish(diagnosis.reason)),
-        }
+        let checkpoint = database.checkpoint.as_ref();
+        let has_streamed = checkpoint.is_some_and(|checkpoint| !checkpoint.is_unused());
+        let contents = if database.has_intact_slot() {
+            SlotContents::Complete
+        } else if database.has_readable_slot() {
+            SlotContents::Incomplete
+        } else {
+            SlotContents::Unreadable
+        };
+        Ok(SlotSituation {
+            slot,
+            verdict: database.verdict(self.config, self.cluster_id.as_deref()),
+            contents,
+            reader: database.slot_holder(),
+            is_unused: checkpoint.is_some_and(Checkpoint::is_unused),
+            is_held_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill)),
+            is_late_backfill: self.kind.is_backfill()
+                && has_streamed
+                && backlog::is_pending(&self.control, slot).await?,
+        })
     }
 
-    /// Decides what `walpost backfill` does. `is_late` is the result of [`Recovery::is_late_backfill`].
-    fn backfill_action(&self, database: &Inspection, is_late: bool) -> Fallible<RepublishDecision> {
-        let slot = &self.config.postgres.slot;
-        let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
-        match database.verdict(self.config, self.cluster_id.as_deref()) {
-            ResumeVerdict::Refused(_) | ResumeVerdict::NotSetUp(_) | ResumeVerdict::FirstUse { .. } => {
-                self.action(database)
-            }
-            ResumeVerdict::Recovering(diagnosis) if !is_unused => {
-                refuse(diagnosis.reason, "run `walpost recover` again")
-            }
-            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_backfill(database) => {
-                Ok(RepublishDecision::Nothing(format!(
-                    "the backfill of slot {slot} is complete; `walpost run` continues from there"
-                )))
-            }
-            ResumeVerdict::Lost(diagnosis)
-            | ResumeVerdict::Gap { diagnosis, .. }
-            | ResumeVerdict::PublicationChanged(diagnosis)
-                if is_backfill(database) =>
-            {
-                refuse(diagnosis.reason, "the backfill is already complete, so run `walpost recover`")
-            }
-            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
-                Ok(RepublishDecision::Publish(format!(
-                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages \
-                     with the same keys"
-                )))
-            }
-            // The slot's state does not matter, because the slot is recreated and the marks identify the missing rows.
-            _ if is_unused && self.args.first_rows.is_some() => {
-                Ok(RepublishDecision::Publish("the first rows were written before the slot existed".to_owned()))
-            }
-            _ if is_unused => Ok(RepublishDecision::Publish(
-                "the polling relay has left rows that are not marked as published".to_owned(),
-            )),
-            // The marks are no longer reliable, because walpost marks its own rows later or not at all
-            // (`after_publish`).
-            _ => refuse(
-                format!(
-                    "walpost has already streamed from slot {slot}, so {MARK} no longer identifies the unpublished rows"
-                ),
-                "to start over and duplicate everything that walpost has published, run `walpost teardown`, `walpost \
-                 setup`, and this command",
-            ),
-        }
-    }
-
-    async fn select_rows(&self, mut database: Inspection, reason: String, keeps_slot: bool) -> Fallible<RecoveryPlan> {
+    async fn select_rows(
+        &self,
+        mut database: Inspection,
+        reason: String,
+        situation: &SlotSituation<'_>,
+    ) -> Fallible<RecoveryPlan> {
         // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
         let config = &if self.config.shares_slot() {
             definition::apply(&self.control, self.config).await?
@@ -247,12 +166,13 @@ impl Recovery<'_> {
             );
             return refuse(reason, format!("run this SQL as their owner, and then recover: {}", children.remedy));
         }
-        let is_late = self.is_late_backfill(&database).await?;
-        let at_risk = if self.args.all_rows {
+        let is_late = situation.is_late_backfill;
+        let at_risk = if self.kind.reads_all_rows() {
             RowsAtRisk::All
         } else {
+            let is_upgraded = matches!(self.kind, RecoveryKind::Operator(choices) if choices.after_pg_upgrade);
             let next = recovery::next_transaction(&self.control).await?;
-            recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, self.args.after_pg_upgrade)
+            recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, is_upgraded)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
         let mut inspected = match database.table().filter(|_| !config.shares_slot()) {
@@ -270,18 +190,8 @@ impl Recovery<'_> {
         };
         inspected.extend(former_tables::renamed(&self.control, config, &database).await?);
         let lost_tables = former_tables::lost(&self.control, config, &inspected).await?;
-        let slot = if keeps_slot {
-            SlotHandling::Leave
-        } else if database.has_intact_slot() && self.args.first_rows.is_some() {
-            SlotHandling::Keep
-        } else {
-            SlotHandling::Replace
-        };
-        let may_discard = self.args.backfill && self.args.first_rows.is_none();
-        if slot == SlotHandling::Replace
-            && !may_discard
-            && database.has_readable_slot()
-            && !recovery::is_under_way(Some(&checkpoint))
+        let slot = situation.handling(self.kind);
+        if situation.drops_readable_events(self.kind)
             && let Some(doubt) = missing_rows(&self.control, config).await?
         {
             return Err(slot_has_only_copies(&checkpoint.slot_name, &reason, &doubt));
@@ -304,7 +214,7 @@ impl Recovery<'_> {
             // The rows that a table has left when it joined can be told from the others without a mark.
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
             let has_mark = backlog::mark(&table.config, &table.facts).is_some();
-            if has_mark || is_undecided || !self.args.unmarked_only {
+            if has_mark || is_undecided || !self.kind.skips_marked_rows() {
                 tables.push(self.table_rows(table, database.version, at_risk, is_late, slot).await?);
             } else if undecided.is_empty() {
                 let reason = format!(
@@ -341,11 +251,6 @@ impl Recovery<'_> {
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
             || !joining::has_history(&self.control, facts, &columns::mapping(config, facts)?).await?)
     }
-}
-
-/// Returns whether a backfill is running, was interrupted, or has finished with no relay started since.
-fn is_backfill(database: &Inspection) -> bool {
-    database.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill))
 }
 
 fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> Failure {

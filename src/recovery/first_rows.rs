@@ -1,22 +1,20 @@
 //! Lets a relay publish the rows that its new tables received before the slot existed. This is a backfill, so the role
 //! need not own anything, and an interrupted attempt starts over.
 
-use std::io;
-use std::sync::Arc;
+use std::time::Duration;
 
-use super::{KAFKA_TIMEOUT, RecoverArgs, Recovery};
+use super::{Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::{InspectedTable, columns};
-use crate::commands::Console;
 use crate::config::Config;
 use crate::failure::Fallible;
-use crate::kafka::KafkaSink;
-use crate::operations::connect;
 use crate::postgres::Client;
-use crate::store::checkpoint::{self, HoldingCommand};
+use crate::store::checkpoint;
 use crate::store::table_list;
 use crate::table::joining::ExistingRows;
 use crate::table::recovery;
 use crate::units::counted;
+
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
 pub async fn publish(client: &Client, config: &Config, tables: &[InspectedTable], rows: ExistingRows) -> Fallible {
@@ -37,15 +35,11 @@ pub async fn publish(client: &Client, config: &Config, tables: &[InspectedTable]
     if !is_needed {
         return Ok(());
     }
-    let (connector, control) = connect::postgres(config, HoldingCommand::Run.as_str()).await?;
-    let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
-    let cluster_id = Some(connect::kafka_cluster_id(&mut sink, KAFKA_TIMEOUT).await?).filter(|id| !id.is_empty());
-    let args = &RecoverArgs { all_rows: true, backfill: true, first_rows: Some(rows), ..RecoverArgs::default() };
-    let backfill = Recovery { config, args, connector, control, cluster_id, relay: None };
-    if let Some(rows) =
-        backfill.execute(&mut sink, &mut false, &mut Console { out: &mut io::sink(), answers: None }).await?
-    {
-        tracing::info!("walpost has published {} that preceded the slot", counted(rows, "row"));
+    let mut backfill = Recovery::connect(config, RecoveryKind::FirstRows(rows)).await?;
+    let mut sink = start_sink(config)?;
+    backfill.identify_cluster(&mut sink, KAFKA_TIMEOUT).await?;
+    if let Work::Rows(published) = backfill.execute(&mut sink).await? {
+        tracing::info!("walpost has published {} that preceded the slot", counted(published.tally.rows, "row"));
     }
     Ok(())
 }

@@ -5,6 +5,8 @@
 //! The transaction's snapshot corresponds to the slot's consistent point. A row that committed before that point is
 //! read from the table, and a later row comes through the slot. The checkpoint keeps the old horizon until the last
 //! step, so an interrupted recovery starts over. It can duplicate rows, but it cannot lose any.
+//!
+//! Rows that are older than an intact slot need no new slot: see [`SlotHandling`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,10 +14,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::plan::{RecoveryPlan, SlotHandling};
-use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
+use super::plan::RecoveryPlan;
+use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, replication_failed};
 use crate::catalog::{fingerprint, slot};
-use crate::commands::Console;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
@@ -25,7 +26,7 @@ use crate::operations::slot_admin::{
 };
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::resume_state::TAKEOVER_DELAY;
-use crate::relay::table_publisher::ValidatedTable;
+use crate::relay::table_publisher::{RowCounts, ValidatedTable};
 use crate::store::backlog;
 use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::{definition, interval, table_list};
@@ -35,22 +36,39 @@ use crate::units::Lsn;
 
 const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A completed recovery.
+pub struct Recovered {
+    pub plan: RecoveryPlan,
+    pub tally: RowCounts,
+    /// This is `None` after a late backfill, which does not change the checkpoint.
+    pub new_epoch: Option<NewEpochValues>,
+}
+
 impl Recovery<'_> {
-    /// Runs the recovery. It keeps `is_recovering` equal to the checkpoint's state, so that the caller knows that state
-    /// after an error or a cancellation. Returns the number of rows, or `None` if there was nothing to do.
-    pub(super) async fn execute(
-        &self,
-        sink: &mut KafkaSink,
-        is_recovering: &mut bool,
-        console: &mut Console<'_>,
-    ) -> Fallible<Option<u64>> {
+    /// Takes the lock, and plans and runs the recovery. The future may be dropped at any time.
+    pub async fn execute(&self, sink: &mut KafkaSink) -> Fallible<Work<Recovered>> {
         self.wait_for_relay().await;
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
         shards::follow_earlier_slots(&self.control, self.config).await?;
         self.publish_replacement().await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
-        let Some(plan) = &self.plan(console).await? else { return Ok(None) };
+        let plan = match self.plan().await? {
+            Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
+            Work::Rows(plan) => plan,
+        };
+        let (tally, consistent_point) = self.publish(&plan, sink).await?;
+        let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(&plan, lsn).await?) } else { None };
+        self.is_unfinished.set(false);
+        if plan.at_risk == RowsAtRisk::All {
+            self.forget_older_rows().await?;
+        }
+        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, None).await?;
+        Ok(Work::Rows(Recovered { plan, tally, new_epoch }))
+    }
+
+    /// Prepares the slot, and publishes the rows. Also returns the position at which a new epoch must begin.
+    async fn publish(&self, plan: &RecoveryPlan, sink: &mut KafkaSink) -> Fallible<(RowCounts, Option<Lsn>)> {
         definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
@@ -61,23 +79,25 @@ impl Recovery<'_> {
             log_lock_wait("the table", rows.open(&mut reader)).await?;
         }
         let pid = reader.pid();
-        let mut consistent_point = None;
-        if plan.slot == SlotHandling::Keep {
-            self.begin(plan).await?;
-            *is_recovering = true;
-            consistent_point = Some(plan.checkpoint.confirmed_lsn);
-        } else if plan.slot == SlotHandling::Replace {
-            plan.warn_about_lost_tables();
-            reader.end().await.map_err(replication_failed)?;
-            self.begin_attempt(plan).await?;
-            self.begin(plan).await?;
-            *is_recovering = true;
-            tokio::select! {
-                Err(error) = self.yield_to_migrations(pid) => return Err(error),
-                created = self.recreate_slot(plan, &mut reader) => consistent_point = Some(created?),
+        let consistent_point = match plan.slot {
+            SlotHandling::Leave => None,
+            SlotHandling::Keep => {
+                self.begin(plan).await?;
+                Some(plan.checkpoint.confirmed_lsn)
             }
-            self.require_rows().await?;
-        }
+            SlotHandling::Replace => {
+                plan.warn_about_lost_tables();
+                reader.end().await.map_err(replication_failed)?;
+                self.begin_attempt(plan).await?;
+                self.begin(plan).await?;
+                let created = tokio::select! {
+                    Err(error) = self.yield_to_migrations(pid) => return Err(error),
+                    created = self.recreate_slot(plan, &mut reader) => created?,
+                };
+                self.require_rows().await?;
+                Some(created)
+            }
+        };
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn));
         for (rows, source) in &mut sources {
             rows.open(&mut reader).await?;
@@ -88,20 +108,20 @@ impl Recovery<'_> {
             }
         }
         reader.end().await.map_err(replication_failed)?;
-        let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
-        *is_recovering = false;
-        if plan.at_risk == RowsAtRisk::All && self.args.first_rows.is_none() {
+        Ok((publisher.tally, consistent_point))
+    }
+
+    /// Ends the warnings about rows from before the slot, except for those that still need an operator's decision.
+    async fn forget_older_rows(&self) -> Fallible {
+        if !matches!(self.kind, RecoveryKind::FirstRows(_)) {
             table_list::decide(&self.control, self.config).await?;
         }
-        if plan.at_risk == RowsAtRisk::All
-            && table_list::undecided(&self.control, self.config).await?.is_empty()
+        if table_list::undecided(&self.control, self.config).await?.is_empty()
             && let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await
         {
             tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
-        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, None).await?;
-        self.print_result(plan, &publisher.tally, new_epoch, console)?;
-        Ok(Some(publisher.tally.rows))
+        Ok(())
     }
 
     /// Stores a checkpoint for a slot that another tool created and that cannot send every row, because the recovery
@@ -166,7 +186,8 @@ impl Recovery<'_> {
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
         tracing::info!("{}: publishing from the table {}", plan.reason, self.config.entry().1);
         let begun =
-            log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
+            log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
+        self.is_unfinished.set(begun);
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
     }
 
@@ -201,7 +222,7 @@ impl Recovery<'_> {
             }
         }
         // The snapshot can show commits that are still waiting for a synchronous standby. This later one waits too.
-        log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.command())).await?;
+        log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
         if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
             tracing::info!(
                 "waiting up to {} s for requests that the previous relay may have left in flight",
@@ -273,7 +294,7 @@ impl Recovery<'_> {
         self.check_slot(consistent_point).await?;
         let new = RecoveredCheckpoint {
             checkpoint: &plan.checkpoint,
-            command: self.command(),
+            command: self.kind.holder(),
             consistent_point,
             identity: &database.identity,
             table_oid: table.oid,

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use super::plan::SlotHandling;
-use super::{FilteredRowsPolicy, Recovery, replication_failed};
+use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, replication_failed};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
 use crate::config::Config;
@@ -23,7 +22,7 @@ use crate::table::unsent::UnsentKind;
 use crate::units::counted;
 
 /// The rows of one table that are to be published.
-pub(super) struct TableRowSelection {
+pub struct TableRowSelection {
     pub config: Config,
     pub table: TableFacts,
     pub mapping: Mapping,
@@ -79,7 +78,8 @@ impl Recovery<'_> {
         };
         let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
         conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
-        if let Some(rows) = self.args.first_rows.map(|rows| rows.conditions(config, table, &mapping)) {
+        if let RecoveryKind::FirstRows(rows) = self.kind {
+            let rows = rows.conditions(config, table, &mapping);
             conditions.extend([rows.is_unpublished, rows.is_wanted]);
         }
         if slot == SlotHandling::Keep
@@ -97,7 +97,7 @@ impl Recovery<'_> {
         if condition.is_empty() {
             condition.push_str("true");
         }
-        let order_by = match mapping.mark().filter(|_| self.args.backfill) {
+        let order_by = match mapping.mark().filter(|_| self.kind.is_backfill()) {
             Some(mark) => {
                 let unmarked = format!("{} IS NULL", mark.value);
                 order::of_old_rows(&self.control, table, &mapping, &columns, &unmarked).await?
@@ -120,7 +120,8 @@ impl Recovery<'_> {
             condition: Some(&*condition).filter(|condition| *condition != "true"),
             order_by: order_by.as_deref(),
             mark: mapping.mark().map(|mark| mark.value.as_str()),
-            unmarked_only: self.args.unmarked_only || config.skip_marked_rows && !row_moves::new_rows_are_marked(table),
+            unmarked_only: self.kind.skips_marked_rows()
+                || config.skip_marked_rows && !row_moves::new_rows_are_marked(table),
         }
         .sql();
         Ok(TableRowSelection {
@@ -151,10 +152,10 @@ impl Recovery<'_> {
         };
         let table = &outbox.table;
         let changing = changing_columns(&own, config, table, &outbox.mapping);
-        if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRowsPolicy::Skip) {
+        if changing.is_empty() || self.kind.filtered_rows() == Some(FilteredRowsPolicy::Skip) {
             return Ok(filter.map(str::to_owned));
         }
-        if self.args.filtered_rows == Some(FilteredRowsPolicy::Publish) {
+        if self.kind.filtered_rows() == Some(FilteredRowsPolicy::Publish) {
             return Ok(shard);
         }
         let is_unmarked = outbox.mapping.mark().map_or("true".to_owned(), |mark| format!("{} IS NULL", mark.value));

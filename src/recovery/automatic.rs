@@ -4,24 +4,21 @@
 //! command. The conditions are then checked again under the lock.
 
 use std::convert::Infallible;
-use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep};
 
+use super::execute::Recovered;
 use super::plan::RecoveryPlan;
 use super::rows::changing_columns;
-use super::{RECOVER, RecoverArgs, Recovery};
+use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
 use crate::catalog::{Inspection, columns};
-use crate::commands::Console;
 use crate::config::{AutoRecover, Config};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
-use crate::operations::connect;
 use crate::operations::outbox::find_table;
 use crate::operations::slot_admin::{inspect, require_primary};
 use crate::postgres::{Client, Connector, query};
@@ -55,16 +52,12 @@ impl From<RecoveryRefusal> for Failure {
     }
 }
 
-fn is_temporary(error: &Failure) -> bool {
-    matches!(error.kind(), FailureKind::Temporary | FailureKind::Unreachable)
-}
-
 impl RecoveryHook for AutomaticRecovery {
     fn recover<'a>(&'a mut self, config: &'a Config, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
         Box::pin(async move {
             match self.attempt(config, telemetry).await {
                 Ok(outcome) => outcome,
-                Err(error) if is_temporary(&error) => {
+                Err(error) if error.kind().is_retryable() => {
                     RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
                 }
                 Err(error) => RecoveryOutcome::Refused(error.to_string()),
@@ -79,15 +72,16 @@ impl AutomaticRecovery {
             return Ok(RecoveryOutcome::NotApplicable);
         }
         let slot = &config.postgres.slot;
-        let (connector, control) = connect::postgres(config, HoldingCommand::Run.as_str()).await?;
-        let database = inspect(&control, config).await?;
+        let mut recovery = Recovery::connect(config, RecoveryKind::Automatic(telemetry)).await?;
+        let Recovery { connector, control, .. } = &recovery;
+        let database = inspect(control, config).await?;
         require_primary(&database)?;
         let Some(checkpoint) = &database.checkpoint else { return Ok(RecoveryOutcome::NotApplicable) };
         let is_in_progress = recovery::is_under_way(Some(checkpoint));
-        if is_in_progress && let Ok(Some(holder)) = recovery::lock_holder(&control, slot).await {
+        if is_in_progress && let Ok(Some(holder)) = recovery::lock_holder(control, slot).await {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} is being recovered by {holder}")));
         }
-        let Some((cause, _)) = find_cause(&control, &connector, config, &database).await? else {
+        let Some((cause, _)) = find_cause(control, connector, config, &database).await? else {
             // Another process may have repaired the slot since the relay looked at it.
             let is_repaired =
                 matches!(database.verdict(config, None), ResumeVerdict::Resume { .. }) && !checkpoint.is_unused();
@@ -102,15 +96,13 @@ impl AutomaticRecovery {
             return Ok(RecoveryOutcome::Refused(because.clone()));
         }
 
-        let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
-        let cluster_id = connect::kafka_cluster_id(&mut sink, KAFKA_TIMEOUT).await.ok();
-        let has_kafka = cluster_id.is_some();
-        let (args, cluster_id) = (&RecoverArgs::default(), cluster_id.filter(|id| !id.is_empty()));
-        let recovery = Recovery { config, args, connector, control, cluster_id, relay: Some(telemetry) };
+        let mut sink = start_sink(config)?;
+        let has_kafka = recovery.identify_cluster(&mut sink, KAFKA_TIMEOUT).await.is_ok();
         let began = Instant::now();
         match recovery.run_for_relay(&database, &mut sink, has_kafka).await {
-            Ok(None) => {}
-            Ok(Some(rows)) => {
+            Ok(Work::Nothing { .. }) => {}
+            Ok(Work::Rows(recovered)) => {
+                let rows = recovered.tally.rows;
                 telemetry.recovered(cause.as_str(), rows);
                 tracing::warn!(
                     cause = cause.as_str(),
@@ -119,7 +111,7 @@ impl AutomaticRecovery {
                     counted(rows, "row")
                 );
             }
-            Err(error) if is_temporary(&error) || !has_kafka => return Err(error),
+            Err(error) if error.kind().is_retryable() || !has_kafka => return Err(error),
             Err(error) => {
                 let until = Instant::now() + (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1);
                 self.refusal = Some((error.to_string(), checkpoint.epoch, until));
@@ -181,13 +173,13 @@ pub async fn obstacle(client: &Client, config: &Config) -> Fallible<Option<Strin
 }
 
 impl Recovery<'_> {
-    /// Returns the number of rows, or `None` if another process has already recovered the slot.
+    /// Checks the conditions that are expensive to check, and recovers unless another process has already done so.
     async fn run_for_relay(
         &self,
         database: &Inspection,
         sink: &mut KafkaSink,
         has_kafka: bool,
-    ) -> Fallible<Option<u64>> {
+    ) -> Fallible<Work<Recovered>> {
         let old = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.timeline);
         let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
         let is_restored = ends.iter().any(|end| end.is_restore);
@@ -200,16 +192,15 @@ impl Recovery<'_> {
                 "",
             ));
         }
-        let console = &mut Console { out: &mut io::sink(), answers: None };
-        self.plan(console).await?;
+        self.plan().await?;
         // Not every platform of the server supports these settings.
         let _ = self.control.batch_execute(KEEPALIVES).await;
-        self.execute(sink, &mut false, console).await
+        self.execute(sink).await
     }
 
     /// Checks the conditions under the lock, and counts the attempt. This does nothing for an operator's command.
     pub(super) async fn begin_attempt(&self, plan: &RecoveryPlan) -> Fallible {
-        let Some(telemetry) = self.relay else { return Ok(()) };
+        let Some(telemetry) = self.kind.relay() else { return Ok(()) };
         let Some((cause, note)) = find_cause(&self.control, &self.connector, self.config, &plan.database).await? else {
             return Err(Failure::new(FailureKind::Temporary, format!("`{RECOVER}` has begun a recovery"), ""));
         };
@@ -222,14 +213,14 @@ impl Recovery<'_> {
 
     /// Fails if rows were deleted while an automatic recovery was waiting for its snapshot.
     pub(super) async fn require_rows(&self) -> Fallible {
-        let reason = if self.relay.is_some() { missing_rows(&self.control, self.config).await? } else { None };
+        let reason = if self.kind.relay().is_some() { missing_rows(&self.control, self.config).await? } else { None };
         reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
     }
 
     /// Fails an automatic recovery as soon as a migration waits for the session `reader`, because the application's
     /// writes queue up behind that migration.
     pub(super) async fn yield_to_migrations(&self, reader: Option<i32>) -> Fallible<Infallible> {
-        let Some(pid) = self.relay.and(reader) else { return std::future::pending().await };
+        let Some(pid) = self.kind.relay().and(reader) else { return std::future::pending().await };
         let locks = query::read(&self.control, "pg_locks");
         while locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await?.is_none() {
             sleep(Duration::from_millis(250)).await;
@@ -241,7 +232,7 @@ impl Recovery<'_> {
     pub(super) async fn wait_for_relay(&self) {
         let slot = &self.config.postgres.slot;
         let mut is_logged = false;
-        while self.relay.is_none()
+        while self.kind.relay().is_none()
             && let Ok(Some(holder)) = recovery::lock_holder(&self.control, slot).await
             && holder.application.as_deref() == Some(HoldingCommand::Run.as_str())
         {

@@ -1,0 +1,135 @@
+//! Publishes rows from the outbox tables when the slot cannot send them, and lets the stream continue without a hole.
+//! This module returns values and logs. It never prints, prompts or chooses an exit code.
+//!
+//! A [`RecoveryKind`] says who has asked. `decision` has the rules, without I/O. `plan` collects their facts, and selects
+//! the rows with `rows` and `former_tables`. `execute` changes the checkpoint and the slot, and publishes. A relay
+//! enters through `automatic` if its slot is lost, and through `first_rows` if it has started before its tables existed.
+//!
+//! # Backfills
+//!
+//! A backfill publishes the rows that a polling relay has left. Before the relay's first start, it replaces the slot as
+//! a recovery does. A *late* backfill runs after that start, and changes neither the slot nor the checkpoint. It skips
+//! every row that is marked, has evidence of publication, or whose message was given up.
+//!
+//! A late backfill is possible only while the slot has an entry in `walpost.backlogs`, which is written when walpost
+//! creates or adopts the slot. Shards have none. A backfill, a takeover or a recovery of all rows deletes the entry.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::kafka::KafkaSink;
+use crate::message::router::TableReadingCommand;
+use crate::operations::{connect, slot_admin};
+use crate::postgres::{ConnectError, Connector, SqlSession};
+use crate::relay::continuity::TopicGate;
+use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
+use crate::store::checkpoint::HoldingCommand;
+use crate::store::parked::ParkedStore;
+use crate::table::reader::TableReader;
+
+pub mod automatic;
+mod decision;
+mod execute;
+pub mod first_rows;
+mod former_tables;
+mod kind;
+mod plan;
+mod replaced;
+mod rows;
+
+pub use decision::{SlotHandling, Work};
+pub use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
+pub use plan::RecoveryPlan;
+pub use replaced::ReplacedTables;
+
+/// The name of the connection that reads the tables, in `pg_stat_activity`.
+const RECOVER: &str = HoldingCommand::Recover.as_str();
+/// The time to wait for the slot to be released. A killed recovery releases it within seconds, as does a relay whose
+/// slot needs recovery.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The recovery or backfill of one slot.
+pub struct Recovery<'a> {
+    pub config: &'a Config,
+    kind: RecoveryKind<'a>,
+    connector: Connector,
+    /// The session that holds the lock, and that writes the checkpoint and the parked messages.
+    control: SqlSession,
+    cluster_id: Option<String>,
+    is_unfinished: Cell<bool>,
+}
+
+/// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
+pub fn start_sink(config: &Config) -> Fallible<KafkaSink> {
+    Ok(KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?)
+}
+
+impl<'a> Recovery<'a> {
+    pub async fn connect(config: &'a Config, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
+        let (connector, control) = connect::postgres(config, kind.application_name()).await?;
+        Ok(Recovery { config, kind, connector, control, cluster_id: None, is_unfinished: Cell::new(false) })
+    }
+
+    /// Waits for Kafka. From then on, a checkpoint that belongs to another cluster is refused.
+    pub async fn identify_cluster(&mut self, sink: &mut KafkaSink, within: Duration) -> Fallible {
+        self.cluster_id = Some(connect::kafka_cluster_id(sink, within).await?).filter(|id| !id.is_empty());
+        Ok(())
+    }
+
+    /// Returns whether an error or a cancellation has left the checkpoint in the state `recovering`.
+    pub fn is_unfinished(&self) -> bool {
+        self.is_unfinished.get()
+    }
+
+    /// Fails if these would be walpost's first records, and the existing topics partition their keys differently.
+    pub async fn check_topics(&self, plan: &RecoveryPlan) -> Fallible {
+        if self.is_first_backfill(plan) { slot_admin::check_topics(&self.control, self.config).await } else { Ok(()) }
+    }
+
+    /// Counts the rows of a plan without publishing them. No transaction stays open afterwards.
+    pub async fn count(&self, plan: &RecoveryPlan) -> Fallible<RowCounts> {
+        let (mut publisher, mut reader) = self.open(plan, None).await?;
+        for rows in plan.tables() {
+            rows.open(&mut reader).await?;
+            let mut source = ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?;
+            publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
+        }
+        Ok(publisher.tally)
+    }
+
+    /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see
+    /// [`TablePublisher::load_parked`].
+    async fn open(&self, plan: &RecoveryPlan, requeue: Option<&Config>) -> Fallible<(TablePublisher<'_>, TableReader)> {
+        let mut publisher = TablePublisher::new(if self.kind.is_backfill() {
+            TableReadingCommand::Backfill
+        } else {
+            TableReadingCommand::Recover
+        });
+        publisher.metrics = self.kind.relay().map(|telemetry| &telemetry.metrics);
+        let store = ParkedStore {
+            slot: self.config.postgres.slot.clone(),
+            system_identifier: plan.database.identity.system_identifier.clone(),
+            epoch: plan.checkpoint.epoch,
+            holder: None,
+        };
+        // The initial check of the topics covered only some of the rows.
+        publisher.topic_gate =
+            self.is_first_backfill(plan).then(|| TopicGate::new(Arc::new(self.config.clone()), None, false));
+        publisher.load_parked(&self.control, store, requeue).await?;
+        let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
+        reader.begin().await.map_err(replication_failed)?;
+        Ok((publisher, reader))
+    }
+
+    fn is_first_backfill(&self, plan: &RecoveryPlan) -> bool {
+        self.kind.is_backfill() && plan.checkpoint.is_unused()
+    }
+}
+
+fn replication_failed(error: ConnectError) -> Failure {
+    let kind = FailureKind::of_reconnection(&error);
+    Failure::from(error).with_kind(kind).context("the replication connection failed")
+}

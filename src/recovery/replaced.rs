@@ -1,0 +1,114 @@
+//! Lets a recovery of all rows handle a table that was dropped and recreated, which the publication then lacks.
+
+use super::{OperatorChoices, Recovery, RecoveryKind};
+use crate::catalog::history::ResumeVerdict;
+use crate::catalog::setup_plan::{SetupObjectKind, SetupStep, filter_clause, lock_briefly};
+use crate::catalog::{self, Inspection, PublishedTable};
+use crate::config::{Config, TableOrigin, TableState};
+use crate::failure::Fallible;
+use crate::names::quote_ident;
+use crate::operations::slot_admin::inspect;
+use crate::operations::{outbox, shards};
+use crate::postgres::Client;
+use crate::store::table_list::Watches;
+use crate::store::{shard_layout, steps};
+use crate::table::joining::{self, ExistingRows};
+
+/// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
+pub struct ReplacedTables {
+    tables: Vec<Config>,
+    wanted: ExistingRows,
+    is_slot_free: bool,
+}
+
+impl ReplacedTables {
+    /// Returns `None` if there are no such tables, their rows are not wanted, or the slot needs a recovery first.
+    pub async fn find(client: &Client, config: &Config, kind: RecoveryKind<'_>) -> Fallible<Option<ReplacedTables>> {
+        let RecoveryKind::Operator(OperatorChoices { all_rows: true, unmarked_only, .. }) = kind else {
+            return Ok(None);
+        };
+        let tables = config.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
+        if !config.shares_slot() || tables.is_empty() {
+            return Ok(None);
+        }
+        let database = inspect(client, config).await?;
+        if !matches!(database.verdict(config, None), ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }) {
+            return Ok(None);
+        }
+        let wanted = if unmarked_only { ExistingRows::Unmarked } else { ExistingRows::All };
+        Ok(Some(ReplacedTables { tables, wanted, is_slot_free: database.slot_holder().is_none() }))
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.tables.iter().map(|table| table.postgres.table.clone()).collect()
+    }
+
+    /// Counts the rows that the tables would bring.
+    pub async fn count(&self, client: &Client) -> Fallible<u64> {
+        let mut rows = 0;
+        for config in &self.tables {
+            let table = outbox::find_table(client, config).await?;
+            let conditions = self.wanted.conditions(config, &table, &catalog::columns::mapping(config, &table)?);
+            rows += catalog::count_rows(client, &table, &conditions.is_unpublished).await?.unsigned_abs();
+        }
+        Ok(rows)
+    }
+
+    /// Adds the tables to the publication, and returns the number of rows that they have brought.
+    pub async fn join(&self, client: &Client, config: &Config) -> Fallible<u64> {
+        if self.is_slot_free {
+            Watches::read(client, config).await?.store(client, config, false).await?;
+        }
+        let mut rows = 0;
+        for table in &self.tables {
+            rows += joining::join(client, table, self.wanted).await?.unwrap_or_default().rows;
+        }
+        Ok(rows)
+    }
+}
+
+impl Recovery<'_> {
+    /// If the only table was replaced, this makes the inspection show it as published, and returns the step that
+    /// publishes it.
+    pub(super) async fn assume_published(&self, database: &mut Inspection) -> Fallible<Option<SetupStep>> {
+        let config = self.config;
+        let (Some(table), Some(checkpoint), Some(publication)) =
+            (database.lookup.found(), &database.checkpoint, &mut database.publication)
+        else {
+            return Ok(None);
+        };
+        if config.shares_slot()
+            || checkpoint.table_oid == table.oid
+            || publication.covers()
+            || !publication.other_tables.is_empty()
+        {
+            return Ok(None);
+        }
+        let layout = shard_layout::read(&self.control, config.postgres.outbox()).await?;
+        let row_filter = match layout.places.iter().find(|shard| shard.slot == config.postgres.slot) {
+            Some(shard) => shards::row_filter(config, table, shard)?,
+            None => Some(config.route.row_filter.clone()).filter(|filter| !filter.is_empty()),
+        };
+        let (name, sql) = (quote_ident(&publication.name), table.sql());
+        let filter = row_filter.as_deref().map(filter_clause).unwrap_or_default();
+        publication.in_itself = true;
+        publication.published =
+            vec![PublishedTable { schema: table.schema.clone(), name: table.name.clone(), columns: None, row_filter }];
+        let add = format!("{}ALTER PUBLICATION {name} ADD TABLE {sql}{filter}", lock_briefly(&sql, "SHARE"));
+        Ok(Some(SetupStep::todo(
+            SetupObjectKind::Publication,
+            format!("the entry for {sql} in publication {name}"),
+            add,
+        )))
+    }
+
+    /// Adds a table that has replaced the outbox to the publication.
+    pub(super) async fn publish_replacement(&self) -> Fallible {
+        if self.kind.reads_all_rows()
+            && let Some(step) = self.assume_published(&mut inspect(&self.control, self.config).await?).await?
+        {
+            steps::run(&self.control, &step, None).await?;
+        }
+        Ok(())
+    }
+}
