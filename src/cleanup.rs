@@ -3,6 +3,9 @@
 //! Cleanup has one thread and one connection for all tables, and relies only on committed data. It therefore never delays
 //! a message, and a crash leaves no work undone. It connects after the relay, and disconnects whenever it has nothing
 //! to do, the relay is a standby, or the relay lacks a connection.
+//!
+//! `tables` chooses the tables that make a pass, `worker` inspects one table, and `jobs` changes its rows when `schedule`
+//! says so. Which rows may be changed is decided by `table::evidence`, and never here.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use crate::relay::shutdown::Shutdown;
 use crate::status::{ProcessStatus, State};
 
 mod jobs;
+mod schedule;
 mod tables;
 mod turns;
 mod watchdog;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::schedule::{ParkedAtStart, SWEEP_PAUSE, SweepTracker, pause_after_receipts, pause_after_sweep};
 use super::turns::Turn;
 use crate::catalog::ColumnFacts;
 use crate::config::Config;
@@ -21,16 +22,13 @@ use crate::table::{days, recovery};
 pub(super) const PRUNE_EVERY: Duration = Duration::from_secs(60);
 /// The pause between two deletions, which lets VACUUM and replicas keep up.
 const PRUNE_PAUSE: Duration = Duration::from_millis(100);
-/// A sweep from the start of the table is followed by a pause of twenty times its duration, within these bounds.
-const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 /// Receipts are roughly ordered by time, so pruning leaves a stage after this many consecutive batches that are mostly
 /// too recent.
 const YOUNG_BATCHES: u32 = 2;
 /// Each pass also handles this many batches beyond that point, so that every receipt is eventually reached.
 const ROTATING_BATCHES: u32 = 10;
 
-/// The pauses between two passes of `after_publish` and of pruning, if each lookup reads all of a large table.
-const UNINDEXED_PASS_EVERY: Duration = Duration::from_secs(60);
+/// The pause between two passes of pruning, if each lookup reads all of a large table.
 const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
 
 /// The session, table and metrics that a cleanup job uses.
@@ -75,38 +73,21 @@ impl JobContext<'_, '_> {
 }
 
 fn after_sweep(started: Instant) -> Instant {
-    Instant::now() + (started.elapsed() * 20).clamp(SWEEP_PAUSE.0, SWEEP_PAUSE.1)
+    Instant::now() + pause_after_sweep(started.elapsed())
 }
 
-/// Marks or deletes rows as soon as they are in Kafka.
-///
-/// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings,
-/// are swept until the horizon has passed the start of this job, and again when the parked message of such a row is
-/// resolved. The last id is then stored, and the next process sweeps only later rows. The job starts over when a column
-/// changes, because the receipts of that moment may no longer match their rows.
+/// Marks or deletes rows as soon as they are in Kafka. It starts over when a column changes, because the receipts of
+/// that moment may no longer match their rows.
 #[derive(Default)]
 pub(super) struct AfterPublishJob {
-    /// The sweeps continue until the horizon reaches this transaction. It is `None` before the first pass.
-    sweeps_until: Option<u64>,
-    /// The horizon of the last sweep. Another sweep is pointless until the horizon moves.
-    swept_to: u64,
-    sweep_at: Option<Instant>,
-    /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
-    parked: (i64, i64),
-    /// Whether `parked` omits the messages that have receipts. A sweep for their sake would read every marked row.
+    columns: Vec<ColumnFacts>,
+    sweeps: SweepTracker,
+    /// Whether parked messages that have receipts are ignored. A sweep for their sake would read every marked row.
     trusts_receipts: bool,
-    /// The [`parked::changes`] before they were last counted.
+    /// The [`parked::changes`] before the parked messages were last counted.
     parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
     next_at: Option<Instant>,
-    columns: Vec<ColumnFacts>,
-    /// The id after which the sweeps begin, if an earlier process has stored one.
-    stored_id: Option<i64>,
-    /// The highest id at the first pass. It is `None` once it has been stored.
-    last_id: Option<i64>,
-    /// The time at which an id was last stored. Rows have receipts from then on, so that id can follow the table.
-    stored_at: Option<Instant>,
-    has_changed_rows: bool,
 }
 
 impl AfterPublishJob {
@@ -116,15 +97,7 @@ impl AfterPublishJob {
         }
         let JobContext { session, outbox, .. } = *context;
         if self.columns != outbox.table.columns {
-            let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
-            if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
-                job.last_id = Some(cleaner.last_id(session).await?.unwrap_or(i64::MIN));
-                if self.columns.is_empty() {
-                    job.trusts_receipts = cleaner.mode == CleanupMode::Mark;
-                    job.stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
-                }
-            }
-            *self = job;
+            self.start_over(context, cleaner).await?;
         }
         let evidence = context.evidence().await?;
         let mut pass = ReceiptScan::default();
@@ -134,36 +107,28 @@ impl AfterPublishJob {
             changed += rows;
             context.on_changed(cleaner.mode, rows).await;
         }
-        self.next_at = match (context.lacks_index, changed > 0, pass.has_left_rows) {
-            (true, true, _) | (true, _, true) => Some(Instant::now() + UNINDEXED_PASS_EVERY),
-            (false, false, true) => Some(after_sweep(started).min(Instant::now() + UNINDEXED_PASS_EVERY)),
-            _ => None,
-        };
-        if evidence.covers.is_some()
-            && (self.needs_sweep(context, evidence.progress).await? || is_last && self.last_id.is_some())
-        {
+        let pause = pause_after_receipts(changed, pass.has_left_rows, started.elapsed(), context.lacks_index);
+        self.next_at = pause.map(|pause| Instant::now() + pause);
+        if evidence.covers.is_some() {
+            self.count_parked(session).await?;
+            let gets_receipts = outbox.receipts == ReceiptAccess::Writable;
             let started = Instant::now();
-            let sweep = context.sweep(cleaner, &evidence, self.stored_id.unwrap_or(i64::MIN)).await?;
-            (self.swept_to, self.sweep_at) =
-                (if sweep.has_skipped { 0 } else { evidence.progress }, Some(after_sweep(started)));
-            let has_confirmed_all = sweep.done_to == sweep.at && !sweep.has_skipped;
-            let is_complete = has_confirmed_all || self.sweeps_until.is_some_and(|until| self.swept_to >= until);
-            if is_complete && !sweep.has_unsent {
-                // No parked message has its row among those that are swept.
-                self.parked = (0, 0);
-            }
-            if let Some(id) = self.last_id.take_if(|_| is_complete && self.parked.1 == 0) {
-                definition::set_swept_to(session, context.config, &outbox.table, id).await?;
-                self.stored_at = Some(Instant::now());
+            if self.sweeps.is_due(evidence.progress, gets_receipts, started) || is_last && self.sweeps.owes_id() {
+                let sweep = context.sweep(cleaner, &evidence, self.sweeps.begins_after()).await?;
+                if let Some(id) = self.sweeps.on_swept(&sweep, evidence.progress, started..Instant::now()) {
+                    definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+                    self.sweeps.on_first_id_stored(Instant::now());
+                }
             }
         }
-        self.has_changed_rows |= changed > 0 && cleaner.mode == CleanupMode::Mark && !context.lacks_index;
-        if self.has_changed_rows
-            && self.stored_at.is_some_and(|at| is_last || at.elapsed() >= PRUNE_EVERY)
+        if changed > 0 && cleaner.mode == CleanupMode::Mark && !context.lacks_index {
+            self.sweeps.on_rows_marked();
+        }
+        if self.sweeps.should_advance_id(is_last, Instant::now())
             && let Some(id) = cleaner.last_id(session).await?
         {
             definition::set_swept_to(session, context.config, &outbox.table, id).await?;
-            (self.stored_at, self.has_changed_rows) = (Some(Instant::now()), false);
+            self.sweeps.on_id_advanced(Instant::now());
         }
         if cleaner.mode != CleanupMode::Mark {
             context.metrics.pruned(context.name);
@@ -171,24 +136,35 @@ impl AfterPublishJob {
         Ok(())
     }
 
-    async fn needs_sweep(&mut self, context: &JobContext<'_, '_>, horizon: u64) -> Fallible<bool> {
-        let session = context.session;
-        if self.sweeps_until.is_none() {
-            self.parked_changes = parked::changes(session).await?;
-            self.parked = receipts::parked_up_to(session, i64::MAX, self.trusts_receipts).await?;
-            self.sweeps_until = Some(recovery::next_transaction(session).await?);
-        } else if self.parked.1 > 0
-            && parked::changes(session).await?.is_none_or(|now| self.parked_changes.replace(now) != Some(now))
-            && let (_, left) = receipts::parked_up_to(session, self.parked.0, self.trusts_receipts).await?
-            && left < self.parked.1
-        {
-            (self.parked.1, self.swept_to) = (left, 0);
+    async fn start_over(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> Fallible {
+        let JobContext { session, outbox, .. } = *context;
+        let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
+        if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
+            let last_id = cleaner.last_id(session).await?.unwrap_or(i64::MIN);
+            let mut stored_id = None;
+            if self.columns.is_empty() {
+                job.trusts_receipts = cleaner.mode == CleanupMode::Mark;
+                stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
+            }
+            job.sweeps = SweepTracker::with_ids(stored_id, last_id);
         }
-        let gets_receipts = context.outbox.receipts == ReceiptAccess::Writable;
-        let is_owed = !gets_receipts || self.sweeps_until.is_some_and(|until| self.swept_to < until);
-        // Without receipts, only a sweep finds the row of a resolved message.
-        let may_find_rows = horizon > self.swept_to || !gets_receipts;
-        Ok(is_owed && may_find_rows && self.sweep_at.is_none_or(|at| at <= Instant::now()))
+        *self = job;
+        Ok(())
+    }
+
+    /// Counts the messages that were parked at the first pass, unless the server's statistics show no change.
+    async fn count_parked(&mut self, session: &SqlSession) -> Fallible {
+        if !self.sweeps.has_begun() {
+            self.parked_changes = parked::changes(session).await?;
+            let (last_id, count) = receipts::parked_up_to(session, i64::MAX, self.trusts_receipts).await?;
+            self.sweeps.begin(recovery::next_transaction(session).await?, ParkedAtStart { last_id, count });
+        } else if let Some(last_id) = self.sweeps.last_parked_id()
+            && parked::changes(session).await?.is_none_or(|now| self.parked_changes.replace(now) != Some(now))
+        {
+            let (_, left) = receipts::parked_up_to(session, last_id, self.trusts_receipts).await?;
+            self.sweeps.on_parked_counted(left);
+        }
+        Ok(())
     }
 }
 
