@@ -26,6 +26,7 @@ mod events;
 mod identity;
 mod offsets;
 pub mod phantoms;
+pub(super) mod range_reader;
 mod scan;
 pub mod search;
 #[cfg(test)]

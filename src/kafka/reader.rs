@@ -1,12 +1,13 @@
 //! Consumers for commands that show or check what topics contain.
 
+use std::ptr;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::message::{BorrowedMessage, Message as _};
-use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use rdkafka::message::Message as _;
+use rdkafka::{ClientConfig, Offset, TopicPartitionList, bindings as native};
 use tokio::sync::mpsc;
 
 use crate::config::Config;
@@ -57,20 +58,25 @@ pub struct ConsumedRecord {
 }
 
 impl ConsumedRecord {
-    pub(super) fn of(message: &BorrowedMessage<'_>) -> ConsumedRecord {
-        // SAFETY: the headers are copied while the message is borrowed.
-        let headers = unsafe { ffi::headers(message.ptr()) };
-        ConsumedRecord {
-            topic: message.topic().to_owned(),
-            partition: message.partition(),
-            offset: message.offset(),
-            key: message.key().map(Vec::from),
-            value: message.payload().map(Vec::from),
-            headers: headers
-                .map(|(name, value)| (String::from_utf8_lossy(name).into(), value.map(Vec::from)))
-                .collect(),
-            timestamp: message.timestamp().to_millis(),
-            at: Instant::now(),
+    /// Copies a message.
+    ///
+    /// # Safety
+    ///
+    /// `message` must come from librdkafka, and must not have been destroyed.
+    pub(super) unsafe fn copy(topic: String, message: &native::rd_kafka_message_t) -> ConsumedRecord {
+        // SAFETY: the message is alive, and all its parts are copied.
+        unsafe {
+            let headers = ffi::headers(message);
+            ConsumedRecord {
+                topic,
+                partition: message.partition,
+                offset: message.offset,
+                key: ffi::bytes(message.key, message.key_len).map(Vec::from),
+                value: ffi::bytes(message.payload, message.len).map(Vec::from),
+                headers: headers.map(|(name, it)| (String::from_utf8_lossy(name).into(), it.map(Vec::from))).collect(),
+                timestamp: Some(native::rd_kafka_message_timestamp(message, ptr::null_mut())).filter(|at| *at >= 0),
+                at: Instant::now(),
+            }
         }
     }
 
@@ -185,7 +191,8 @@ fn poll(consumer: &Consumer, timeout: Duration) -> Option<KafkaResult<ConsumedRe
         match polled.as_ref().map_err(code_of) {
             Err(Code::LeaderNotAvailable | Code::NotLeaderForPartition) => {}
             Err(code) if is_unreachable(code) || is_missing(code) => {}
-            _ => return Some(polled.map(|message| ConsumedRecord::of(&message))),
+            // SAFETY: the message is borrowed from the consumer.
+            _ => return Some(polled.map(|it| unsafe { ConsumedRecord::copy(it.topic().to_owned(), &*it.ptr()) })),
         }
     }
 }

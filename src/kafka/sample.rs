@@ -12,12 +12,12 @@ use crate::config::Config;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
+use crate::kafka::read_back::range_reader::RangeReader;
 use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer, positions};
-use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
+use crate::kafka::refusal::{code_of, is_denied, is_missing};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// How much of a topic is read.
 #[derive(Clone, Copy)]
@@ -61,7 +61,12 @@ pub enum SampleError {
 
 impl From<KafkaError> for SampleError {
     fn from(error: KafkaError) -> SampleError {
-        let code = code_of(&error);
+        code_of(&error).into()
+    }
+}
+
+impl From<Code> for SampleError {
+    fn from(code: Code) -> SampleError {
         if is_denied(code) { SampleError::Denied } else { SampleError::Failed(code) }
     }
 }
@@ -122,7 +127,7 @@ fn read(client: &Consumer, config: &Config, topic: &str, size: SampleSize) -> Re
     }
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
     let mut sample = TopicSample { partitions, records: Vec::new() };
-    let mut open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
+    let open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
     if are_all_empty(client, topic, &open) {
         return Ok(sample);
     }
@@ -136,30 +141,22 @@ fn read(client: &Consumer, config: &Config, topic: &str, size: SampleSize) -> Re
         return Ok(sample);
     }
     let consumer = Credentials::of(config)?.open(properties::tail(config), connecting_consumer)?;
-    let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
-    consumer.assign(&positions(tails)?)?;
+    let tails = open.iter().map(|partition| (topic.to_owned(), *partition));
+    let mut reader = RangeReader::of_tails(&consumer, tails, size.records_per_partition)?;
     let mut bytes = 0;
     let until = Instant::now() + size.time;
-    while !open.is_empty() && bytes < size.total_bytes && Instant::now() < until {
-        match consumer.poll(POLL_EVERY) {
-            None => {}
-            Some(Err(KafkaError::PartitionEOF(partition))) => _ = open.remove(&partition),
-            Some(Err(error))
-                if is_unreachable(code_of(&error)) || code_of(&error) == Code::GroupAuthorizationFailed => {}
-            Some(message) => {
-                let mut record = ConsumedRecord::of(&message?);
-                if let Some(value) = &mut record.value {
-                    value.truncate(size.value_bytes);
-                    value.shrink_to_fit();
-                }
-                let headers = record.headers.iter().map(|(_, value)| value);
-                bytes += [&record.key, &record.value].into_iter().chain(headers).flatten().map(Vec::len).sum::<usize>();
-                bytes += size_of::<ConsumedRecord>();
-                sample.records.push(record);
-            }
+    while reader.unfinished().is_some() && bytes < size.total_bytes && Instant::now() < until {
+        let Some(mut record) = reader.poll().map_err(|error| error.code)? else { continue };
+        if let Some(value) = &mut record.value {
+            value.truncate(size.value_bytes);
+            value.shrink_to_fit();
         }
+        let headers = record.headers.iter().map(|(_, value)| value);
+        bytes += [&record.key, &record.value].into_iter().chain(headers).flatten().map(Vec::len).sum::<usize>();
+        bytes += size_of::<ConsumedRecord>();
+        sample.records.push(record);
     }
-    if sample.records.is_empty() && !open.is_empty() {
+    if sample.records.is_empty() && reader.unfinished().is_some() {
         return Err(SampleError::Failed(Code::OperationTimedOut));
     }
     Ok(sample)

@@ -47,8 +47,8 @@ impl<'c> EventQueue<'c> {
         Some(EventQueue { current: None, queue, consumer })
     }
 
-    /// Also passes log lines and errors to the consumer's context.
-    pub fn poll(&mut self, timeout: Duration, names: &IdentityHeaders) -> Option<ConsumerEvent<'_>> {
+    /// Identifies each record's row if `names` are given. Also passes log lines and errors to the consumer's context.
+    pub fn poll(&mut self, timeout: Duration, names: Option<&IdentityHeaders>) -> Option<ConsumerEvent<'_>> {
         // SAFETY: each accessor matches the event's type. What they return belongs to the event, which lives until the
         // next call; only the partition of an error is a copy that we own.
         unsafe {
@@ -62,7 +62,8 @@ impl<'c> EventQueue<'c> {
                     let headers = ffi::headers(pointer);
                     let sizes = headers.clone().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
                     let bytes = len + key_len + sizes.sum::<usize>();
-                    let identity = names.identify(ffi::bytes(key, key_len), ffi::bytes(payload, len), headers);
+                    let identity = names
+                        .and_then(|names| names.identify(ffi::bytes(key, key_len), ffi::bytes(payload, len), headers));
                     let timestamp_ms = native::rd_kafka_message_timestamp(pointer, ptr::null_mut());
                     let row = identity.map(|identity| FoundRecord::new(identity, timestamp_ms));
                     Some(ConsumerEvent::Record { topic, partition, offset, bytes, row, message: pointer.as_ref()? })

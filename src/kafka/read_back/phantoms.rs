@@ -16,6 +16,7 @@ use regex_lite::Regex;
 use super::{IdentityHeaders, offsets};
 use crate::config::Config;
 use crate::kafka::credentials::Credentials;
+use crate::kafka::read_back::range_reader::Partition;
 use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer};
 use crate::kafka::{cluster, properties, worker};
 use crate::message::router::PositionToken;
@@ -24,7 +25,7 @@ use crate::units::{Lsn, counted, human_bytes};
 mod ranges;
 
 pub use ranges::PartitionRanges;
-use ranges::{BYTES_MAX, Partition, RangeReader, TIMEOUT};
+use ranges::{BYTES_MAX, LimitedReader, TIMEOUT};
 
 /// The clock that stamped a record may be this far behind. Its relay may have died with the primary.
 const CLOCK_ERROR_MS: i64 = 30_000;
@@ -133,15 +134,15 @@ impl PhantomQuery {
     fn with_reader(
         &self,
         caller: &Weak<()>,
-        read: impl FnOnce(&mut RangeReader<'_>) -> Result<(), SearchProblem>,
+        read: impl FnOnce(&mut LimitedReader<'_>) -> Result<(), SearchProblem>,
     ) -> Result<(), SearchProblem> {
-        let headers = &IdentityHeaders::of(&self.config.headers).ok_or(SearchProblem::NoToken)?;
+        IdentityHeaders::of(&self.config.headers).ok_or(SearchProblem::NoToken)?;
         let credentials = Credentials::of(&self.config).map_err(SearchProblem::failed)?;
         let consumer = credentials.open(properties::tail(&self.config), connecting_consumer);
         let consumer = consumer.map_err(SearchProblem::failed)?;
         let result = match self.cluster_id.clone().zip(cluster::reported_id(consumer.client(), TIMEOUT)) {
             Some((known, reached)) if known != reached => Err(SearchProblem::OtherCluster(known, reached)),
-            _ => read(&mut RangeReader { consumer: &consumer, headers, caller, bytes: 0, denied: Vec::new() }),
+            _ => read(&mut LimitedReader { consumer: &consumer, caller, bytes: 0, denied: Vec::new() }),
         };
         worker::close_in_background(move || drop(consumer));
         result
@@ -217,7 +218,7 @@ impl PhantomSearch {
     fn read_backwards(
         &mut self,
         query: &PhantomQuery,
-        reader: &mut RangeReader<'_>,
+        reader: &mut LimitedReader<'_>,
         mut unread: PartitionRanges,
     ) -> Result<(), SearchProblem> {
         let enough = if query.is_sharded { SURVIVORS_OF_SHARDS } else { SURVIVORS };

@@ -181,7 +181,7 @@ impl TailScan<'_> {
                 self.partitions.values_mut().for_each(|scan| scan.truncate(reason));
                 break;
             }
-            if let Some(event) = events.poll(left.min(CANCELLATION_CHECK_EVERY), self.headers) {
+            if let Some(event) = events.poll(left.min(CANCELLATION_CHECK_EVERY), Some(self.headers)) {
                 self.handle(event)?;
             }
         }

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::error::RDKafkaErrorCode as Code;
 
 use super::offsets;
 use crate::config::Config;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
-use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
-use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
+use crate::kafka::read_back::range_reader::RangeReader;
+use crate::kafka::reader::{ConsumedRecord, Consumer};
+use crate::kafka::refusal::is_missing;
 use crate::kafka::sample::SampleError;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// The records to read from one topic.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl TopicSearch {
         let metadata = self.consumer.fetch_metadata(Some(topic), TIMEOUT)?;
         match metadata.topics().first().map(|found| (found.error().map(Code::from), found.partitions().len())) {
             Some((None, count)) => Ok(count as u32),
-            Some((Some(code), _)) if !is_missing(code) => Err(failure(code)),
+            Some((Some(code), _)) if !is_missing(code) => Err(SampleError::from(code)),
             _ => Ok(0),
         }
     }
@@ -86,7 +86,7 @@ impl TopicSearch {
                 .iter()
                 .filter_map(|it| found.remove(it))
                 .collect::<Result<Vec<i64>, _>>()
-                .map_err(|problem| failure(problem.code))
+                .map_err(|problem| SampleError::from(problem.code))
         };
         let (firsts, lasts) = (fetch(Offset::Beginning)?, fetch(Offset::End)?);
         let starts = if range.period.start > 0 { fetch(Offset::Offset(range.period.start))? } else { firsts.clone() };
@@ -101,46 +101,28 @@ impl TopicSearch {
                 trimmed.insert(*number, i64::MAX);
             }
             if let count @ 1.. = ((end - start) as f64 * share) as i64 {
-                open.insert(*number, if range.prefers_newest { end - count..end } else { start..start + count });
+                open.insert(
+                    (range.topic.to_owned(), *number),
+                    if range.prefers_newest { end - count..end } else { start..start + count },
+                );
             }
         }
-        self.consumer
-            .assign(&positions(open.iter().map(|(number, it)| (range.topic, *number, Offset::Offset(it.start))))?)?;
-        let mut read_at = Instant::now();
-        while !open.is_empty() {
-            let finished = match self.consumer.poll(POLL_EVERY) {
-                Some(Ok(message)) => {
-                    let record = ConsumedRecord::of(&message);
-                    let Some(end) =
-                        open.get(&record.partition).filter(|_| record.topic == range.topic).map(|it| it.end)
-                    else {
-                        continue;
-                    };
-                    let finished = (record.offset + 1 >= end).then_some(record.partition);
-                    trimmed
-                        .entry(record.partition)
-                        .and_modify(|from| *from = record.timestamp.unwrap_or(i64::MAX).min(*from));
-                    (read_at, coverage.records) = (Instant::now(), coverage.records + 1);
+        let mut reader = RangeReader::new(&self.consumer, open)?;
+        while reader.unfinished().is_some() {
+            match reader.poll().map_err(|error| error.code)? {
+                Some(record) => {
+                    if let Some(from) = trimmed.get_mut(&record.partition) {
+                        *from = record.timestamp.unwrap_or(i64::MAX).min(*from);
+                    }
+                    coverage.records += 1;
                     if !visit(record) {
                         break;
                     }
-                    finished
                 }
-                Some(Err(KafkaError::PartitionEOF(number))) => Some(number),
-                Some(Err(error))
-                    if !is_unreachable(code_of(&error)) && code_of(&error) != Code::GroupAuthorizationFailed =>
-                {
-                    return Err(error.into());
-                }
-                _ if read_at.elapsed() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
-                _ => None,
-            };
-            open.retain(|number, _| Some(*number) != finished);
+                None if reader.silence() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
+                None => {}
+            }
         }
         Ok(Coverage { retained_from: trimmed.into_values().max(), ..coverage })
     }
-}
-
-fn failure(code: Code) -> SampleError {
-    if is_denied(code) { SampleError::Denied } else { SampleError::Failed(code) }
 }
