@@ -32,12 +32,14 @@ mod settings;
 pub(crate) mod socket;
 pub mod tls;
 mod token;
+mod transaction;
 
 pub use address::ConnectionStringError;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
+pub use transaction::Transaction;
 
 use address::{ChannelBinding, ConnectionConfig, PasswordSource, Server, SessionAttrs};
 use dial::{LoginParameters, SessionHandshake};

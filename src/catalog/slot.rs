@@ -252,8 +252,7 @@ pub fn creation(version: u32, name: &str) -> String {
 /// Creates the slot and returns its start position. Postgres first waits for all open transactions. If that takes
 /// longer than `within`, [`SlotError::Blocked`] lists them, and no partial slot is left behind.
 ///
-/// This opens its own transaction to set the timeout. The client must therefore not be in a transaction, and must not
-/// be used again if the future is dropped before it completes.
+/// This opens its own transaction to set the timeout. The client must therefore not be in a transaction.
 pub async fn create(client: &Client, version: u32, name: &str, within: Duration) -> Result<Lsn, SlotError> {
     let slot = format!("slot {name}");
     let create = query::to(client, "create", &slot);
@@ -261,15 +260,18 @@ pub async fn create(client: &Client, version: u32, name: &str, within: Duration)
     // lack this setting.
     let _ = create.batch("SET client_connection_check_interval = '2s'").await;
     let millis = within.as_millis().clamp(1, i32::MAX as u128);
-    create.batch(&format!("BEGIN; SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = {millis}")).await?;
-    let created = create.one(&creation(version, name).replace("SELECT lsn", "SELECT lsn::text"), &[]).await;
-    let ended = create.batch(if created.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
-    match (created, ended) {
-        (Ok(lsn), Ok(())) => Ok(lsn),
+    let transaction =
+        create.begin(&format!("SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = {millis}")).await?;
+    let lsn = match create.one(&creation(version, name).replace("SELECT lsn", "SELECT lsn::text"), &[]).await {
         // 57014 is `query_canceled`.
-        (Err(error), Ok(())) if error.sqlstate() == Some("57014") => Err(blocked(client, name, within).await),
-        (Err(error), _) | (_, Err(error)) => Err(error.into()),
-    }
+        Err(error) if error.sqlstate() == Some("57014") => {
+            std::mem::drop(transaction);
+            return Err(blocked(client, name, within).await);
+        }
+        created => created?,
+    };
+    create.commit(transaction).await?;
+    Ok(lsn)
 }
 
 /// Builds the error for a slot that could not be created in time.

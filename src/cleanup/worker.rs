@@ -119,11 +119,7 @@ impl TableWorker {
                     self.status.cleanup.forget(&self.config.postgres.table);
                     self.running = None;
                 }
-                Err(error) => {
-                    // If this fails, the connection is closed.
-                    let _ = turn.session().batch_execute("ROLLBACK").await;
-                    self.on_failure(&error, is_last_pass);
-                }
+                Err(error) => self.on_failure(&error, is_last_pass),
             }
             call.is_working.set(false);
         }

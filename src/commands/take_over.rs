@@ -259,8 +259,8 @@ async fn finish(client: &Client, config: &Config, tables: &[TableFacts], progres
     let may_advance = config.messages.prefix.is_none() && progress.unfinished().is_none();
     let earliest = tables.iter().map(|table| progress.resumes_at(table.oid)).min();
     let position = earliest.filter(|_| may_advance).unwrap_or_default().max(at);
-    let transaction = query::checkpoint(client, "write");
-    transaction.batch("BEGIN").await?;
+    let write = query::checkpoint(client, "write");
+    let transaction = write.begin("").await?;
     // The checkpoint is written first, because a slot that is ahead of it looks like a gap.
     if !checkpoint::skip_to(client, own, position).await? {
         return refuse(
@@ -274,7 +274,7 @@ async fn finish(client: &Client, config: &Config, tables: &[TableFacts], progres
     if tables.iter().all(|table| progress.resumes_at(table.oid) != Lsn::INVALID) {
         backlog::forget(client, own).await?;
     }
-    transaction.batch("COMMIT").await?;
+    write.commit(transaction).await?;
     for (config, table) in config.existing_tables().iter().zip(tables) {
         let Ok(mapping) = columns::mapping(config, table) else { continue };
         if let Err(error) = interval::begin(client, config, table, &mapping).await {

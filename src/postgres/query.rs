@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, Row};
 
-use super::{ErrorKind, SqlError, kind_of};
+use super::{ErrorKind, SqlError, Transaction, kind_of};
 use crate::config::TABLES_MAX;
 use crate::units::Lsn;
 
@@ -85,32 +85,41 @@ pub async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -
 
 /// Runs statements on a client, and reports a failure as "could not `operation` `what`".
 #[derive(Clone, Copy)]
-pub struct ErrorLabelingClient<'a> {
-    client: &'a Client,
+pub struct ErrorLabelingClient<'c, 'a> {
+    client: &'c Client,
     operation: &'static str,
     what: &'a str,
     on_checkpoint: bool,
 }
 
-pub fn to<'a>(client: &'a Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'a> {
+pub fn to<'c, 'a>(client: &'c Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     ErrorLabelingClient { client, operation, what, on_checkpoint: false }
 }
 
-pub fn read<'a>(client: &'a Client, what: &'a str) -> ErrorLabelingClient<'a> {
+pub fn read<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     to(client, "read", what)
 }
 
-pub fn write<'a>(client: &'a Client, what: &'a str) -> ErrorLabelingClient<'a> {
+pub fn write<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     to(client, "write", what)
 }
 
 /// Prepares a query on `walpost.checkpoint`, for which a missing table, a missing privilege and a read-only server are
 /// distinct errors.
-pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> ErrorLabelingClient<'a> {
+pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> ErrorLabelingClient<'a, 'static> {
     ErrorLabelingClient { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
 }
 
-impl ErrorLabelingClient<'_> {
+impl<'c> ErrorLabelingClient<'c, '_> {
+    /// See [`Transaction::begin`].
+    pub async fn begin(self, first_statements: &str) -> Result<Transaction<'c>, QueryError> {
+        Transaction::begin(self.client, first_statements).await.map_err(|source| self.failed(source))
+    }
+
+    pub async fn commit(self, transaction: Transaction<'_>) -> Result<(), QueryError> {
+        transaction.commit().await.map_err(|source| self.failed(source))
+    }
+
     /// Returns all rows.
     pub async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
         let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
@@ -137,9 +146,8 @@ impl ErrorLabelingClient<'_> {
     /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client
     /// must not be in a transaction.
     pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
-        self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
-        let rows = self.one(sql, params).await;
-        self.batch("ROLLBACK").await.and(rows)
+        let rows = self.all_with(settings, sql, params).await?;
+        rows.into_iter().next().ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
     }
 
     /// Like [`ErrorLabelingClient::one_with`], but returns all rows.
@@ -149,9 +157,10 @@ impl ErrorLabelingClient<'_> {
         sql: &str,
         params: Params<'_>,
     ) -> Result<Vec<T>, QueryError> {
-        self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
-        let rows = self.all(sql, params).await;
-        self.batch("ROLLBACK").await.and(rows)
+        let transaction = self.begin(&format!("SET TRANSACTION READ ONLY; {settings}")).await?;
+        let rows = self.all(sql, params).await?;
+        transaction.roll_back().await.map_err(|source| self.failed(source))?;
+        Ok(rows)
     }
 
     /// Returns the number of changed rows.

@@ -182,8 +182,9 @@ pub async fn end_with<T>(
     breaking: impl Future<Output = Result<T, QueryError>>,
 ) -> Result<T, QueryError> {
     let table = query::write(client, WHAT);
-    table.batch("BEGIN").await?;
-    let result = async { end(client, outbox, None).await.map(|()| breaking)?.await }.await;
-    let ended = table.batch(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
-    result.and_then(|value| ended.map(|()| value))
+    let transaction = table.begin("").await?;
+    end(client, outbox, None).await?;
+    let value = breaking.await?;
+    table.commit(transaction).await?;
+    Ok(value)
 }

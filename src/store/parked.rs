@@ -32,7 +32,7 @@ const BATCH_MESSAGES: i64 = 500;
 const BATCH_BYTES: i64 = 8 << 20;
 
 /// A queue changes faster than its statistics, and with stale statistics the planner would read all of it.
-const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
+const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 /// The settings for reading the table in batches by id. Without statistics, each batch would sort all later messages.
 const IN_ID_ORDER: &str = "SET LOCAL enable_sort = off";
 
@@ -100,11 +100,11 @@ pub struct RetryBatchResults {
     pub scopes: Vec<OrderingScope>,
 }
 
-fn read(client: &Client) -> ErrorLabelingClient<'_> {
+fn read(client: &Client) -> ErrorLabelingClient<'_, '_> {
     query::read(client, "walpost.parked_messages")
 }
 
-fn write(client: &Client) -> ErrorLabelingClient<'_> {
+fn write(client: &Client) -> ErrorLabelingClient<'_, '_> {
     query::to(client, "write to", "walpost.parked_messages")
 }
 
@@ -164,22 +164,14 @@ impl ParkedStore {
         let topics = column(scopes, |scope| &*scope.topic);
         let keys = column(scopes, |scope| &*scope.key);
         let table = write(client);
-        table.batch(BEGIN).await?;
-        let transaction = async {
-            if let Some(receipts) = receipts {
-                receipts.resolve_parked(client, outcome).await?;
-            }
-            let gone = table.one(statement!(parked, settle), &[&self.slot, done, &ids, &reasons, &errors]).await?;
-            let empty = table.all(statement!(parked, empty), &[&self.slot, &topics, &keys]).await?;
-            table.batch("COMMIT").await?;
-            Ok((gone, empty.into_iter().map(scope).collect()))
-        };
-        let result = transaction.await;
-        if result.is_err() {
-            // If this fails, the connection is closed, which also ends the transaction.
-            let _ = table.batch("ROLLBACK").await;
+        let transaction = table.begin(BY_INDEX).await?;
+        if let Some(receipts) = receipts {
+            receipts.resolve_parked(client, outcome).await?;
         }
-        result
+        let gone = table.one(statement!(parked, settle), &[&self.slot, done, &ids, &reasons, &errors]).await?;
+        let empty = table.all(statement!(parked, empty), &[&self.slot, &topics, &keys]).await?;
+        table.commit(transaction).await?;
+        Ok((gone, empty.into_iter().map(scope).collect()))
     }
 }
 

@@ -29,7 +29,7 @@ pub const BATCH_ROWS: usize = 5_000;
 /// Receipts beyond this number are dropped while the queue cannot be written. They take about 20 MB.
 const QUEUED_MAX: usize = 250_000;
 /// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
-const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '1s'";
+const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
 
 /// What the session's role can do with `walpost.receipts`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -317,11 +317,13 @@ async fn in_transaction(
     statements: impl Future<Output = Result<(), QueryError>>,
 ) -> Result<Option<QueryError>, QueryError> {
     let table = query::write(client, WHAT);
-    table.batch(BEGIN).await?;
+    let transaction = table.begin(LOCK_TIMEOUT).await?;
     match statements.await {
-        Ok(()) => table.batch("COMMIT").await.map(|()| None),
-        Err(error) if table.batch("ROLLBACK").await.is_ok() => Ok(Some(error)),
-        Err(error) => Err(error),
+        Ok(()) => table.commit(transaction).await.map(|()| None),
+        Err(error) => match transaction.roll_back().await {
+            Ok(()) => Ok(Some(error)),
+            Err(_) => Err(error),
+        },
     }
 }
 

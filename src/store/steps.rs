@@ -12,7 +12,7 @@ use crate::catalog::setup_plan::{
     SetupObjectKind, SetupStep, WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry,
 };
 use crate::names::quote_ident;
-use crate::postgres::query;
+use crate::postgres::{Transaction, query};
 use crate::sql::fill;
 
 /// A step that cannot get its locks is repeated, with pauses in which the application's writes proceed.
@@ -62,18 +62,13 @@ pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUp
 }
 
 async fn attempt(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
-    let run = async {
-        client.batch_execute(&format!("BEGIN; {WAIT_FOR_VACUUM}")).await?;
-        client.batch_execute(&step.sql).await?;
-        if let Some(follow) = follow {
-            follow.run(client).await?;
-        }
-        client.batch_execute("COMMIT").await
-    };
-    let Err(source) = run.await else { return Ok(()) };
-    // The error may have closed the session, in which case the rollback fails as well.
-    let _ = client.batch_execute("ROLLBACK").await;
-    Err(failed(step.kind, &step.title, source))
+    let failed = |source| failed(step.kind, &step.title, source);
+    let transaction = Transaction::begin(client, WAIT_FOR_VACUUM).await.map_err(failed)?;
+    client.batch_execute(&step.sql).await.map_err(failed)?;
+    if let Some(follow) = follow {
+        follow.run(client).await.map_err(failed)?;
+    }
+    transaction.commit().await.map_err(failed)
 }
 
 /// Creates `walpost.shards`, and grants access to the roles that write checkpoints. The schema `walpost` must exist.
@@ -84,22 +79,25 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
     client.batch_execute(&grant).await.map_err(failed)
 }
 
-/// A transaction that changes the row filters of a table's publications while the table is locked against writes. After
-/// an error, the client is left in the failed transaction.
+/// A transaction that changes the row filters of a table's publications while the table is locked against writes.
 pub struct RowFilterSwitch<'a> {
-    pub client: &'a Client,
-    pub table: &'a TableFacts,
+    client: &'a Client,
+    table: &'a TableFacts,
     /// The column list, if one should be used.
-    pub columns: Option<&'a [String]>,
+    columns: Option<&'a [String]>,
+    transaction: Transaction<'a>,
 }
 
-impl RowFilterSwitch<'_> {
-    const TITLE: &'static str = "the change of the publications";
-
+impl<'a> RowFilterSwitch<'a> {
     /// Waits for the table's current writers. Fails with SQLSTATE 55P03 if they take too long.
-    pub async fn begin(&self) -> Result<(), StepError> {
-        let table = self.table.sql();
-        self.run(&format!("BEGIN; {}", lock_briefly(&table, "SHARE"))).await
+    pub async fn begin(
+        client: &'a Client,
+        table: &'a TableFacts,
+        columns: Option<&'a [String]>,
+    ) -> Result<RowFilterSwitch<'a>, StepError> {
+        let transaction =
+            Transaction::begin(client, &lock_briefly(&table.sql(), "SHARE")).await.map_err(Self::failed)?;
+        Ok(RowFilterSwitch { client, table, columns, transaction })
     }
 
     /// Sets the row filter of a publication, and updates the checkpoint's fingerprint accordingly.
@@ -107,16 +105,17 @@ impl RowFilterSwitch<'_> {
         let entry = table_entry(&self.table.sql(), self.columns, follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
         let name = quote_ident(follow.publication);
-        self.run(&format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}")).await?;
-        follow.run(self.client).await.map_err(|source| failed(SetupObjectKind::Publication, Self::TITLE, source))
+        let alter = format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}");
+        self.client.batch_execute(&alter).await.map_err(Self::failed)?;
+        follow.run(self.client).await.map_err(Self::failed)
     }
 
-    pub async fn commit(&self) -> Result<(), StepError> {
-        self.run("COMMIT").await
+    pub async fn commit(self) -> Result<(), StepError> {
+        self.transaction.commit().await.map_err(Self::failed)
     }
 
-    async fn run(&self, sql: &str) -> Result<(), StepError> {
-        self.client.batch_execute(sql).await.map_err(|source| failed(SetupObjectKind::Publication, Self::TITLE, source))
+    fn failed(source: tokio_postgres::Error) -> StepError {
+        failed(SetupObjectKind::Publication, "the change of the publications", source)
     }
 }
 

@@ -15,13 +15,14 @@ use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Config};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::MARK;
+use crate::postgres::Transaction;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::units::counted;
 
 /// Begins a transaction that looks rows up by their keys. The statistics of a queue are often those of an empty table,
 /// for which the planner would choose a sequential scan.
-pub(super) const BEGIN_LOOKUP: &str = "BEGIN; SET LOCAL enable_seqscan = off";
+pub(super) const BY_INDEX: &str = "SET LOCAL enable_seqscan = off";
 /// Cleanup holds row locks, so it must give up a wait long before Postgres would look for a deadlock.
 const ROW_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '50ms'";
 
@@ -190,27 +191,29 @@ impl Cleaner {
     }
 
     /// Begins a transaction, and runs a statement that marks or deletes rows, except those that other transactions have
-    /// locked. Returns the number of rows. The caller ends the transaction. `statement` receives `is_unlocked`.
-    pub(super) async fn begin_change(
+    /// locked. Returns the transaction and the number of rows. `statement` receives `is_unlocked`.
+    pub(super) async fn begin_change<'c>(
         &self,
-        client: &Client,
+        client: &'c Client,
         statement: impl Fn(&str) -> String,
         params: Params<'_>,
-    ) -> Result<u64, QueryError> {
+    ) -> Result<(Transaction<'c>, u64), QueryError> {
         let table = self.outbox.table.sql();
         let rows = query::to(client, self.mode.verb(), &table);
         // EXPLAIN waits for the table's lock before any row is locked. LOCK TABLE would need more privileges.
-        let begin = format!("{BEGIN_LOOKUP}; EXPLAIN {} WHERE false; {ROW_LOCK_TIMEOUT}", self.sql("clean_rows", &[]));
+        let begin = format!("{BY_INDEX}; EXPLAIN {} WHERE false; {ROW_LOCK_TIMEOUT}", self.sql("clean_rows", &[]));
         let with_locker = |statuses| statement(&fill(statement!(cleanup, is_unlocked), &[("statuses", statuses)]));
-        rows.batch(&begin).await?;
-        match rows.execute(&with_locker("'aborted', 'committed', 'unknown'"), params).await {
+        let mut transaction = rows.begin(&begin).await?;
+        let changed = match rows.execute(&with_locker("'aborted', 'committed', 'unknown'"), params).await {
             // A lock went unnoticed. The rows that this attempt has changed are known to be free after its rollback.
             Err(error) if error.is_lock_timeout() => {
-                rows.batch(&format!("ROLLBACK; {begin}")).await?;
-                rows.execute(&with_locker("'aborted'"), params).await
+                drop(transaction);
+                transaction = rows.begin(&begin).await?;
+                rows.execute(&with_locker("'aborted'"), params).await?
             }
-            changed => changed,
-        }
+            changed => changed?,
+        };
+        Ok((transaction, changed))
     }
 
     /// Returns whether the session's role has the privilege that the mode requires.

@@ -100,7 +100,6 @@ pub async fn drop_published(
         let is_dropped = loop {
             match drop_unless(client, &partition, &rows).await {
                 Err(error) if error.is_lock_timeout() && attempt < DROP_ATTEMPTS => {
-                    query::to(client, "drop partition", &partition).batch("ROLLBACK").await?;
                     tokio::time::sleep(DROP_PAUSE).await;
                     attempt += 1;
                 }
@@ -120,13 +119,14 @@ async fn drop_unless(client: &Client, partition: &str, rows: &str) -> Result<boo
     let query = query::to(client, "drop partition", partition);
     // No write may occur between the check and the drop, and no policy may hide a row from the check.
     let begin = format!(
-        "BEGIN; {WAIT_FOR_VACUUM}; LOCK TABLE {partition} IN SHARE UPDATE EXCLUSIVE MODE; \
+        "{WAIT_FOR_VACUUM}; LOCK TABLE {partition} IN SHARE UPDATE EXCLUSIVE MODE; \
          {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE"
     );
-    query.batch(&begin).await?;
+    let transaction = query.begin(&begin).await?;
     // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
     if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {
-        return query.batch("COMMIT").await.map(|()| false);
+        return Ok(false);
     }
-    query.batch(&format!("DROP TABLE {partition}; COMMIT")).await.map(|()| true)
+    transaction.commit_with(&format!("DROP TABLE {partition}")).await.map_err(|source| query.failed(source))?;
+    Ok(true)
 }

@@ -150,26 +150,22 @@ pub async fn join(client: &Client, config: &Config, rows: ExistingRows) -> Resul
     let first = catalog::recorded_table(client, config).await?;
     table_list::follow(client, version, config, &first, None).await?;
     let (session, name) = (query::to(client, "change", "the publication"), table.facts.sql());
-    let transaction = async {
-        session.batch(&format!("BEGIN; SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE")).await?;
-        // The lock keeps migrations and other relays away from here on.
-        let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
-        if table.facts.sql() != name {
-            return Err(JoinError::temporary("it was renamed"));
-        }
-        let mapping = check(client, version, &table).await?;
-        Joining { client, version, config, table: &table.facts, mapping, copied: None }
-            .run(rows, &first)
-            .await
-            .map(Some)
-    };
-    let result = transaction.await;
-    session.batch(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await?;
-    if matches!(result, Ok(Some(Joined { rows: 1.., .. }))) {
+    let lock = format!("LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE");
+    let transaction = session.begin(&format!("SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; {lock}")).await?;
+    // The lock keeps migrations and other relays away from here on.
+    let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
+    if table.facts.sql() != name {
+        return Err(JoinError::temporary("it was renamed"));
+    }
+    let mapping = check(client, version, &table).await?;
+    let joined =
+        Joining { client, version, config, table: &table.facts, mapping, copied: None }.run(rows, &first).await?;
+    session.commit(transaction).await?;
+    if joined.rows > 0 {
         // If this fails, the next table deletes the copies.
         let _ = session.batch("DELETE FROM walpost.joining_rows").await;
     }
-    result
+    Ok(Some(joined))
 }
 
 async fn still_waiting(client: &Client, version: u32, config: &Config) -> Result<Option<InspectedTable>, QueryError> {

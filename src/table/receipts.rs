@@ -10,7 +10,7 @@ use std::collections::HashSet;
 
 use tokio_postgres::{Client, Row};
 
-use super::cleanup::{BEGIN_LOOKUP, Cleaner, CleanupMode};
+use super::cleanup::{BY_INDEX, Cleaner, CleanupMode};
 use super::evidence::InspectedOutbox;
 use super::lookup;
 use crate::catalog::{self, RowAccessKind};
@@ -115,7 +115,7 @@ impl ReceiptScan {
 }
 
 /// Applies receipts that have the same columns, in one transaction. Returns how many rows were changed, and how many
-/// were left. An error leaves the session in a failed transaction.
+/// were left.
 async fn apply(
     client: &Client,
     outbox: &InspectedOutbox,
@@ -133,6 +133,7 @@ async fn apply(
     let params: Vec<&dyn Param> = [&witnesses].into_iter().chain(&key_columns).map(|array| array as _).collect();
     let mut changed = 0;
     let mut remaining = HashSet::new();
+    let transaction;
     // The receipts prove nothing if one of their columns was dropped or renamed.
     let has_key = lookup::has_key(&outbox.table, &receipts[0].key_columns, &key_columns);
     if let Some((has_key, witness)) = has_key.zip(outbox.witness(&receipts[0].witness_columns)) {
@@ -149,14 +150,14 @@ async fn apply(
         }
         let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);
         match cleaner {
-            Some(cleaner) => changed = cleaner.begin_change(client, change, &params).await?,
-            None => rows.batch(BEGIN_LOOKUP).await?,
+            Some(cleaner) => (transaction, changed) = cleaner.begin_change(client, change, &params).await?,
+            None => transaction = rows.begin(BY_INDEX).await?,
         }
         if changed < witnesses.len() as u64 || !outbox.identity.is_unique {
             remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), ""), &params).await?);
         }
     } else {
-        rows.batch("BEGIN").await?;
+        transaction = rows.begin("").await?;
     }
     // Row security may have been enabled since the table was inspected, and a hidden row would lose its receipt. With
     // `row_security = off`, the server reports that as an error.
@@ -180,7 +181,7 @@ async fn apply(
     if outbox.receipts == ReceiptAccess::Writable && removed.len() + marked.len() + waiting.len() > 0 {
         query::write(client, WHAT).execute(statement!(receipts, advance), &[&removed, &marked, &waiting]).await?;
     }
-    rows.batch("COMMIT").await?;
+    rows.commit(transaction).await?;
     Ok((changed, remaining.len()))
 }
 

@@ -189,8 +189,9 @@ impl Cleaner {
             let words = [&evidence.words()[..], &[("is_unlocked", is_unlocked)]].concat();
             self.sweep_sql(statement!(cleanup, by_version), &words)
         };
-        let changed = self.begin_change(client, statement, &[&ids, &versions]).await?;
-        query::to(client, self.mode.verb(), &table).batch("COMMIT").await.map(|()| changed)
+        let (transaction, changed) = self.begin_change(client, statement, &[&ids, &versions]).await?;
+        query::to(client, self.mode.verb(), &table).commit(transaction).await?;
+        Ok(changed)
     }
 }
 

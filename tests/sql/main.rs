@@ -13,3 +13,4 @@ mod setup;
 mod shards;
 mod slot;
 mod teardown;
+mod transaction;

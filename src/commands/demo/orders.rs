@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 use crate::failure::Fallible;
-use crate::postgres::{SqlError, SqlSession};
+use crate::postgres::{SqlError, SqlSession, Transaction};
 
 use super::ledger::WrittenRow;
 use super::screen::Screen;
@@ -163,7 +163,7 @@ impl OrderWriter {
             pace.tick().await;
             let step = self.next();
             let statement = if step.status == OrderStatus::Placed { PLACE } else { CHANGE };
-            session.batch_execute("BEGIN").await?;
+            let transaction = Transaction::begin(session, "").await?;
             session.execute(statement, &[&step.id, &step.total(), &step.status.as_str()]).await?;
             let row = session.query_one(EVENT, &[&step.key(), &step.event(), &step.payload()]).await?;
             let id = row.try_get(0)?;
@@ -171,10 +171,10 @@ impl OrderWriter {
             // If the receiver was dropped, the demo is ending anyway.
             if n % ROLLED_BACK_EVERY == 0 && n < transactions {
                 let _ = endings.send(TransactionEnd::Rollback(written)).await;
-                session.batch_execute("ROLLBACK").await?;
+                transaction.roll_back().await?;
             } else {
                 let _ = endings.send(TransactionEnd::Commit(written)).await;
-                session.batch_execute("COMMIT").await?;
+                transaction.commit().await?;
                 self.done(step);
             }
         }

@@ -220,8 +220,6 @@ impl Setup<'_> {
     ) -> Fallible {
         let mut attempts = 0;
         while let Err(error) = switch(self.client, config, table, filters).await {
-            // The session may have ended with the error.
-            let _ = self.client.batch_execute("ROLLBACK").await;
             attempts += 1;
             // lock_not_available
             if !step_failed_with(&error, "55P03") || attempts == SWITCH_ATTEMPTS {
@@ -301,8 +299,7 @@ async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &
         has_list |= publication.is_some_and(|publication| publication.has_column_list);
     }
     // An existing column list is kept, because it may hide private columns.
-    let handover = RowFilterSwitch { client, table, columns: has_list.then_some(&mapped) };
-    handover.begin().await?;
+    let handover = RowFilterSwitch::begin(client, table, has_list.then_some(&mapped)).await?;
     for (shard, filter) in filters {
         let checkpoint = checkpoint::read(client, &shard.slot).await?;
         let current = fingerprint::read(client, version, &shard.publication, &table.schema, &table.name).await?;

@@ -86,27 +86,18 @@ pub async fn hand_on(client: &Client, config: &Config, outbox: &str, from: &str)
     }
     let has_receipts = receipts::access(client).await? == ReceiptAccess::Writable;
     let table = write(client);
-    table.batch("BEGIN").await?;
-    let transaction = async {
-        table.batch(statement!(parked_moves, lock)).await?;
-        for (to, ids) in &moves {
-            let moved: Vec<(String, String)> = table.all(statement!(parked_moves, hand_on), &[&from, ids, to]).await?;
-            let (was, is_now): (Vec<String>, Vec<String>) = moved.into_iter().unzip();
-            if has_receipts {
-                table.execute(statement!(parked_moves, hand_on_receipts), &[&was, &is_now]).await?;
-            }
-            if !was.is_empty() {
-                tracing::info!("slot {to} takes over {} from slot {from}", counted(was.len() as u64, "parked message"));
-            }
+    let transaction = table.begin(statement!(parked_moves, lock)).await?;
+    for (to, ids) in &moves {
+        let moved: Vec<(String, String)> = table.all(statement!(parked_moves, hand_on), &[&from, ids, to]).await?;
+        let (was, is_now): (Vec<String>, Vec<String>) = moved.into_iter().unzip();
+        if has_receipts {
+            table.execute(statement!(parked_moves, hand_on_receipts), &[&was, &is_now]).await?;
         }
-        table.batch("COMMIT").await
-    };
-    let result = transaction.await;
-    if result.is_err() {
-        // If this fails, the connection is closed, which also ends the transaction.
-        let _ = table.batch("ROLLBACK").await;
+        if !was.is_empty() {
+            tracing::info!("slot {to} takes over {} from slot {from}", counted(was.len() as u64, "parked message"));
+        }
     }
-    result
+    table.commit(transaction).await
 }
 
 /// Returns the hash by which the row filters assign each key to a shard, if it can be determined.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use super::{
-    ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BEGIN, ParkedAction, ParkedStore, RetryBatchResults, in_table,
+    ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BY_INDEX, ParkedAction, ParkedStore, RetryBatchResults, in_table,
     position, read,
 };
 use crate::postgres::QueryError;
@@ -157,7 +157,5 @@ impl RequestWatch {
 }
 
 async fn by_index<T: FromRow>(client: &Client, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
-    read(client).batch(BEGIN).await?;
-    let rows = read(client).all(statement, params).await;
-    read(client).batch("ROLLBACK").await.and(rows)
+    read(client).all_with(BY_INDEX, statement, params).await
 }

@@ -1,0 +1,53 @@
+//! Provides a transaction that never outlives its scope.
+
+use futures_util::FutureExt as _;
+
+use super::{Client, SqlError};
+
+/// An open transaction. Its statements run on the client itself. Dropping it rolls it back, whether the cause is an
+/// error, an early return or a cancelled future.
+#[must_use = "a transaction is rolled back when it is dropped"]
+pub struct Transaction<'a> {
+    client: &'a Client,
+    is_open: bool,
+}
+
+impl<'a> Transaction<'a> {
+    /// Begins a transaction, and runs `first_statements` in the same round trip. The client must not be in a transaction.
+    pub async fn begin(client: &'a Client, first_statements: &str) -> Result<Transaction<'a>, SqlError> {
+        let transaction = Transaction { client, is_open: true };
+        client.batch_execute(&format!("BEGIN; {first_statements}")).await?;
+        Ok(transaction)
+    }
+
+    pub async fn commit(self) -> Result<(), SqlError> {
+        self.end("COMMIT").await
+    }
+
+    /// Rolls back, and waits for the server's response, which shows that the session is still usable.
+    pub async fn roll_back(self) -> Result<(), SqlError> {
+        self.end("ROLLBACK").await
+    }
+
+    /// Runs `last_statement` and commits in one round trip, so that its locks are held as briefly as possible.
+    pub async fn commit_with(mut self, last_statement: &str) -> Result<(), SqlError> {
+        self.client.batch_execute(&format!("{last_statement}; COMMIT")).await?;
+        self.is_open = false;
+        Ok(())
+    }
+
+    async fn end(mut self, statement: &str) -> Result<(), SqlError> {
+        // The transaction ends even if this statement fails.
+        self.is_open = false;
+        self.client.batch_execute(statement).await
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        if self.is_open {
+            // The first poll queues the statement ahead of all later ones, and the connection's own task sends it.
+            let _ = self.client.batch_execute("ROLLBACK").now_or_never();
+        }
+    }
+}
