@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use walpost::config::Config;
+use walpost::config::{Outbox, Settings};
 use walpost::message::outbox::Mapping;
 use walpost::message::router::{PositionToken, Router};
 use walpost::pgoutput::decoder::Decoder;
@@ -108,10 +108,10 @@ fn frames(criterion: &mut Criterion) {
             BatchSize::LargeInput,
         );
     });
-    let (rows, config) = (rows(), Config::default());
+    let (rows, config) = (rows(), Settings::default());
     group.bench_function("route", |bencher| {
-        let mapping = Mapping::resolve(&relation(), &config.columns, None).expect("the columns fit");
-        let mut router = Router::new(&config).expect("the template is good");
+        let mapping = Mapping::resolve(&relation(), &config.main.columns, None).expect("the columns fit");
+        let mut router = Router::new(&Outbox::declared(&config)).expect("the template is good");
         router.bind(&relation(), &mapping).expect("the template fits");
         bencher.iter(|| {
             for (ordinal, row) in (0..).zip(&rows) {

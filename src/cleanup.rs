@@ -15,7 +15,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::background;
 use crate::postgres::{Connector, query, refusals_by_limit};
@@ -52,7 +52,7 @@ impl CleanupThread {
     /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
     /// could end before its partitions are created, so its cleanup does not wait for the relay.
     pub fn start(
-        config: &Config,
+        config: &Outbox,
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
         is_brief: bool,

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use cli::{Command, ParsedArguments};
 pub use console::Console;
 
-use crate::config::{Config, Environment, LogFormat, StoredSettingsUse};
+use crate::config::{Environment, LogFormat, Settings, StoredSettingsUse};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::status::{Events, logging};
 
@@ -90,7 +90,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible 
 }
 
 /// Loads the configuration and starts logging.
-fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> Fallible<Config> {
+fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> Fallible<Settings> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
     let mut log = loaded.config.log.clone();
     // On a terminal, the log of a one-shot command is read by a person and not by a log collector.
@@ -99,7 +99,7 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
     }
     match cli.command {
         // The relay's log would hide the progress bars.
-        Command::Bench(_) if log.level == Config::default().log.level => log.level = "error".to_owned(),
+        Command::Bench(_) if log.level == Settings::default().log.level => log.level = "error".to_owned(),
         // A log line would garble the screen.
         Command::Top => log.level = "off".to_owned(),
         _ => {}

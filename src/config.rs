@@ -3,11 +3,11 @@
 //! - `settings` is the table of all settings, `defaults` derives the default configuration from it, and `aliases`
 //!   resolves alternative names.
 //! - `file` and `environment` turn their sources into assignments (`assignment`), and `load` combines the assignments
-//!   into a [`Config`], or reports all problems at once.
+//!   into [`Settings`], or reports all problems at once.
 //! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
 //!   `values`.
 //! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the sections of tables.
-//! - `table_list` holds the tables of a relay that has several, and `table_config` the settings of each.
+//! - `outbox` combines the settings with their tables (`table_list`), each of which has its own `table_settings`.
 //! - `record_settings` holds the settings that the relay stores for the other commands.
 //! - `secret` holds secrets, and `redact` decides which parts of the user's input may be printed.
 //! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
@@ -34,6 +34,7 @@ pub(crate) mod kafka;
 pub mod load;
 pub(crate) mod login;
 mod normalize;
+mod outbox;
 pub(crate) mod problem;
 mod record_settings;
 pub(crate) mod redact;
@@ -42,7 +43,7 @@ pub(crate) mod schema;
 mod secret;
 pub mod settings;
 pub(crate) mod show;
-mod table_config;
+mod table_settings;
 mod table_list;
 mod tables;
 pub(crate) mod template;
@@ -57,22 +58,23 @@ pub use inferred::{InferredColumn, InferredMapping, StoredColumnFacts};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub(crate) use normalize::names_postgres;
+pub use outbox::{Outbox, OutboxKind, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{
     RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse,
 };
 pub use secret::{Secret, SecretFileError, SecretSource};
-pub use table_config::TableConfig;
 pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin, TableState};
+pub use table_settings::TableSettings;
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     amounts::duration(normalize::clean(text), Duration::ZERO, Duration::from_secs(3650 * 86_400))
 }
 
-/// The complete configuration of a command. [`load::load`] builds it, and has validated each value individually.
+/// The user's settings. [`load::load`] builds them, and has validated each value individually.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct Settings {
     /// The name of the relay, which is the same for all its replicas.
     pub name: String,
     /// The shard that this process relays, or `None` for all shards.
@@ -81,11 +83,7 @@ pub struct Config {
     pub kafka: Kafka,
     pub topics: Topics,
     pub route: Route,
-    pub columns: Columns,
     pub headers: Headers,
-    pub connect: ConnectFormat,
-    /// The table layout, or `None` to detect it from the table's columns.
-    pub preset: Option<Preset>,
     /// Whether a new session skips the records that a topic already contains.
     pub read_back: bool,
     pub auto_recover: AutoRecover,
@@ -96,10 +94,6 @@ pub struct Config {
     pub on_route_error: OnRouteError,
     pub parked: ParkedLimits,
     pub dead_letter: DeadLetter,
-    pub on_null_payload: OnNullPayload,
-    pub on_null_key: OnNullKey,
-    pub after_publish: AfterPublish,
-    pub prune: Prune,
     pub messages: Messages,
     pub window: WindowLimits,
     pub feedback: Feedback,
@@ -107,11 +101,14 @@ pub struct Config {
     pub http: Http,
     pub traces: Traces,
     pub log: Log,
-    pub list: TableList,
+    /// The settings of `postgres.table`. Code that works on a table must use [`Table::own`] instead.
+    pub main: TableSettings,
+    /// The settings of each section under `[tables]`.
+    pub sections: Arc<[TableSettings]>,
     pub record_settings: Arc<RecordSettingsState>,
 }
 
-impl Default for Config {
+impl Default for Settings {
     /// Returns the defaults from the table in [`settings`].
     fn default() -> Self {
         defaults::defaults()
@@ -127,8 +124,6 @@ pub struct Postgres {
     pub password: Option<SecretSource>,
     /// The source of a token that replaces the password.
     pub token: TokenSettings,
-    /// The table's name as in SQL, such as `outbox_messages`, `app.outbox` or `"Odd Name"`.
-    pub table: String,
     /// The name of the replication slot.
     pub slot: String,
     /// The name of the publication, without quotes.
@@ -212,11 +207,7 @@ pub struct Topics {
 /// The section `[route]`, which selects the rows to publish and their topics and partitions.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// The topic template, such as `outbox.event.{aggregate_type}`.
-    pub topic: String,
     pub partitioner: Partitioner,
-    /// The SQL condition that `setup` adds to the publication. It is empty if every row is published.
-    pub row_filter: String,
     pub on_moved_keys: OnMovedKeys,
 }
 
@@ -279,10 +270,6 @@ pub struct Headers {
     pub created_at: String,
     /// The header that marks recovered, backfilled, replayed and retried records.
     pub origin: String,
-    /// Maps the names of additional headers to their columns.
-    pub columns: BTreeMap<String, String>,
-    /// Maps the names of constant headers to their values.
-    pub fixed: BTreeMap<String, String>,
     /// Whether to write the additional headers that CloudEvents requires.
     pub cloudevents: bool,
 }

@@ -129,7 +129,7 @@ pub fn quote_literal(text: &str) -> String {
 }
 
 /// A table's name with an optional schema, each spelled as in the catalog. `Display` quotes it for SQL.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TableName {
     pub schema: Option<String>,
     pub name: String,

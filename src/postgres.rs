@@ -384,7 +384,7 @@ mod tests {
         let postgres = config::Postgres {
             url: Some(SecretSource::Value(Secret::new("postgres://u:old@h/d"))),
             password: Some(SecretSource::File(file.path().to_owned())),
-            ..config::Config::default().postgres
+            ..config::Settings::default().postgres
         };
         assert!(Connector::new(&postgres).is_err(), "an empty file is no password");
         std::fs::write(file.path(), "zeroth").unwrap();

@@ -18,7 +18,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
@@ -53,7 +53,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The recovery or backfill of one slot.
 pub struct Recovery<'a> {
-    pub config: &'a Config,
+    pub config: &'a Outbox,
     kind: RecoveryKind<'a>,
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
@@ -63,12 +63,12 @@ pub struct Recovery<'a> {
 }
 
 /// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
-pub fn start_sink(config: &Config) -> Fallible<KafkaSink> {
-    Ok(KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?)
+pub fn start_sink(config: &Settings) -> Fallible<KafkaSink> {
+    Ok(KafkaSink::start(Arc::new(Settings { read_back: false, ..config.clone() }))?)
 }
 
 impl<'a> Recovery<'a> {
-    pub async fn connect(config: &'a Config, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
+    pub async fn connect(config: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(config, kind.application_name()).await?;
         Ok(Recovery { config, kind, connector, control, cluster_id: None, is_unfinished: Cell::new(false) })
     }
@@ -102,7 +102,7 @@ impl<'a> Recovery<'a> {
 
     /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see
     /// [`TablePublisher::load_parked`].
-    async fn open(&self, plan: &RecoveryPlan, requeue: Option<&Config>) -> Fallible<(TablePublisher<'_>, TableReader)> {
+    async fn open(&self, plan: &RecoveryPlan, requeue: Option<&Outbox>) -> Fallible<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.kind.is_backfill() {
             TableReadingCommand::Backfill
         } else {
@@ -117,7 +117,7 @@ impl<'a> Recovery<'a> {
         };
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
-            self.is_first_backfill(plan).then(|| TopicGate::new(Arc::new(self.config.clone()), None, false));
+            self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));
         publisher.load_parked(&self.control, store, requeue).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         reader.begin().await.map_err(replication_failed)?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
@@ -104,7 +104,7 @@ pub enum RunOutcome {
 
 /// Runs one session after another on a slot, and decides how long to wait between them.
 pub struct Relay {
-    config: Arc<Config>,
+    config: Arc<Outbox>,
     until_caught_up: bool,
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
@@ -131,7 +131,7 @@ fn backoff() -> ExponentialBackoff {
 
 impl Relay {
     pub fn new(
-        config: Arc<Config>,
+        config: Arc<Outbox>,
         mut options: RunOptions,
         connector: Connector,
         sink: KafkaSink,

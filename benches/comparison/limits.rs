@@ -9,7 +9,7 @@ use rdkafka::ClientConfig;
 use rdkafka::error::KafkaResult;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
-use walpost::config::{Config, Secret, SecretSource};
+use walpost::config::{Secret, SecretSource, Settings};
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
@@ -23,7 +23,7 @@ use kit::{Random, pace};
 /// Reads a slot up to `end` with walpost's publication and pauses, and drops the rows undecoded.
 #[tokio::main(flavor = "current_thread")]
 pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
-    let mut postgres = Config::default().postgres;
+    let mut postgres = Settings::default().postgres;
     postgres.url = Some(SecretSource::Value(Secret::new(env::var("DATABASE_URL")?)));
     let connection = Connection::connect(&Connector::new(&postgres)?, "bench").await?;
     let mut stream = connection.start_replication(slot, &postgres.publication, Lsn::INVALID).await?;

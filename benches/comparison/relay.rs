@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::thread;
 
-use ::walpost::config::Config;
+use ::walpost::config::Settings;
 
 use super::latency::Arrival;
 use super::meter::now_s;
@@ -189,7 +189,7 @@ fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
         _ => {}
     }
     if spec.window > 1 {
-        let window = Config::default().window;
+        let window = Settings::default().window;
         for (name, default) in [("WALPOST_WINDOW_BYTES", window.bytes), ("WALPOST_WINDOW_MESSAGES", window.messages)] {
             run = run.env(name, (default as u64 * spec.window).to_string());
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::row_moves::{moving_columns, moving_columns_of};
 use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::message::identity::{IdentityColumn, IdentityColumns};
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
@@ -37,15 +37,15 @@ impl From<MappingError> for ColumnsError {
 }
 
 /// Resolves which column holds each field of a message.
-pub fn mapping(config: &Config, table: &TableFacts) -> Result<Mapping, ColumnsError> {
-    Ok(Mapping::resolve(&table.relation(), &config.columns, config.preset)?)
+pub fn mapping(config: &Table, table: &TableFacts) -> Result<Mapping, ColumnsError> {
+    Ok(Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset)?)
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, in the table's order.
-pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
+pub fn mapped_columns(config: &Table, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
     let relation = table.relation();
     let mapping = mapping(config, table)?;
-    let read = Router::new(config)?.columns_read(&relation, &mapping)?;
+    let read = Router::of_table(config)?.columns_read(&relation, &mapping)?;
     let mut used: BTreeSet<&str> =
         read.iter().filter_map(|index| relation.columns.get(*index)).map(|column| column.name.as_str()).collect();
     let large_object = |column: &&ColumnFacts| column.value_type_oid == OID && used.contains(column.name.as_str());
@@ -87,7 +87,7 @@ pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
 
 /// Returns the columns that are expected to be updated. A polling relay sets the mark, and postpones a row through
 /// `available_at`.
-fn changing_columns(config: &Config, table: &TableFacts, mapping: &Mapping) -> Vec<String> {
+fn changing_columns(config: &Table, table: &TableFacts, mapping: &Mapping) -> Vec<String> {
     let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
     let mark = mapping.mark().map(|mark| mark.column.clone());
     moving.chain(mark).chain(mapping.column_name(Field::AvailableAt).map(ToString::to_string)).collect()
@@ -95,14 +95,15 @@ fn changing_columns(config: &Config, table: &TableFacts, mapping: &Mapping) -> V
 
 /// Returns the columns that identify the table's rows: its primary key, or else the column that was chosen when the
 /// definition was first stored. They are known even if the settings do not match the table.
-pub fn identity(config: &Config, table: &TableFacts) -> IdentityColumns {
+pub fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
     let mapping = mapping(config, table).ok();
     let changing = mapping.as_ref().map(|mapping| changing_columns(config, table, mapping));
     let changing = changing.as_ref().unwrap_or(&table.moving_columns);
     let mut key: Vec<&ColumnFacts> = table.columns.iter().filter(|it| it.key && !changing.contains(&it.name)).collect();
     let is_whole_key = !key.is_empty() && key.len() == table.columns.iter().filter(|column| column.key).count();
     if key.is_empty() {
-        let stored = table.columns.iter().find(|column| Some(column.number) == config.columns.stored.identity_column);
+        let stored =
+            table.columns.iter().find(|column| Some(column.number) == config.own.columns.stored.identity_column);
         let mapped = |field| table.columns.get(mapping.as_ref()?.column(field)?);
         key.extend(stored.or_else(|| mapped(Field::Id)).or_else(|| mapped(Field::MessageId)));
     }
@@ -119,14 +120,14 @@ pub fn identity(config: &Config, table: &TableFacts) -> IdentityColumns {
 }
 
 /// Returns those columns of the [`identity`] that every Postgres version can publish.
-pub fn key_columns(config: &Config, table: &TableFacts) -> Vec<String> {
+pub fn key_columns(config: &Table, table: &TableFacts) -> Vec<String> {
     let mut names = identity(config, table).names();
     names.retain(|name| table.column(name).is_some_and(|column| column.generated == GeneratedKind::No));
     names
 }
 
 /// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
-pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
+pub fn receipt_plan(config: &Table, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
     let name = |field| mapping.column_name(field).map(ToString::to_string);
     let changing = changing_columns(config, table, mapping);
     let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
@@ -159,7 +160,7 @@ pub const PLAIN_COLUMN: &str = "map a column that is not generated, and set its 
 
 /// Returns a diagnosis if the table lacks globally unique message ids. With several tables, consumers need them to
 /// recognize duplicates.
-pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis> {
+pub fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
     let mapping = mapping(config, table).ok()?;
     let column = mapping.column(Field::MessageId).and_then(|index| table.columns.get(index));
     if column.is_some_and(|column| column.type_name == "uuid" && column.not_null) {
@@ -181,7 +182,7 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
 
 /// Returns a diagnosis if the publication's column list lacks a column that the settings name. Columns that are found
 /// only by default are ignored, because an earlier release may not have published them.
-pub fn unpublished(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+pub fn unpublished(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let mut relation = table.relation();
     let mapped = mapped_columns(config, table).ok()?;
     let missing = publication.without(&mapped);
@@ -192,19 +193,19 @@ pub fn unpublished(config: &Config, table: &TableFacts, publication: &Publicatio
 }
 
 /// Returns the doubts about the mapping, and warns if `route.topic` can never apply.
-pub fn warnings(config: &Config, table: &TableFacts) -> Vec<Diagnosis> {
+pub fn warnings(config: &Table, table: &TableFacts) -> Vec<Diagnosis> {
     let relation = table.relation();
     let unused_template = || {
         let mapping = mapping(config, table).ok()?;
         let column = table.columns.get(mapping.column(Field::Topic)?).filter(|column| column.not_null)?;
         let reason = format!(
             "route.topic ({}) has no effect, because every row of {} names its topic in the column {}",
-            config.route.topic,
+            config.own.topic,
             table.sql(),
             quote_ident(&column.name)
         );
         let remedy = "put {topic} into the template, as in staging.{topic}, or remove the setting";
-        Router::new(config).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
+        Router::of_table(config).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
     };
     Mapping::warnings(&relation, config).into_iter().chain(unused_template()).collect()
 }

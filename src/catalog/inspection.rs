@@ -11,7 +11,7 @@ use super::{
     DatabaseIdentity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable,
 };
 use crate::catalog::{self, InspectedTable, fingerprint, members, row_filter};
-use crate::config::Config;
+use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::{Client, QueryError, query};
@@ -44,7 +44,7 @@ pub struct Inspection {
 impl Inspection {
     /// Inspects the database. If the schema `walpost` is missing, incomplete or not readable by the role, that is
     /// reported in `checkpoint_error` rather than as a failure.
-    pub async fn read(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
+    pub async fn read(client: &Client, config: &Table, name: &TableName) -> Result<Inspection, QueryError> {
         let mut inspection = Inspection::read_leniently(client, config, name).await?;
         let is_fatal = |error: &mut QueryError| !error.is_absent() && !matches!(error, QueryError::Unversioned);
         inspection.checkpoint_error.take_if(is_fatal).map_or(Ok(inspection), Err)
@@ -52,13 +52,13 @@ impl Inspection {
 
     /// Inspects the database, and keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can
     /// report the rest.
-    pub async fn read_leniently(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
+    pub async fn read_leniently(client: &Client, config: &Table, name: &TableName) -> Result<Inspection, QueryError> {
         let postgres = &config.postgres;
         let version = catalog::server_version(client).await?;
         let lookup = catalog::table(client, name).await?;
-        let publication = catalog::publication_of(client, version, config, lookup.found()).await?;
+        let publication = catalog::publication_of(client, version, &config.outbox, lookup.found()).await?;
         let recorded = match lookup.found() {
-            Some(table) if !config.shares_slot() => table.clone(),
+            Some(table) if !config.outbox.kind().tables_can_change() => table.clone(),
             _ => catalog::recorded_table(client, config).await?,
         };
         let mut fingerprint =
@@ -73,8 +73,9 @@ impl Inspection {
             Err(error) => (None, None, Some(error)),
         };
         // The checkpoint is shown as the next relay will update it.
-        if let Some(checkpoint) = checkpoint.as_mut().filter(|it| config.shares_slot() && it.fingerprint != fingerprint)
-            && let Some(change) = members::harmless_change(client, version, config, &recorded, None).await?
+        if let Some(checkpoint) =
+            checkpoint.as_mut().filter(|it| config.outbox.kind().tables_can_change() && it.fingerprint != fingerprint)
+            && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, None).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
@@ -102,7 +103,7 @@ impl Inspection {
     pub async fn infer_checkpoint(
         &mut self,
         client: &Client,
-        config: &Config,
+        config: &Outbox,
         ask_stream: bool,
     ) -> Result<(), QueryError> {
         if self.checkpoint.is_none() && !self.is_forbidden() {
@@ -118,6 +119,11 @@ impl Inspection {
     /// Returns the table, provided that its rows are written to the WAL.
     pub fn usable_table(&self) -> Result<&TableFacts, TableProblem> {
         usable(&self.table_name, &self.lookup)
+    }
+
+    /// Fails if the outbox requires its table, and that is not usable.
+    pub fn require_table(&self, outbox: &Outbox) -> Result<(), TableProblem> {
+        if outbox.kind().requires_its_table() { self.usable_table().map(drop) } else { Ok(()) }
     }
 
     /// Describes the session that reads the slot.
@@ -153,12 +159,12 @@ impl Inspection {
     }
 
     /// Decides whether a new relay may stream from the slot, and from where.
-    pub fn verdict(&self, config: &Config, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
+    pub fn verdict(&self, config: &Settings, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
         history::judge(&self.slot_history(config, kafka_cluster_id))
     }
 
     /// Returns the inputs of [`Inspection::verdict`].
-    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> ResumeFacts<'a> {
+    pub fn slot_history<'a>(&'a self, config: &'a Settings, kafka_cluster_id: Option<&'a str>) -> ResumeFacts<'a> {
         ResumeFacts {
             relay: &config.name,
             slot_name: &config.postgres.slot,
@@ -185,9 +191,9 @@ impl Inspection {
     }
 
     /// Returns the SQL that makes the publication send the table's rows. It is empty if no change is needed.
-    pub fn publication_script(&self, config: &Config) -> String {
+    pub fn publication_script(&self, config: &Table) -> String {
         let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
-        let row_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
+        let row_filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty());
         let key = self.table().map(|table| columns::key_columns(config, table)).unwrap_or_default();
         let wanted = DesiredState { columns, key, row_filter, ..DesiredState::new(config, &self.table_name) };
         setup_plan::plan(&wanted, &self.present()).publication_script()
@@ -217,7 +223,7 @@ impl Inspection {
     pub async fn misnamed_publication(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Settings,
     ) -> Result<Option<Diagnosis>, QueryError> {
         let (None, Some(checkpoint), Some(_)) = (&self.publication, &self.checkpoint, self.table()) else {
             return Ok(None);
@@ -243,21 +249,23 @@ impl Inspection {
     }
 
     /// Checks the publication's row filter with [`row_filter::mismatch`].
-    pub async fn row_filter_mismatch(&self, client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
+    pub async fn row_filter_mismatch(&self, client: &Client, config: &Table) -> Result<Option<Diagnosis>, QueryError> {
         let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
         row_filter::mismatch(client, config, table, publication).await
     }
 
-    /// Returns the tables of [`Config::tables`], or the reason why a relay cannot stream them through the publication.
+    /// Returns the tables of [`Outbox::tables`], or the reason why a relay cannot stream them through the publication.
     pub async fn all_tables(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Outbox,
     ) -> Result<Result<Vec<InspectedTable>, Diagnosis>, QueryError> {
         let tables = match self.usable_table() {
-            _ if config.shares_slot() => catalog::inspect_tables(client, self.version, config.tables()).await?,
+            _ if config.kind().tables_can_change() => {
+                catalog::inspect_tables(client, self.version, config.tables()).await?
+            }
             Ok(table) => vec![InspectedTable {
-                config: config.clone(),
+                config: config.first(),
                 facts: table.clone(),
                 publication: self.publication.clone(),
             }],
@@ -276,7 +284,7 @@ impl Inspection {
                 return Ok(Err(problem));
             }
             if let Some(publication) = &table.publication
-                && compared.insert((table.config.entry().0, table.row_filter()))
+                && compared.insert((table.config.listed.entry, table.row_filter()))
                 && let Some(mismatch) = row_filter::mismatch(client, &table.config, &table.facts, publication).await?
             {
                 return Ok(Err(mismatch));
@@ -305,9 +313,13 @@ mod tests {
         let mut table = setup_plan::preset_table(Preset::Walpost);
         let mut publication = PublicationFacts { in_itself: true, ..PublicationFacts::empty("walpost") };
         change(&mut table, &mut publication);
-        InspectedTable { config: Config::default(), facts: table, publication: Some(publication) }
-            .problem()
-            .map(|diagnosis| diagnosis.remedy)
+        InspectedTable {
+            config: Outbox::declared(&Settings::default()).first(),
+            facts: table,
+            publication: Some(publication),
+        }
+        .problem()
+        .map(|diagnosis| diagnosis.remedy)
     }
 
     #[test]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fingerprint::{self, StoredFingerprint};
 use super::{RelationKind, TableFacts};
-use crate::config::{Config, TABLES_MAX, TableList};
+use crate::config::{Outbox, TABLES_MAX, TableList};
 use crate::names::TableName;
 use crate::postgres::query::{Json, Params};
 use crate::postgres::{Client, QueryError, query};
@@ -41,7 +41,7 @@ fn entry_of(list: &TableList, recorded: &TableFacts, oid: u32, schema: &str, nam
 /// [`TABLES_MAX`], and prefers published tables.
 pub async fn survey(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     known: &str,
 ) -> Result<Option<(String, Vec<SurveyedTable>)>, QueryError> {
     let entries = config.list.entries().iter().map(|entry| &entry.pattern);
@@ -110,7 +110,7 @@ pub struct MemberChange {
 pub async fn harmless_change(
     client: &Client,
     version: u32,
-    config: &Config,
+    config: &Outbox,
     first: &TableFacts,
     joining: Option<u32>,
 ) -> Result<Option<MemberChange>, QueryError> {

@@ -1,7 +1,7 @@
 //! Finds the other users of a database that walpost's objects affect: backups, logical replicas and triggers.
 
 use super::{Inspection, TableFacts};
-use crate::config::{AfterPublish, Config};
+use crate::config::{AfterPublish, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Client, QueryError, query};
 
@@ -23,7 +23,7 @@ pub struct LogicalReplicas {
 }
 
 impl LogicalReplicas {
-    pub async fn read(client: &Client, config: &Config) -> Result<LogicalReplicas, QueryError> {
+    pub async fn read(client: &Client, config: &Settings) -> Result<LogicalReplicas, QueryError> {
         let params: query::Params<'_> = &[&config.postgres.outbox(), &config.postgres.publication];
         let (publications, slots, are_connected) =
             query::read(client, WHAT).one(statement!(neighbors, replicas), params).await?;
@@ -61,7 +61,7 @@ impl LogicalReplicas {
 /// Returns what an installation with these settings affects. `relay_role` is about to get a relay's privileges.
 pub async fn side_effects(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
@@ -75,12 +75,12 @@ pub async fn side_effects(
 /// Returns what the objects that `setup` creates affect.
 async fn of_schema(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
     let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
-    let lacks_outbox = database.table().is_none() && !config.shares_slot();
+    let lacks_outbox = database.table().is_none() && config.kind().requires_its_table();
     let catalog = query::read(client, WHAT);
     let mut effects = Vec::new();
     let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), &[&relay_role]).await?.join(", ");
@@ -124,9 +124,9 @@ async fn of_schema(
 }
 
 /// Returns what the configured cleanup of a table affects.
-async fn of_cleanup(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<SideEffect>, QueryError> {
-    let marks = config.after_publish == AfterPublish::Mark;
-    let deletes = config.after_publish == AfterPublish::Delete || config.prune.older_than.is_some();
+async fn of_cleanup(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<SideEffect>, QueryError> {
+    let marks = config.own.after_publish == AfterPublish::Mark;
+    let deletes = config.own.after_publish == AfterPublish::Delete || config.own.prune.older_than.is_some();
     let reactions: Vec<String> =
         query::read(client, WHAT).all(statement!(neighbors, reactions), &[&table.oid, &marks, &deletes]).await?;
     Ok((!reactions.is_empty()).then(|| SideEffect {

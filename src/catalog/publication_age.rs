@@ -12,7 +12,7 @@ use super::checkpoint::{Checkpoint, LastHolderState};
 pub use super::fingerprint::ObjectNewerThanSlot;
 use super::fingerprint::StoredFingerprint;
 use super::{COLUMN_LISTS, Inspection};
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::{Client, Connector, QueryError, StreamError, query};
@@ -39,7 +39,7 @@ enum SlotCoverage {
 /// If the catalogs are inconclusive and `ask_stream` is set, this reads from an idle slot without confirming anything.
 pub async fn implied_checkpoint(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     inspection: &Inspection,
     ask_stream: bool,
 ) -> Result<Option<Checkpoint>, QueryError> {
@@ -47,7 +47,7 @@ pub async fn implied_checkpoint(
     let is_ours = slot.plugin.as_deref() == Some("pgoutput") && slot.database.as_ref() == Some(&identity.database);
     let (Some(confirmed_lsn), None, true) = (slot.confirmed_flush_lsn, slot.lost(), is_ours) else { return Ok(None) };
     let table_oid = inspection.table().map_or(0, |table| table.oid);
-    if table_oid == 0 && config.shares_slot() && inspection.publication.is_some() {
+    if table_oid == 0 && !config.kind().requires_its_table() && inspection.publication.is_some() {
         return Ok(None);
     }
     let in_schema = if *version >= COLUMN_LISTS { statement!(publication_age, schemas) } else { "" };
@@ -81,7 +81,7 @@ pub async fn implied_checkpoint(
 }
 
 /// Returns whether the stream reports that the publication did not exist at the first change before `end`.
-async fn stream_fails(config: &Config, end: Lsn) -> bool {
+async fn stream_fails(config: &Settings, end: Lsn) -> bool {
     let slot = &config.postgres.slot;
     let publication = &config.postgres.publication;
     let Ok(connector) = Connector::new(&config.postgres) else { return false };

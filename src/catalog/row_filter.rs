@@ -2,7 +2,7 @@
 
 use super::setup_plan::alter_locked;
 use super::{PublicationFacts, TableFacts, columns};
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::quote_ident;
@@ -13,14 +13,14 @@ use crate::postgres::{Client, ErrorKind, QueryError, query};
 /// the horizon would then cover the rows that the old filter omitted.
 pub async fn mismatch(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
     publication: &PublicationFacts,
 ) -> Result<Option<Diagnosis>, QueryError> {
     if let mismatch @ Some(_) = shard_key_mismatch(config, table, publication) {
         return Ok(mismatch);
     }
-    let wanted = &config.route.row_filter;
+    let wanted = &config.own.row_filter;
     let name = quote_ident(&publication.name);
     let sql = table.sql();
     let filter = match publication.row_filter() {
@@ -93,7 +93,7 @@ impl RowFilter {
 
 /// Returns a diagnosis if the publication selects a shard by a column other than the message key. The rows of one key
 /// would then arrive through several slots, in no defined order.
-fn shard_key_mismatch(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+fn shard_key_mismatch(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let shard = RowFilter::parse(publication.row_filter()).shard?;
     let mapping = columns::mapping(config, table).ok()?;
     let hashed = RowFilter::columns_in(&shard, table);

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::TableFacts;
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::quote_ident;
@@ -23,7 +23,7 @@ pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&
 }
 
 /// Like [`moving_columns`], but takes the used columns from the settings and the mapping.
-pub fn moving_columns_of<'a>(columns: &'a [String], config: &Config, mapping: &Mapping) -> Vec<&'a str> {
+pub fn moving_columns_of<'a>(columns: &'a [String], config: &Table, mapping: &Mapping) -> Vec<&'a str> {
     if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(config, mapping)) }
 }
 
@@ -79,9 +79,9 @@ pub fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, as far as they can be partition keys.
-pub fn used_columns<'a>(config: &'a Config, mapping: &'a Mapping) -> BTreeSet<&'a str> {
+pub fn used_columns<'a>(config: &'a Table, mapping: &'a Mapping) -> BTreeSet<&'a str> {
     let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
     // This strips filters. JSON paths need no handling, because no table is partitioned by a JSON column.
-    let in_template = config.route.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
-    fields.chain(in_template).chain(config.headers.columns.values().map(String::as_str)).collect()
+    let in_template = config.own.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
+    fields.chain(in_template).chain(config.own.header_columns.values().map(String::as_str)).collect()
 }

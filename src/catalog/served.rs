@@ -8,7 +8,7 @@ use super::{
     COLUMN_LISTS, GeneratedKind, PublicationFacts, PublishedTable, RelationName, TableFacts, TableLookup, columns,
     usable,
 };
-use crate::config::Config;
+use crate::config::{Outbox, Table};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::query::Json;
@@ -18,7 +18,7 @@ use crate::sql::fill;
 /// A table with its settings, and the publication as it relates to that table.
 #[derive(Clone, Debug)]
 pub struct InspectedTable {
-    pub config: Config,
+    pub config: Table,
     pub facts: TableFacts,
     pub publication: Option<PublicationFacts>,
 }
@@ -39,7 +39,7 @@ impl InspectedTable {
             return Some(Diagnosis::new(reason, "run `walpost setup`"));
         };
         let problem = publication.problem(facts).or_else(|| columns::unpublished(config, facts, publication));
-        if !config.shares_slot() {
+        if !config.outbox.kind().separates_tables() {
             return problem;
         }
         // A migration of one tenant must not stop the others. Its rows are parked if they lack a message id.
@@ -52,20 +52,21 @@ impl InspectedTable {
 pub async fn inspect_tables(
     client: &Client,
     version: u32,
-    tables: Vec<Config>,
+    tables: Vec<Table>,
 ) -> Result<Vec<InspectedTable>, QueryError> {
     let Some(first) = tables.first() else { return Ok(Vec::new()) };
-    let mut oids = Vec::from_iter(tables.iter().filter_map(|config| Some(config.list.selected.as_ref()?.oid)));
-    if !first.shares_slot() {
-        oids.push(super::recorded_table(client, first).await?.oid);
-    }
+    let oids = if first.outbox.kind().tables_can_change() {
+        tables.iter().map(|table| table.listed.oid).collect()
+    } else {
+        vec![super::recorded_table(client, first).await?.oid]
+    };
     let mut found: HashMap<u32, TableFacts> =
         super::tables_with_oids(client, &oids).await?.into_iter().map(|table| (table.oid, table)).collect();
-    let entries = PublicationEntries::read(client, version, first, &oids).await?;
+    let entries = PublicationEntries::read(client, version, &first.outbox, &oids).await?;
     let mut inspected = Vec::with_capacity(tables.len());
     for (config, oid) in tables.into_iter().zip(oids) {
         let Some(facts) = found.remove(&oid) else { continue };
-        let publication = entries.of(client, version, &config, Some(&facts)).await?;
+        let publication = entries.of(client, version, &config.outbox, Some(&facts)).await?;
         inspected.push(InspectedTable { config, facts, publication });
     }
     Ok(inspected)
@@ -75,7 +76,7 @@ pub async fn inspect_tables(
 pub async fn publication_of(
     client: &Client,
     version: u32,
-    config: &Config,
+    config: &Outbox,
     table: Option<&TableFacts>,
 ) -> Result<Option<PublicationFacts>, QueryError> {
     let oids = Vec::from_iter(table.map(|table| table.oid));
@@ -99,8 +100,8 @@ struct PublicationEntries {
 }
 
 impl PublicationEntries {
-    async fn read(client: &Client, version: u32, config: &Config, oids: &[u32]) -> Result<Self, QueryError> {
-        if !config.shares_slot() {
+    async fn read(client: &Client, version: u32, config: &Outbox, oids: &[u32]) -> Result<Self, QueryError> {
+        if !config.kind().tables_can_change() {
             return Ok(PublicationEntries::default());
         }
         let words = [
@@ -121,11 +122,11 @@ impl PublicationEntries {
         &self,
         client: &Client,
         version: u32,
-        config: &Config,
+        config: &Outbox,
         table: Option<&TableFacts>,
     ) -> Result<Option<PublicationFacts>, QueryError> {
         let mut publication = match &self.common {
-            None if config.shares_slot() => return Ok(None),
+            None if config.kind().tables_can_change() => return Ok(None),
             Some(common) if !common.all_tables && !common.in_schema => common.clone(),
             _ => return super::publication(client, version, &config.postgres.publication, table).await,
         };

@@ -6,7 +6,7 @@ use super::checkpoint::{SCHEMA_FORMAT, SCHEMA_VERSION};
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
 use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
-use crate::config::{Config, Preset};
+use crate::config::{Preset, Settings};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{fill, without_comments};
 
@@ -53,7 +53,7 @@ pub struct DesiredState<'a> {
 
 impl<'a> DesiredState<'a> {
     /// Requests only the publication and the slot that the settings name.
-    pub fn new(config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
+    pub fn new(config: &'a Settings, table: &'a TableName) -> DesiredState<'a> {
         DesiredState {
             table,
             publication: &config.postgres.publication,

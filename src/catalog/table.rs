@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::config::import::CatalogTable;
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, TablePattern, quote_ident};
@@ -232,8 +232,8 @@ pub async fn tables_with_oids(client: &Client, oids: &[u32]) -> Result<Vec<Table
 
 /// Returns the table that the setting `postgres.table` names, which is part of the stored form of the checkpoint and
 /// its fingerprint. For a pattern or a missing table, the result has only a name.
-pub async fn recorded_table(client: &Client, config: &Config) -> Result<TableFacts, QueryError> {
-    let setting = config.list.entries().first().map_or(&config.postgres.table, |entry| &entry.settings.name);
+pub async fn recorded_table(client: &Client, config: &Settings) -> Result<TableFacts, QueryError> {
+    let setting = &config.main.name;
     let pattern = TablePattern::parse(setting).map_err(|error| query::read(client, "the table").unreadable(error))?;
     let Some(name) = pattern.exact() else { return Ok(TableFacts::default()) };
     if let TableLookup::Found(table) = table(client, name).await? {

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::schedule::{ParkedAtStart, SWEEP_PAUSE, SweepTracker, pause_after_receipts, pause_after_sweep};
 use super::turns::Turn;
 use crate::catalog::ColumnFacts;
-use crate::config::Config;
+use crate::config::Table;
 use crate::failure::Fallible;
 use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
@@ -35,7 +35,7 @@ const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
 pub(super) struct JobContext<'a, 'session> {
     pub turn: &'a Turn<'session>,
     pub session: &'a SqlSession,
-    pub config: &'a Config,
+    pub config: &'a Table,
     pub outbox: &'a InspectedOutbox,
     pub metrics: &'a CleanupMetrics,
     /// The table's name or pattern in the settings.

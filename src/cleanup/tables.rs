@@ -12,7 +12,7 @@ use super::turns::TableCall;
 use super::worker::{RETRY_EVERY, TableWorker};
 use crate::catalog::RelationKind;
 use crate::catalog::members::{self, SurveyedTable};
-use crate::config::{AfterPublish, Config};
+use crate::config::{AfterPublish, Outbox, Table};
 use crate::failure::{Failure, Fallible};
 use crate::postgres::SqlSession;
 use crate::relay::shutdown::Shutdown;
@@ -35,7 +35,7 @@ pub(super) struct ScheduledTable {
 
 /// The tables of one relay.
 pub(super) struct ScheduledTables {
-    config: Config,
+    config: Outbox,
     status: Arc<ProcessStatus>,
     last_pass: Shutdown,
     /// This is held while a table with `after_publish` may still get a worker.
@@ -54,7 +54,7 @@ pub(super) struct ScheduledTables {
 
 impl ScheduledTables {
     pub(super) fn new(
-        config: Config,
+        config: Outbox,
         status: Arc<ProcessStatus>,
         last_pass: Shutdown,
         running: mpsc::Sender<()>,
@@ -65,7 +65,7 @@ impl ScheduledTables {
             has_cleanup: !modes.is_empty(),
             listed: BTreeMap::new(),
             digest: String::new(),
-            survey_at: config.shares_slot().then(Instant::now),
+            survey_at: config.kind().tables_can_change().then(Instant::now),
             started: BTreeMap::new(),
             turn: (0, Instant::now()),
             config,
@@ -73,13 +73,13 @@ impl ScheduledTables {
             last_pass,
         };
         if tables.survey_at.is_none() {
-            tables.add(0, tables.config.clone());
+            tables.add(0, tables.config.first());
             tables.running = None;
         }
         tables
     }
 
-    fn add(&mut self, oid: u32, config: Config) -> Rc<ScheduledTable> {
+    fn add(&mut self, oid: u32, config: Table) -> Rc<ScheduledTable> {
         let worker = TableWorker::new(config, self.status.clone(), self.last_pass.clone(), self.running.clone());
         let table = Rc::new(ScheduledTable { worker: Mutex::new(worker), call: TableCall::default() });
         self.started.insert(oid, table.clone());
@@ -109,7 +109,7 @@ impl ScheduledTables {
 
     pub(super) fn on_failure(&mut self, error: &Failure, is_last_pass: bool) {
         if self.has_cleanup && self.started.is_empty() {
-            self.status.cleanup.set_failure(&self.config.postgres.table, Some(error.to_string()));
+            self.status.cleanup.set_failure(&self.config.main.name, Some(error.to_string()));
         }
         self.workers().for_each(|mut worker| worker.on_failure(error, is_last_pass));
         self.schedule_survey(RETRY_EVERY, is_last_pass);
@@ -151,7 +151,7 @@ impl ScheduledTables {
 
     async fn survey(&mut self, session: &SqlSession) -> Fallible {
         if self.started.is_empty() {
-            self.status.cleanup.forget_failure(&self.config.postgres.table);
+            self.status.cleanup.forget_failure(&self.config.main.name);
         }
         let Some((digest, found)) = members::survey(session, &self.config, &self.digest).await? else { return Ok(()) };
         let listed = BTreeMap::from_iter(

@@ -11,7 +11,7 @@ use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
 use super::turns::{SharedSession, TableCall, Turn};
 use crate::catalog::RelationKind;
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
@@ -37,7 +37,7 @@ const UNDEFINED_COLUMN: &str = "42703";
 
 /// The state of one table's cleanup, which outlasts a connection.
 pub(super) struct TableWorker {
-    config: Config,
+    config: Table,
     status: Arc<ProcessStatus>,
     modes: Vec<CleanupMode>,
     /// The kind of the last failure, and the time at which it was logged.
@@ -69,14 +69,14 @@ struct InspectedTable {
 
 impl TableWorker {
     pub(super) fn new(
-        config: Config,
+        config: Table,
         status: Arc<ProcessStatus>,
         last_pass: Shutdown,
         running: Option<mpsc::Sender<()>>,
     ) -> TableWorker {
         let modes = CleanupMode::asked_for(&config);
         if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
-            status.cleanup.pruned(config.entry().1);
+            status.cleanup.pruned(config.entry_name());
         }
         let running = running.filter(|_| modes.iter().any(|mode| mode.is_immediate()));
         TableWorker {
@@ -116,7 +116,7 @@ impl TableWorker {
             match Box::pin(self.clean(&turn, call)).await {
                 Ok(Some(pause)) if !is_last_pass => self.resume_at = Instant::now() + pause,
                 Ok(_) => {
-                    self.status.cleanup.forget(&self.config.postgres.table);
+                    self.status.cleanup.forget(&self.config.own.name);
                     self.running = None;
                 }
                 Err(error) => self.on_failure(&error, is_last_pass),
@@ -127,7 +127,7 @@ impl TableWorker {
 
     /// Notes that another process is responsible for the table.
     pub(super) fn on_replaced(&self) {
-        self.status.cleanup.forget_failure(&self.config.postgres.table);
+        self.status.cleanup.forget_failure(&self.config.own.name);
     }
 
     /// Reports a failure, and schedules the next attempt.
@@ -154,7 +154,7 @@ impl TableWorker {
         // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
         let mut text = error.to_string();
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
-        self.status.cleanup.set_failure(&self.config.postgres.table, Some(text.clone()));
+        self.status.cleanup.set_failure(&self.config.own.name, Some(text.clone()));
         if self.warned.is_none_or(|(kind, at)| kind != error.kind() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("cannot mark or delete published rows (retrying): {text}");
             self.warned = Some((error.kind(), Instant::now()));
@@ -170,7 +170,7 @@ impl TableWorker {
             return Ok(None);
         }
         // This future exists once for every table, so it must not contain large futures or values.
-        self.config = Box::pin(definition::apply(session, &self.config)).await?;
+        self.config = Box::pin(definition::apply_to_table(session, &self.config)).await?;
         let (kind, is_by_day, has_work) = Box::pin(async {
             let table = outbox::find_table(session, &self.config).await?;
             let is_by_day = days::is_by_day(session, &table).await?;
@@ -184,9 +184,9 @@ impl TableWorker {
         }
         // The lock is held until this session ends.
         let slot = &self.config.postgres.slot;
-        let lock = match self.config.entry() {
-            (0, _) => slot.clone(),
-            (_, name) => format!("{slot} {name}"),
+        let lock = match self.config.listed.entry {
+            0 => slot.clone(),
+            _ => format!("{slot} {}", self.config.entry_name()),
         };
         if !cleanup::try_lock(session, &lock).await? {
             self.on_replaced();
@@ -240,7 +240,7 @@ impl TableWorker {
             None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
         };
         let outbox = &table.outbox;
-        let name = &self.config.postgres.table;
+        let name = &self.config.own.name;
         if self.modes.contains(&CleanupMode::Mark) {
             let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
             self.status.cleanup.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
@@ -252,7 +252,7 @@ impl TableWorker {
             config: &self.config,
             outbox,
             metrics: &self.status.cleanup,
-            name: self.config.entry().1,
+            name: self.config.entry_name(),
             is_by_day,
         };
         if let Some(cleaner) = &table.after_publish {
@@ -272,15 +272,15 @@ impl TableWorker {
     }
 
     async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> Fallible<InspectedTable> {
-        self.config = definition::apply(session, &self.config).await?;
+        self.config = definition::apply_to_table(session, &self.config).await?;
         let mut modes = self.modes.clone();
         let at = Instant::now();
         if is_by_day && modes == [CleanupMode::DELETE_ALL] {
             // Deleting rows leaves empty partitions.
-            modes.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
+            modes.extend(self.config.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
         }
         let outbox = outbox::find(session, &self.config).await?;
-        let missing = outbox.missing_index(session, self.config.prune.older_than.is_some() && !is_by_day).await?;
+        let missing = outbox.missing_index(session, self.config.own.prune.older_than.is_some() && !is_by_day).await?;
         let missing = missing.filter(|index| index.is_table_large);
         if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
             tracing::warn!(

@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::run::new_relay;
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::background::{self, SIGINT, SIGTERM};
 use crate::postgres::Connector;
@@ -71,7 +71,7 @@ pub struct BenchArgs {
 
 impl BenchArgs {
     /// Runs the measurements, removes the temporary objects, and prints the report.
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
         let signal = background::first_signal(&[SIGINT, SIGTERM])?;
         let connector = Connector::new(&config.postgres)?;
         let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
@@ -200,7 +200,12 @@ impl MeasuredRelay {
         let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
         telemetry.metrics.take_fine_latencies();
         let (stop, asked) = watch::channel(false);
-        let relay = new_relay(scratch.config.clone(), RunOptions::default(), telemetry.clone(), Shutdown::when(asked))?;
+        let relay = new_relay(
+            Outbox::declared(&scratch.config),
+            RunOptions::default(),
+            telemetry.clone(),
+            Shutdown::when(asked),
+        )?;
         Ok(MeasuredRelay { telemetry, stop, relay: background::spawn("relay", || relay.run())? })
     }
 

@@ -1,23 +1,23 @@
 //! Lists the certificates that this process presents: the admin server's certificate, and the client certificates for
 //! Postgres and Kafka.
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::credentials::{CredentialFiles, Credentials};
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, PemSource};
 
 /// Returns the certificates that the settings and their files currently describe.
-pub fn configured(config: &Config, connector: &Connector) -> Vec<Certificate> {
+pub fn configured(config: &Settings, connector: &Connector) -> Vec<Certificate> {
     let files = CredentialFiles::read(&config.kafka).unwrap_or_default();
     with_kafka(config, connector, files.certificate(&config.kafka).map(PemSource::Text))
 }
 
 /// Returns the certificates of a running relay. Its Kafka certificate changes when a renewed one is put into use.
-pub fn in_use(config: &Config, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
+pub fn in_use(config: &Settings, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
     with_kafka(config, connector, Some(PemSource::InUse(kafka.certificate())))
 }
 
-fn with_kafka(config: &Config, connector: &Connector, kafka: Option<PemSource>) -> Vec<Certificate> {
+fn with_kafka(config: &Settings, connector: &Connector, kafka: Option<PemSource>) -> Vec<Certificate> {
     let all = [
         (CertificatePeer::Http, config.http.tls_certificate.clone().map(PemSource::File)),
         (CertificatePeer::Postgres, connector.client_certificate().map(PemSource::File)),

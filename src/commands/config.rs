@@ -5,7 +5,9 @@ use std::io::Write;
 use crate::commands::cli::{self, ParsedArguments};
 use crate::commands::import::ImportArgs;
 use crate::config::kafka::PROPERTIES;
-use crate::config::{ConfigErrors, Environment, LoadedConfig, OnPoison, Problem, reference, schema, show, template};
+use crate::config::{
+    ConfigErrors, Environment, LoadedConfig, OnPoison, Outbox, Problem, reference, schema, show, template,
+};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::properties::{self, InvalidKafkaSettings};
@@ -114,7 +116,8 @@ pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedCo
 /// Returns the problems that only the component that uses a value can detect: an invalid topic template, dead-letter
 /// topic, connection string or combination of Kafka properties.
 fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
-    let template = Router::new(&loaded.config).err().map(|error| problem(loaded, "route.topic", error.text()));
+    let template =
+        Router::new(&Outbox::declared(&loaded.config)).err().map(|error| problem(loaded, "route.topic", error.text()));
     let dead_letter = check_topic_name(loaded.config.dead_letter.topic.as_bytes())
         .err()
         .filter(|_| loaded.config.on_poison == OnPoison::DeadLetter)

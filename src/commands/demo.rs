@@ -133,7 +133,7 @@ async fn connect(postgres: &Postgres) -> Fallible<SqlSession> {
     let connector = Connector::new(&config::Postgres {
         url: Some(SecretSource::Value(config::Secret::new(format!("{}?sslmode=disable", postgres.url)))),
         password: Some(SecretSource::Value(postgres.password.clone())),
-        ..config::Config::default().postgres
+        ..config::Settings::default().postgres
     })
     .map_err(failed("the connection string of the demo's Postgres is invalid (is a PG* variable set?)"))?;
     Ok(connector.sql("walpost demo").await?)

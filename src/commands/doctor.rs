@@ -10,7 +10,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use crate::catalog::{self, Inspection, columns};
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
@@ -42,7 +42,7 @@ pub use report::{CheckResult, CheckSeverity, DoctorReport, ServerCheckResults};
 
 /// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
-    config: &Config,
+    config: &Settings,
     args: &DoctorArgs,
     kafka: impl Future<Output = ServerCheckResults>,
     out: &mut (dyn Write + Send),
@@ -73,14 +73,17 @@ pub async fn run(
 
 /// Runs the Postgres checks for every shard and table. The result contains all checks of the first one, and those
 /// checks of the others that differ.
-async fn all_shards_and_tables(config: &Config) -> ServerCheckResults {
+async fn all_shards_and_tables(config: &Settings) -> ServerCheckResults {
     let mut all: Option<ServerCheckResults> = None;
-    let shards = shards::each(config).await;
-    let shards = shards.iter().map(|shard| (shard, &shard.postgres.slot, shard.postgres.slot != config.postgres.slot));
+    let shards = shards::each(&Outbox::declared(config)).await;
+    let shards = shards.iter().map(|shard| {
+        let subject = if shard.postgres.slot == config.postgres.slot { Subject::Slot } else { Subject::Shard };
+        (shard, &shard.postgres.slot, subject)
+    });
     let tables = list::further_tables(config).await;
-    let tables = tables.iter().map(|table| (table, &table.postgres.table, false));
-    for (one, name, is_shard) in shards.chain(tables) {
-        let mut found = postgres(one, is_shard).await;
+    let tables = tables.iter().map(|table| (&table.outbox, &table.own.name, Subject::Table(table)));
+    for (one, name, subject) in shards.chain(tables) {
+        let mut found = postgres(one, subject).await;
         let all = all.get_or_insert_with(|| found.clone());
         found.checks.retain(|check| !all.checks.contains(check));
         all.checks.extend(
@@ -90,9 +93,19 @@ async fn all_shards_and_tables(config: &Config) -> ServerCheckResults {
     all.unwrap_or_default()
 }
 
-/// Runs the Postgres checks for one slot and table, in the order in which the problems would stop a relay. `is_shard`
-/// tells whether the slot belongs to a shard, and thus receives only some of the rows.
-pub async fn postgres(config: &Config, is_shard: bool) -> ServerCheckResults {
+/// What one round of Postgres checks examines.
+#[derive(Clone, Copy)]
+pub enum Subject<'a> {
+    /// The only slot, with the first table.
+    Slot,
+    /// The slot of a shard, which receives only some of the rows.
+    Shard,
+    /// An additional table.
+    Table(&'a Table),
+}
+
+/// Runs the Postgres checks for one slot and table, in the order in which the problems would stop a relay.
+pub async fn postgres(config: &Settings, subject: Subject<'_>) -> ServerCheckResults {
     let connector = match Connector::new(&config.postgres) {
         Ok(connector) => connector,
         Err(error) => {
@@ -111,7 +124,7 @@ pub async fn postgres(config: &Config, is_shard: bool) -> ServerCheckResults {
             return checks.into();
         }
     };
-    inspect(&session, &connector, config, is_shard, &replication).await.unwrap_or_else(|error| {
+    inspect(&session, &connector, config, subject, &replication).await.unwrap_or_else(|error| {
         let remedy = "fix the error above; doctor needs only a role that can log in and read the catalog";
         vec![CheckResult::fail("postgres", error.text(), "the remaining Postgres checks cannot run", remedy)].into()
     })
@@ -120,13 +133,17 @@ pub async fn postgres(config: &Config, is_shard: bool) -> ServerCheckResults {
 async fn inspect(
     session: &SqlSession,
     connector: &Connector,
-    config: &Config,
-    is_shard: bool,
+    config: &Settings,
+    subject: Subject<'_>,
     replication: &connection::ReplicationResult,
 ) -> Result<ServerCheckResults, QueryError> {
-    let config = &definition::apply(session, config).await?;
+    let config = &match subject {
+        Subject::Slot | Subject::Shard => definition::apply(session, config).await?.first(),
+        Subject::Table(table) => definition::apply_to_table(session, table).await?,
+    };
+    let is_shard = matches!(subject, Subject::Shard);
     let slot = &config.postgres.slot;
-    let name = match table::name(&config.postgres.table) {
+    let name = match table::name(&config.own.name) {
         Ok(name) => name,
         Err(check) => return Ok(vec![check].into()),
     };
@@ -142,7 +159,7 @@ async fn inspect(
     let mut inspection = Inspection::read_leniently(session, config, &name).await?;
     let is_changed = inspection.checkpoint.as_ref().is_some_and(|stored| stored.fingerprint != inspection.fingerprint);
     if inspection.table().is_some() && inspection.checkpoint_error.as_ref().is_none_or(QueryError::is_absent) {
-        inspection.infer_checkpoint(session, config, true).await?;
+        inspection.infer_checkpoint(session, &config.outbox, true).await?;
     }
     let table = inspection.table();
     let link = catalog::server::link(session).await?;
@@ -156,8 +173,8 @@ async fn inspect(
     let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
     checks.extend(server::checks(&input));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
-    let is_whole = config.list.selected.is_none();
-    if table.is_some() || !config.shares_slot() {
+    let is_whole = !matches!(subject, Subject::Table(_));
+    if table.is_some() || config.outbox.kind().requires_its_table() {
         checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
     }
     for warning in table.iter().flat_map(|table| columns::warnings(config, table)) {
@@ -182,7 +199,7 @@ async fn inspect(
         columns,
         script: if has_script { inspection.publication_script(config) } else { String::new() },
         is_shard,
-        wants_filter: !config.route.row_filter.is_empty(),
+        wants_filter: !config.own.row_filter.is_empty(),
         is_changed,
     });
     match misnamed.clone() {
@@ -205,13 +222,13 @@ async fn inspect(
             false => 1,
         };
         let conflict = store::shards::conflict(config, shard_count);
-        let problem = conflict.or(inspection.all_tables(session, config).await?.err());
+        let problem = conflict.or(inspection.all_tables(session, &config.outbox).await?.err());
         let why = "`walpost run` will not start streaming";
         checks.extend(problem.map(|problem| CheckResult::of(CheckSeverity::Fail, "publication.table", why, problem)));
     }
     let mut history = inspection.slot_history(config, None);
     // As in `run`, a missing table is a configuration error and not a change of the publication.
-    history.fingerprint.take_if(|_| table.is_none() && !config.shares_slot() || misnamed.is_some());
+    history.fingerprint.take_if(|_| table.is_none() && config.outbox.kind().requires_its_table() || misnamed.is_some());
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     let followers = &catalog::server::followers(session).await?;
     if connector.each_host().len() > 1 || followers.iter().any(catalog::server::PhysicalReplica::may_be_standby) {
@@ -220,7 +237,15 @@ async fn inspect(
     if is_whole && !server.in_recovery {
         let can_stream = checks.iter().all(|check| check.outcome != CheckSeverity::Fail);
         let inspection = &inspection;
-        let input = failover::FailoverInput { session, connector, config, server, inspection, followers, can_stream };
+        let input = failover::FailoverInput {
+            session,
+            connector,
+            config: &config.outbox,
+            server,
+            inspection,
+            followers,
+            can_stream,
+        };
         if let Some(check) = checks.iter_mut().find(|check| check.name == "slot.position") {
             failover::note_recovery(&input, check).await;
         }
@@ -233,10 +258,10 @@ async fn inspect(
     checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, config, table).await);
     if is_whole {
-        checks.extend(list::checks(session, config).await?);
-        checks.extend(neighbors::checks(session, config, &inspection).await?);
+        checks.extend(list::checks(session, &config.outbox).await?);
+        checks.extend(neighbors::checks(session, &config.outbox, &inspection).await?);
     }
-    if table.is_some() || !config.shares_slot() {
+    if table.is_some() || config.outbox.kind().requires_its_table() {
         checks.extend(after_publish::check(session, config).await);
     }
     Ok(ServerCheckResults {
@@ -247,7 +272,7 @@ async fn inspect(
 
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
 /// reason.
-async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
+async fn unpublished(session: &SqlSession, config: &Table, table: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
     let mut checks = Vec::new();
     let slot = &config.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
@@ -291,7 +316,7 @@ pub struct DoctorArgs {
 }
 
 impl DoctorArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let config = &stored_settings::complete(config).await;
         let passed = run(config, self, kafka::look(config), console).await?;
         if passed { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) }

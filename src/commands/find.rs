@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::ops::Range;
 
 use super::{Console, relay_settings};
-use crate::config::{self, Config};
+use crate::config::{self, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Field;
 use crate::operations::connect;
@@ -62,7 +62,7 @@ struct Wanted {
 }
 
 impl FindArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, "walpost find").await?;
         query::to(&session, "set", "the timeouts").batch(LIMITS).await?;
         let consequence = "the command may look in the wrong place";

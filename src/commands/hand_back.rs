@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::teardown::{self, TeardownArgs};
 use super::{Console, relay_settings};
 use crate::catalog::slot;
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Outbox, OutboxKind, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
@@ -48,7 +48,7 @@ pub struct HandBackArgs {
 }
 
 impl HandBackArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
         let consequence = "rows would be marked although the relay's records are not in Kafka";
         let config = &relay_settings::follow(&session, config, consequence, false, console).await?;
@@ -89,11 +89,11 @@ impl HandBackArgs {
     async fn publish_and_mark(
         &self,
         session: &SqlSession,
-        config: &Config,
-        relayed: &Config,
+        config: &Outbox,
+        relayed: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible {
-        if config.shares_slot() {
+        if config.kind() == OutboxKind::List {
             let reason =
                 "the slot also serves other tables ([tables] or a pattern), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
@@ -108,7 +108,7 @@ impl HandBackArgs {
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         receipts::create_if_missing(session, config).await?;
-        let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
+        let cleaner = &outbox::usable_cleaner(session, &config.first(), CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
             let reason =
                 format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
@@ -201,7 +201,7 @@ async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u
 }
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
-async fn only_shard(session: &SqlSession, config: &Config) -> Fallible<Config> {
+async fn only_shard(session: &SqlSession, config: &Outbox) -> Fallible<Outbox> {
     let layout = shard_layout::read(session, &config.postgres.slot).await?;
     match layout.whole(config) {
         Some(config) if layout.in_state(ShardState::Closing).next().is_none() => Ok(config),
@@ -213,7 +213,7 @@ async fn only_shard(session: &SqlSession, config: &Config) -> Fallible<Config> {
 }
 
 /// Fails if a relay is streaming, or if messages are parked, because the polling relay would not know about them.
-async fn require_idle(session: &SqlSession, config: &Config) -> Fallible {
+async fn require_idle(session: &SqlSession, config: &Outbox) -> Fallible {
     let name = &only_shard(session, config).await?.postgres.slot;
     match slot::facts(session, name).await? {
         None => return refuse(format!("there is no slot {name}"), "see `walpost status`"),
@@ -225,14 +225,14 @@ async fn require_idle(session: &SqlSession, config: &Config) -> Fallible {
 }
 
 /// Relays exactly the rows that committed before `end`.
-async fn relay_until(session: &SqlSession, config: &Config, outbox: &str, end: Lsn, shutdown: Shutdown) -> Fallible {
+async fn relay_until(session: &SqlSession, config: &Outbox, outbox: &str, end: Lsn, shutdown: Shutdown) -> Fallible {
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.
     let router = Router::new(config)?;
-    let config = Arc::new(Config { on_poison: OnPoison::Stop, ..config.clone() });
+    let config = Arc::new(config.with_settings(|settings| settings.on_poison = OnPoison::Stop));
     let connector = Connector::new(&config.postgres)?;
-    let sink = KafkaSink::start(config.clone())?;
+    let sink = KafkaSink::start(config.settings())?;
     let outbox = Some(outbox.to_owned());
     let options = RunOptions { until_caught_up: true, ends_before: Some(end), outbox, ..RunOptions::default() };
     Relay::new(config.clone(), options, connector, sink, router, telemetry, shutdown).run().await?;

@@ -6,7 +6,7 @@ use std::io::Write;
 use serde_json::{Value as Json, json};
 
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
@@ -74,9 +74,9 @@ pub struct ParkedSelection {
 }
 
 impl ParkedCommand {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, "walpost parked").await?;
-        let slots = &shards::with_parked_messages(&session, config).await?;
+        let slots = &shards::with_parked_messages(&session, &Outbox::declared(config)).await?;
         for FormerSlot { slot, messages } in left_behind::all(&session).await? {
             if is_slot_of(&config.postgres.slot, &slot) {
                 tracing::warn!(
@@ -287,7 +287,7 @@ mod tests {
             behind: count,
         };
         let mut out = Vec::new();
-        list(&[entry], &["walpost".into()], &AdminCommands::new(&Config::default()), false, &mut out).unwrap();
+        list(&[entry], &["walpost".into()], &AdminCommands::new(&Settings::default()), false, &mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
 

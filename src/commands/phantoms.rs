@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Console;
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::read_back::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
 use crate::kafka::reader::ConsumedRecord;
@@ -66,7 +66,7 @@ struct Phantom {
 }
 
 impl PhantomsArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let (connector, client) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = Arc::new(definition::apply(&client, config).await?);
         let history = failovers::read(&client, config.postgres.outbox()).await?;
@@ -149,7 +149,7 @@ impl FailoverReport {
 }
 
 impl Phantom {
-    fn of(record: ConsumedRecord, config: &Config) -> Phantom {
+    fn of(record: ConsumedRecord, config: &Outbox) -> Phantom {
         let header = |name| record.header(name).map(str::to_owned);
         let text_or_hex = |bytes: Option<Vec<u8>>| match bytes.map(String::from_utf8).transpose() {
             Ok(text) => Value::from(text),

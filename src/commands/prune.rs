@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::commands::progress::bar;
 use crate::commands::{Console, relay_settings};
-use crate::config::{Config, TableState};
+use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
 use crate::postgres::{Connector, SqlSession};
@@ -47,8 +47,10 @@ pub struct PruneArgs {
 }
 
 impl PruneArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
-        if self.older_than.is_none() && config.tables().iter().all(|table| table.prune.older_than.is_none()) {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+        if self.older_than.is_none()
+            && Outbox::declared(config).tables().iter().all(|table| table.own.prune.older_than.is_none())
+        {
             return Err(no_age());
         }
         let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
@@ -59,7 +61,7 @@ impl PruneArgs {
         {
             tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
         }
-        let tables: Vec<Config> = match &self.in_table {
+        let tables: Vec<Table> = match &self.in_table {
             Some(table) => vec![config.named(table).ok_or_else(|| Failure::unknown_table(table))?],
             // An age on the command line applies to `postgres.table` only.
             None if self.older_than.is_some() => {
@@ -67,7 +69,7 @@ impl PruneArgs {
             }
             None => config.tables(),
         };
-        let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.prune.older_than)?)));
+        let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.own.prune.older_than)?)));
         let ages: Vec<_> = ages.collect();
         if ages.is_empty() && !tables.is_empty() {
             return Err(no_age());
@@ -81,7 +83,7 @@ impl PruneArgs {
     async fn prune(
         &self,
         session: &SqlSession,
-        config: &Config,
+        config: &Table,
         older_than: Duration,
         console: &mut Console<'_>,
     ) -> Fallible {
@@ -157,7 +159,7 @@ impl PruneArgs {
     async fn prune_days(
         &self,
         session: &SqlSession,
-        config: &Config,
+        config: &Table,
         cleaner: &Cleaner,
         older_than: Duration,
         console: &mut Console<'_>,
@@ -218,7 +220,7 @@ fn list_kept(partitions: &[String], console: &mut Console<'_>) -> Fallible {
 }
 
 /// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.
-async fn expect_deletion(session: &SqlSession, config: &Config, cleaner: &Cleaner, older_than: Duration) {
+async fn expect_deletion(session: &SqlSession, config: &Table, cleaner: &Cleaner, older_than: Duration) {
     for publication in &cleaner.outbox.publications {
         let mut last_row = LastRowWatch::new(config, &cleaner.outbox.table);
         (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));

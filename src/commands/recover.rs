@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Console;
 use super::relay_settings::{self, NO_EVIDENCE};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::operations::{connect, shards};
@@ -78,14 +78,14 @@ pub struct BackfillArgs {
 }
 
 impl BackfillArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let BackfillArgs { dry_run, yes, json, .. } = *self;
         RecoveryCommand { kind: RecoveryKind::Backfill, dry_run, yes, json }.run(config, console).await
     }
 }
 
 impl RecoverArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let RecoverArgs { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only, filtered_rows } = *self;
         let filtered_rows = filtered_rows.map(|action| match action {
             FilteredRows::Skip => FilteredRowsPolicy::Skip,
@@ -106,7 +106,7 @@ struct RecoveryCommand {
 
 impl RecoveryCommand {
     /// Recovers each shard in turn, until one fails.
-    async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
         if self.join_replacements(&session, config, console).await? {

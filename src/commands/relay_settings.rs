@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use super::Console;
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::Client;
 use crate::store::definition;
@@ -15,11 +15,11 @@ pub(super) const NO_EVIDENCE: &str = "the records will differ from the relay's, 
 /// given value that differs from the relay's, and then the `consequence`.
 pub(super) async fn follow(
     client: &Client,
-    config: &Config,
+    config: &Settings,
     consequence: &str,
     is_json: bool,
     console: &mut Console<'_>,
-) -> Fallible<Config> {
+) -> Fallible<Outbox> {
     let config = definition::apply(client, config).await?;
     let comparison = config.record_settings.comparison.clone().unwrap_or_default();
     if !comparison.unknown.is_empty() {

@@ -16,7 +16,7 @@ use crate::catalog;
 use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::{Router, TableReadingCommand, check_topic_name};
@@ -105,7 +105,7 @@ impl ReplayArgs {
         ReplayFilter { since, until, ids, aggregate_type, aggregate_ids, message_ids }
     }
 
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         if self.choice() == ReplayFilter::default() && !self.all {
             let remedy = "use --since, --until, --ids, --type, --key, --message or --all";
             return Err(Failure::new(FailureKind::Usage, "no rows are selected", remedy));
@@ -119,13 +119,13 @@ impl ReplayArgs {
     }
 }
 
-async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
+async fn run(config: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
     let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
     let (connector, session) = connect::postgres(config, APPLICATION_NAME).await?;
     let config = &relay_settings::follow(&session, config, NO_EVIDENCE, args.json, out).await?;
     let config = match &args.in_table {
         Some(table) => &config.named(table).ok_or_else(|| Failure::unknown_table(table))?,
-        None => &config.named(config.entry().1).ok_or_else(|| {
+        None => &config.named(&config.main.name).ok_or_else(|| {
             Failure::new(
                 FailureKind::Usage,
                 "postgres.table does not name one existing table",
@@ -143,7 +143,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Falli
     }
     let to_own_topics = args.to.is_none();
     let scope = match to_own_topics {
-        true => Some(Router::new(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
+        true => Some(Router::of_table(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
         false => None,
     };
     let mut rows = choose(args, &session, &outbox, scope.as_deref()).await?;
@@ -166,15 +166,15 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Falli
     let mut lock = None;
     if to_own_topics {
         let recorded = catalog::recorded_table(&session, config).await?;
-        lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
+        lock = Some(SlotLock::acquire(&config.outbox, &connector, &session, &recorded).await?);
         // No relay can publish from now on, but one may have published more rows since they were counted.
         rows = choose(args, &session, &outbox, scope.as_deref()).await?;
     }
 
     let version = session.server_version();
     // The publications of all shards include the same columns.
-    let shards = shards::of(&session, &Config { shard: None, ..config.clone() }).await?;
-    let name = &shards.first().unwrap_or(config).postgres.publication;
+    let shards = shards::of(&session, &config.outbox.with_all_shards()).await?;
+    let name = &shards.first().unwrap_or(&config.outbox).postgres.publication;
     let publication = catalog::publication(&session, version, name, Some(table)).await?;
     let missing = format!("there is no publication {name}");
     let publication = publication.ok_or(Failure::new(FailureKind::Configuration, missing, "run `walpost setup`"))?;
@@ -185,8 +185,12 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Falli
         OnPoison::Park | OnPoison::Stop => OnPoison::Skip,
         policy => policy,
     };
-    let config = Arc::new(Config { read_back: false, on_poison, ..config.clone() });
-    let mut sink = KafkaSink::start(config.clone())?;
+    let replaying = config.outbox.with_settings(|settings| {
+        settings.read_back = false;
+        settings.on_poison = on_poison;
+    });
+    let config = replaying.for_table(&config.listed);
+    let mut sink = KafkaSink::start(replaying.settings())?;
     let cluster = connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
     let mut source = ValidatedTable::new(&config, table, &relation)?;
     let mut publisher = TablePublisher::new(TableReadingCommand::Replay);
@@ -194,7 +198,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Falli
     let slots: Vec<String> = shards.iter().map(|shard| shard.postgres.slot.clone()).collect();
     publisher.parked_rows = ParkedRows::read(&session, &slots).await?;
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
-    if to_own_topics && is_relays_cluster(&session, shards.first().unwrap_or(&config), &cluster).await? {
+    if to_own_topics && is_relays_cluster(&session, shards.first().unwrap_or(&replaying), &cluster).await? {
         let policy = ReceiptPolicy::read(&session, &config, table, publication.row_filter()).await?;
         publisher.keep_receipts(&session, &config, vec![Arc::new(policy)]).await?;
     }
@@ -249,7 +253,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Falli
 }
 
 /// Returns false if the relay publishes to another Kafka cluster. A record here is then no evidence for cleanup.
-async fn is_relays_cluster(session: &SqlSession, config: &Config, cluster: &str) -> Fallible<bool> {
+async fn is_relays_cluster(session: &SqlSession, config: &Settings, cluster: &str) -> Fallible<bool> {
     let recorded = checkpoint::read(session, &config.postgres.slot).await?.and_then(|it| it.kafka_cluster_id);
     let Some(relays) = recorded.filter(|recorded| recorded != cluster) else { return Ok(true) };
     tracing::warn!(

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::cleanup::CleanupThread;
 use crate::commands::certificates;
 use crate::commands::{Console, exit};
-use crate::config::{Config, Http};
+use crate::config::{Http, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::credentials::Credentials;
 use crate::kafka::{InvalidKafkaSettings, KafkaSink};
@@ -50,8 +50,8 @@ pub struct RunArgs {
 
 impl RunArgs {
     /// Runs the relay. `events` collects the logged warnings and errors for the status.
-    pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> Fallible {
-        let config = Config { is_development: self.dev, ..config.clone() };
+    pub async fn run(&self, config: &Settings, events: Events, console: &mut Console<'_>) -> Fallible {
+        let config = Settings { is_development: self.dev, ..config.clone() };
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
             true => to_stdout::run(config, self, console.out).await,
@@ -59,7 +59,7 @@ impl RunArgs {
         }
     }
 
-    fn options(&self, config: Config) -> RunOptions {
+    fn options(&self, config: Settings) -> RunOptions {
         let prepare = Box::new(Preparation::new(config, self));
         RunOptions { prepare: Some(prepare), until_caught_up: self.until_caught_up, ..RunOptions::default() }
     }
@@ -69,7 +69,7 @@ impl RunArgs {
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
-pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Fallible {
+pub async fn run(mut config: Settings, options: RunOptions, events: Events) -> Fallible {
     let limit = config.shutdown.timeout;
     let until_caught_up = options.until_caught_up;
     let forced_exit = if until_caught_up { exit::code(FailureKind::Temporary) } else { exit::DONE };
@@ -77,6 +77,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Fal
     let shutdown = shutdown.map_err(Failure::signals)?;
     // The relay gets less than the full timeout, so that it has time left to close.
     config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
+    let config = Outbox::declared(&config);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
         Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &config.name).map_err(|error| {
@@ -96,10 +97,10 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Fal
         version = env!("CARGO_PKG_VERSION"),
         postgres = connector.describe(),
         brokers = config.kafka.brokers.as_deref().unwrap_or_default(),
-        table = config.postgres.table,
+        table = config.main.name,
         slot = config.postgres.slot,
         publication = config.postgres.publication,
-        topic = config.route.topic,
+        topic = config.main.topic,
         partitioner = ?config.route.partitioner,
         "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
@@ -123,12 +124,12 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Fal
     Ok(())
 }
 
-fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
+fn telemetry_of(config: &Outbox, shard: Option<u32>) -> Arc<Telemetry> {
     let details = [("librdkafka", &*crate::kafka::librdkafka_version())];
     let telemetry = Telemetry::of_shard(env!("CARGO_PKG_VERSION"), &details, shard);
     telemetry.metrics.expect_retries(Target::Postgres, ["session"]);
     telemetry.metrics.expect_retries(Target::Kafka, crate::kafka::REBUILD_REASONS);
-    let tables: Vec<String> = config.tables().into_iter().map(|config| config.postgres.table).collect();
+    let tables: Vec<String> = config.tables().into_iter().map(|config| config.own.name).collect();
     telemetry.update(|status| {
         status.slot.name = Some(config.postgres.slot.clone());
         status.table = Some(tables.join(", "));
@@ -138,7 +139,7 @@ fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
 
 /// Creates a relay with its own connections to Postgres and Kafka.
 pub(super) fn new_relay(
-    config: Config,
+    config: Outbox,
     options: RunOptions,
     telemetry: Arc<Telemetry>,
     shutdown: Shutdown,
@@ -146,7 +147,7 @@ pub(super) fn new_relay(
     let connector = Connector::new(&config.postgres)?;
     let router = Router::new(&config)?;
     let config = Arc::new(config);
-    let sink = KafkaSink::start(config.clone())?;
+    let sink = KafkaSink::start(config.settings())?;
     Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
 }
 

@@ -7,7 +7,7 @@ use super::Console;
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
-use crate::config::{Config, Preset};
+use crate::config::{Outbox, Preset, Settings, Table};
 use crate::failure::{Failure, Fallible};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
@@ -112,7 +112,7 @@ pub struct SetupArgs {
 }
 
 impl SetupArgs {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
         if self.print_schema {
             return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
         }
@@ -134,39 +134,45 @@ impl SetupArgs {
     }
 
     /// Returns the state that the arguments and the settings request, before the table is known.
-    fn wanted<'a>(&'a self, config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
+    fn wanted<'a>(&'a self, config: &'a Table, table: &'a TableName) -> DesiredState<'a> {
         let cleanup = CleanupMode::asked_for(config);
         DesiredState {
-            create_table: self.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
+            create_table: self.create_table.then(|| config.own.preset.unwrap_or(Preset::Walpost)),
             by_day: self.partition_by.is_some(),
             all_columns: self.all_columns,
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
-            row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-            without_table: config.shares_slot() && config.list.selected.is_none(),
+            row_filter: Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
             ..DesiredState::new(config, table)
         }
     }
 
+    /// Plans the steps that all tables share, and those of a table that the outbox requires.
+    fn plan_slot(&self, config: &Outbox, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
+        let first = config.first();
+        if config.kind().requires_its_table() {
+            return self.plan(&first, database, shard_filter);
+        }
+        let wanted = DesiredState { without_table: true, ..self.wanted(&first, &database.table_name) };
+        Ok(setup_plan::plan(&wanted, &database.present()))
+    }
+
     /// Plans the steps for one table. `shard_filter` replaces `route.row_filter`, but only in a publication that the
     /// plan creates.
-    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
+    fn plan(&self, config: &Table, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
         self.plan_for(config, &database.table_name, &database.present(), shard_filter)
     }
 
     fn plan_for(
         &self,
-        config: &Config,
+        config: &Table,
         name: &TableName,
         present: &CurrentState<'_>,
         shard_filter: Option<&str>,
     ) -> Fallible<SetupPlan> {
         let mut wanted = self.wanted(config, name);
-        if wanted.without_table {
-            return Ok(setup_plan::plan(&wanted, present));
-        }
         let new_table = wanted.create_table.map(setup_plan::preset_table);
         let table = present.table.or(new_table.as_ref());
         wanted.columns = table.map(|table| columns::mapped_columns(config, table)).transpose()?;
@@ -197,7 +203,7 @@ pub struct Setup<'a> {
 
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
-    pub async fn run(&mut self, config: &Config) -> Fallible {
+    pub async fn run(&mut self, config: &Settings) -> Fallible {
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, config).await?;
         let config = &self.find_tables(config).await?;
@@ -219,7 +225,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn warn_about_side_effects(&mut self, config: &Config) -> Fallible {
+    async fn warn_about_side_effects(&mut self, config: &Outbox) -> Fallible {
         // A later step reports why the database cannot be inspected.
         let Ok(database) = inspect(self.client, config).await else { return Ok(()) };
         for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
@@ -229,7 +235,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    fn print_stored_settings(&mut self, config: &Config) -> Fallible {
+    fn print_stored_settings(&mut self, config: &Settings) -> Fallible {
         let Some(comparison) = config.record_settings.comparison.as_ref().filter(|_| !self.args.print) else {
             return Ok(());
         };
@@ -243,7 +249,7 @@ impl Setup<'_> {
     }
 
     /// Sets up the slot that `config` names.
-    pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> Fallible {
+    pub async fn one_slot(&mut self, config: &Outbox, shard_filter: Option<&str>) -> Fallible {
         let server = server::server(self.client).await?;
         if server.version < server::OLDEST_VERSION {
             return refuse(
@@ -255,11 +261,11 @@ impl Setup<'_> {
         // If no schema was named, a table of this name in another schema is probably the intended one.
         let is_ambiguous =
             matches!(database.lookup, TableLookup::Elsewhere { .. }) && database.table_name.schema.is_none();
-        if !config.shares_slot() && (!self.args.create_table || database.table().is_some() || is_ambiguous) {
-            database.usable_table()?;
+        if !self.args.create_table || database.table().is_some() || is_ambiguous {
+            database.require_table(config)?;
         }
         if self.args.print {
-            return self.print(config, &server, self.args.plan(config, &database, shard_filter)?).await;
+            return self.print(config, &server, self.args.plan_slot(config, &database, shard_filter)?).await;
         }
         self.check_server(&server, &database).await?;
         self.check_tables(config, &server, &database).await?;
@@ -268,7 +274,7 @@ impl Setup<'_> {
         }
         refuse_if(database.publication.as_ref().and_then(PublicationFacts::unusable))?;
         if database.publication.as_ref().and_then(PublicationFacts::row_filter).is_some() {
-            refuse_if(database.row_filter_mismatch(self.client, config).await?)?;
+            refuse_if(database.row_filter_mismatch(self.client, &config.first()).await?)?;
         }
         let gap = self.find_gap(config, &mut database).await?;
         let created = self.create_objects(config, &mut database, shard_filter, gap == GapDecision::None).await;
@@ -346,7 +352,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> Fallible {
+    async fn adopt(&mut self, config: &Settings, database: &mut Inspection) -> Fallible {
         let slot = &config.postgres.slot;
         let relay = &config.name;
         let Some(checkpoint) = &mut database.checkpoint else {
@@ -371,14 +377,17 @@ impl Setup<'_> {
     /// may be missing.
     async fn create_objects(
         &mut self,
-        config: &Config,
+        config: &Outbox,
         database: &mut Inspection,
         shard_filter: Option<&str>,
         is_gapless: bool,
     ) -> Fallible<bool> {
-        let table =
-            if config.shares_slot() { database.recorded.clone() } else { self.ensure_table(config, database).await? };
-        let mut plan = self.args.plan(config, database, shard_filter)?;
+        let table = if config.kind().requires_its_table() {
+            self.ensure_table(&config.first(), database).await?
+        } else {
+            database.recorded.clone()
+        };
+        let mut plan = self.args.plan_slot(config, database, shard_filter)?;
         if let Some(role) = &self.args.grants
             && server::role_replicates(self.client, role).await?
         {
@@ -417,7 +426,7 @@ impl Setup<'_> {
     }
 
     /// Returns whether the slot is a new shard that will continue the stream of the current slots without a break.
-    async fn is_successor(&mut self, config: &Config) -> Fallible<bool> {
+    async fn is_successor(&mut self, config: &Settings) -> Fallible<bool> {
         let outbox = config.postgres.outbox();
         let layout = shard_layout::read(self.client, outbox).await?;
         Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == config.postgres.slot)
@@ -426,7 +435,7 @@ impl Setup<'_> {
     }
 
     /// Begins an epoch at the slot's position. Any earlier row may be missing, unless the slot continues other slots.
-    async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> Fallible {
+    async fn create_checkpoint(&mut self, config: &Settings, database: &Inspection) -> Fallible {
         let slot = &config.postgres.slot;
         let relay = &config.name;
         let new = NewCheckpoint {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::catalog::slot;
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::{connect, shards};
 use crate::relay::session::slot_status;
@@ -29,7 +29,7 @@ pub struct StatusArgs {
 }
 
 impl StatusArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let is_ready = run(config, self.json, read_slot(config), count_parked(config), console).await?;
         if self.check && !is_ready { Err(Failure::reported(FailureKind::CheckFailed)) } else { Ok(()) }
     }
@@ -39,7 +39,7 @@ impl StatusArgs {
 /// `slot_lookup` reads the slot and its lag from Postgres, and `parked_lookup` counts the parked messages. They are
 /// awaited only if no relay responds.
 async fn run(
-    config: &Config,
+    config: &Settings,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
     parked_lookup: impl Future<Output = Option<u64>>,
@@ -79,7 +79,7 @@ fn installed_runbook() -> String {
 }
 
 /// Returns a warning if the relay that responded is not the configured one.
-fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
+fn other_slot_note(config: &Settings, answer: &StatusResponse) -> Option<String> {
     let slot = answer.status.slot.name.as_ref().filter(|slot| !is_configured(config, slot))?;
     Some(format!(
         "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is \
@@ -89,12 +89,12 @@ fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
 }
 
 /// Whether `slot` is the configured slot or one of its shards, whose names end with a generation and an index.
-fn is_configured(config: &Config, slot: &str) -> bool {
+fn is_configured(config: &Settings, slot: &str) -> bool {
     let index = index_in_name(&config.postgres.slot, slot);
     slot == config.postgres.slot || index.is_some_and(|index| config.shard.is_none_or(|own| own == index))
 }
 
-fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
+fn without_relay(config: &Settings, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
     let slot_exists = found.is_some();
     let (mut slot, lag_bytes) = found.unwrap_or_default();
     slot.name.get_or_insert_with(|| config.postgres.slot.clone());
@@ -169,10 +169,10 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
 
 /// Reads the state of the slot from Postgres. For a sharded outbox, it returns the slot in the worst state. Returns
 /// `None` if Postgres is unavailable or the slot does not exist.
-async fn read_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
+async fn read_slot(config: &Settings) -> Option<(SlotStatus, Option<u64>)> {
     let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
     let mut found = Vec::new();
-    for shard in shards::of(&session, config).await.ok()? {
+    for shard in shards::of(&session, &Outbox::declared(config)).await.ok()? {
         found.push(slot::facts(&session, &shard.postgres.slot).await.ok()??);
     }
     let worst = found.iter().max_by_key(|facts| (facts.lost().is_some(), facts.lag_bytes()))?;
@@ -180,9 +180,9 @@ async fn read_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
 }
 
 /// Returns `None` if nothing is parked, or if Postgres is unavailable.
-async fn count_parked(config: &Config) -> Option<u64> {
+async fn count_parked(config: &Settings) -> Option<u64> {
     let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
-    shards::count_parked(&session, config).await.ok().filter(|messages| *messages > 0)
+    shards::count_parked(&session, &Outbox::declared(config)).await.ok().filter(|messages| *messages > 0)
 }
 
 #[cfg(test)]
@@ -198,8 +198,8 @@ mod tests {
     use crate::units::Lsn;
     use tokio::net::TcpListener;
 
-    fn config(listen: Option<SocketAddr>) -> Config {
-        Config { http: config::Http { listen, ..Default::default() }, ..Config::default() }
+    fn config(listen: Option<SocketAddr>) -> Settings {
+        Settings { http: config::Http { listen, ..Default::default() }, ..Settings::default() }
     }
 
     async fn serve(listen: &str, telemetry: &Arc<Telemetry>) -> server::Server {
@@ -207,7 +207,7 @@ mod tests {
         server::serve(&http, ProcessStatus::of(telemetry.clone(), "")).await.unwrap().unwrap()
     }
 
-    async fn printed(config: &Config, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
+    async fn printed(config: &Settings, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
         let mut out = Vec::new();
         run(config, json, async { slot }, async { None }, &mut out).await.unwrap();
         String::from_utf8(out).unwrap()
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_relay_of_one_shard_matches_the_configured_slot() {
-        let config = Config { shard: Some(1), ..Config::default() };
+        let config = Settings { shard: Some(1), ..Settings::default() };
         let slots = ["walpost", "walpost_3_1", "walpost_3_0", "walpost_eu_1", "walpost2_3_1"];
         assert_eq!(slots.map(|slot| is_configured(&config, slot)), [true, true, false, false, false]);
     }

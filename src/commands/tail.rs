@@ -9,7 +9,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::sample;
 use crate::names::TablePattern;
@@ -83,7 +83,7 @@ enum StopReason {
 
 impl TailArgs {
     /// Shows messages until a limit is reached or a signal arrives.
-    pub async fn run(&self, config: &Config) -> Fallible {
+    pub async fn run(&self, config: &Settings) -> Fallible {
         if self.compare && config.shard.is_some() {
             return Err(Failure::new(
                 FailureKind::Usage,
@@ -94,7 +94,7 @@ impl TailArgs {
         let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &definition::apply(&control, config).await?;
-        let name = TablePattern::parse(&config.postgres.table)?.literal();
+        let name = TablePattern::parse(&config.first().own.name)?.literal();
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
@@ -129,7 +129,7 @@ impl TailArgs {
             shown: 0,
             waiting: None,
             comparison: if self.compare {
-                MarkComparison::begin(&control, config, table, self.records).await?
+                MarkComparison::begin(&control, &config.first(), table, self.records).await?
             } else {
                 None
             },
@@ -161,7 +161,7 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 }
 
 /// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
-async fn publications(control: &SqlSession, config: &Config, table: &TableFacts) -> Fallible<Vec<String>> {
+async fn publications(control: &SqlSession, config: &Settings, table: &TableFacts) -> Fallible<Vec<String>> {
     let layout = shard_layout::read(control, &config.postgres.slot).await?;
     let open = layout.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();

@@ -20,11 +20,11 @@ use tokio::time::sleep;
 use super::Console;
 use super::setup::{Setup, SetupArgs};
 use crate::catalog::{self, Inspection, TableFacts, columns, slot};
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::connect;
-use crate::operations::slot_admin::{check_topics, inspect, lock, refuse, require_free};
+use crate::operations::slot_admin::{check_topics, inspect, inspect_table, lock, refuse, require_free};
 use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
@@ -57,7 +57,7 @@ pub struct TakeOverArgs {
 }
 
 impl TakeOverArgs {
-    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
         let (postgres, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let client = &*session;
         let config = &definition::apply(&session, config).await?;
@@ -65,7 +65,7 @@ impl TakeOverArgs {
         let database = inspect(client, config).await?;
         let mut tables = Vec::new();
         for config in &config.existing_tables() {
-            tables.push(inspect(client, config).await?.usable_table()?.clone());
+            tables.push(inspect_table(client, config).await?.usable_table()?.clone());
         }
         let mut connectors = self.check(client, config, &database, &tables, out).await?;
         checkpoint::make_durable(client).await?;
@@ -89,7 +89,7 @@ impl TakeOverArgs {
         };
         // A table that was added to an existing slot is published only from then on.
         let oids: BTreeSet<u32> = tables.iter().map(|table| table.oid).collect();
-        if database.slot.is_some() && config.shares_slot() && !oids.is_subset(&progress.tables) {
+        if database.slot.is_some() && config.kind().tables_can_change() && !oids.is_subset(&progress.tables) {
             progress.start = catalog::identity(client).await?.flush_lsn;
         }
         progress.start = progress.start.max(recorded.confirmed_lsn);
@@ -138,7 +138,7 @@ impl TakeOverArgs {
     async fn check(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Outbox,
         database: &Inspection,
         tables: &[TableFacts],
         out: &mut Console<'_>,
@@ -177,8 +177,7 @@ impl TakeOverArgs {
         }
         // Several connectors can divide a table among themselves with row filters.
         if let [connector] = &connectors[..] {
-            for (_, table) in
-                config.existing_tables().iter().zip(tables).filter(|(it, _)| it.route.row_filter.is_empty())
+            for (_, table) in config.existing_tables().iter().zip(tables).filter(|(it, _)| it.own.row_filter.is_empty())
             {
                 check_row_filters(connector, table, out)?;
             }
@@ -253,7 +252,7 @@ fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut 
 }
 
 /// Saves the result, and moves walpost's slot to the first row that is not known to be published.
-async fn finish(client: &Client, config: &Config, tables: &[TableFacts], progress: &TakeOver, at: Lsn) -> Fallible {
+async fn finish(client: &Client, config: &Outbox, tables: &[TableFacts], progress: &TakeOver, at: Lsn) -> Fallible {
     let own = &config.postgres.slot;
     // No connector is known to publish logical messages, and an unfinished one may still need an earlier position.
     let may_advance = config.messages.prefix.is_none() && progress.unfinished().is_none();

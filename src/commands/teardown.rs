@@ -8,7 +8,7 @@ use super::Console;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
 use crate::operations::shards;
@@ -37,13 +37,13 @@ pub struct TeardownArgs {
 
 impl TeardownArgs {
     /// Tears down the outbox, with all its shards.
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
         let config = &definition::apply(client, config).await?;
         let outbox = &config.postgres.slot;
         let layout = shard_layout::read(client, outbox).await?;
         // Without the table, nothing is parked.
-        if let Ok(messages @ 1..) = shards::count_parked(client, &Config { shard: None, ..config.clone() }).await {
+        if let Ok(messages @ 1..) = shards::count_parked(client, &config.with_all_shards()).await {
             writeln!(
                 console,
                 "warning: the outbox has {}, which Kafka has not received (see `walpost parked list`). A teardown \
@@ -88,7 +88,7 @@ impl TeardownArgs {
     }
 
     /// Tears down the slot that `config` names.
-    pub async fn one_slot(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> Fallible {
+    pub async fn one_slot(&self, client: &Client, config: &Outbox, out: &mut Console<'_>) -> Fallible {
         let name = &config.postgres.slot;
         let publication_name = quote_ident(&config.postgres.publication);
         let database = inspect(client, config).await?.permitted()?;

@@ -15,7 +15,7 @@ use crossterm::{execute, queue};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::background::{self, SIGHUP, SIGTERM};
 use crate::status::client::{TIMEOUT, request_status};
@@ -26,7 +26,7 @@ mod lines;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
-pub async fn run(config: &Config) -> Fallible {
+pub async fn run(config: &Settings) -> Fallible {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::new(
             FailureKind::Usage,

@@ -1,4 +1,4 @@
-//! Parses a raw value according to the kind of its setting, and stores it in the [`Config`].
+//! Parses a raw value according to the kind of its setting, and stores it in the [`Settings`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use toml::Value;
 
 use super::amounts::AmountKind;
 use super::settings::{Kind, Setting};
-use super::{Config, Secret, SecretSource, amounts, normalize, redact, values};
+use super::{Secret, SecretSource, Settings, amounts, normalize, redact, values};
 
 /// A value before it is parsed. Variables and flags provide only strings, whereas the file also has other types. The
 /// value may be a secret, so this type does not implement `Debug`.
@@ -56,7 +56,7 @@ impl RawValue {
 impl Setting {
     /// Stores the value in the configuration, and returns its normalized form without secrets. The error describes why
     /// the value is invalid.
-    pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
+    pub fn accept(&self, config: &mut Settings, raw: &RawValue) -> Result<Value, String> {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if normalize::clean(text).is_empty()) {
             return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }

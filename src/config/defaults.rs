@@ -6,20 +6,20 @@ use std::time::Duration;
 use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
 use super::{
-    AfterPublish, AutoRecover, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log,
-    Messages, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres,
-    Prune, RecordSettingsState, Route, Shutdown, TableList, Topics, TopicsCreate, Traces, WindowLimits,
+    AfterPublish, AutoRecover, Columns, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages,
+    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres, Prune,
+    RecordSettingsState, Route, Settings, Shutdown, TableSettings, Topics, TopicsCreate, Traces, WindowLimits,
 };
 
 /// Applies a `headers.profile`.
-pub(super) fn set_header_names(config: &mut Config, names: [&str; 5], cloudevents: bool) {
+pub(super) fn set_header_names(config: &mut Settings, names: [&str; 5], cloudevents: bool) {
     let headers = &mut config.headers;
     [headers.id, headers.event_type, headers.token, headers.created_at, headers.origin] = names.map(str::to_owned);
     headers.cloudevents = cloudevents;
 }
 
 /// Returns a setting's default under the header profile of `config`, or `None` if the setting is unset by default.
-pub(super) fn default_text<'a>(setting: &Setting, config: &'a Config) -> Option<&'a str> {
+pub(super) fn default_text<'a>(setting: &Setting, config: &'a Settings) -> Option<&'a str> {
     match setting.key {
         "headers.id" => Some(&config.headers.id),
         "headers.event_type" => Some(&config.headers.event_type),
@@ -30,12 +30,12 @@ pub(super) fn default_text<'a>(setting: &Setting, config: &'a Config) -> Option<
     }
 }
 
-pub(super) fn default_value(setting: &Setting, config: &Config) -> Option<toml::Value> {
+pub(super) fn default_value(setting: &Setting, config: &Settings) -> Option<toml::Value> {
     setting.accept(&mut config.clone(), &RawValue::Text(default_text(setting, config)?.to_owned())).ok()
 }
 
 /// Returns the configuration in which every setting has its default.
-pub(super) fn defaults() -> Config {
+pub(super) fn defaults() -> Settings {
     let mut config = blank();
     for setting in SETTINGS {
         if let Some(text) = setting.default {
@@ -47,33 +47,21 @@ pub(super) fn defaults() -> Config {
 }
 
 /// Returns a configuration with placeholder values, which the defaults then overwrite.
-fn blank() -> Config {
-    Config {
+fn blank() -> Settings {
+    Settings {
         name: String::new(),
         shard: None,
         postgres: Postgres::default(),
         kafka: Kafka::default(),
         topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new() },
-        route: Route {
-            topic: String::new(),
-            partitioner: Partitioner::Murmur2,
-            row_filter: String::new(),
-            on_moved_keys: OnMovedKeys::Stop,
-        },
-        columns: Columns::default(),
+        route: Route { partitioner: Partitioner::Murmur2, on_moved_keys: OnMovedKeys::Stop },
         headers: Headers::default(),
-        connect: ConnectFormat::default(),
-        preset: None,
         read_back: true,
         auto_recover: AutoRecover::Never,
         on_poison: OnPoison::Stop,
         on_route_error: OnRouteError::Wait,
         parked: ParkedLimits { max_rows: 0, max_bytes: 0 },
         dead_letter: DeadLetter { topic: String::new() },
-        on_null_payload: OnNullPayload::Error,
-        on_null_key: OnNullKey::Error,
-        after_publish: AfterPublish::Keep,
-        prune: Prune { older_than: None },
         messages: Messages::default(),
         window: WindowLimits { messages: 0, bytes: 0 },
         feedback: Feedback { interval: Duration::ZERO },
@@ -81,7 +69,21 @@ fn blank() -> Config {
         http: Http::default(),
         traces: Traces::default(),
         log: Log { level: String::new(), format: None },
-        list: TableList::default(),
+        main: TableSettings {
+            name: String::new(),
+            header_columns: BTreeMap::new(),
+            fixed_headers: BTreeMap::new(),
+            topic: String::new(),
+            row_filter: String::new(),
+            columns: Columns::default(),
+            connect: ConnectFormat::default(),
+            preset: None,
+            on_null_payload: OnNullPayload::Error,
+            on_null_key: OnNullKey::Error,
+            after_publish: AfterPublish::Keep,
+            prune: Prune { older_than: None },
+        },
+        sections: [].into(),
         skip_marked_rows: false,
         is_development: false,
         record_settings: RecordSettingsState::default().into(),

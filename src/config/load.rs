@@ -1,4 +1,4 @@
-//! Combines all sources into one [`Config`], or reports every problem at once.
+//! Combines all sources into one [`Settings`], or reports every problem at once.
 //!
 //! A value is validated even if another source overrides it, so that an error in the file does not stay hidden until a
 //! variable is removed. Variables of other programs are validated only if they take effect.
@@ -15,7 +15,7 @@ use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
 use super::{
-    Config, RecordSettingsState, Secret, SecretSource, amounts, file, kafka, login, normalize, redact, tables, values,
+    RecordSettingsState, Secret, SecretSource, Settings, amounts, file, kafka, login, normalize, redact, tables, values,
 };
 use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
@@ -40,7 +40,7 @@ pub struct RequiredServers {
 /// A configuration, with its warnings and the source of each value.
 #[derive(Debug)]
 pub struct LoadedConfig {
-    pub config: Config,
+    pub config: Settings,
     /// The warnings, which the command logs at startup.
     pub warnings: Vec<String>,
     /// Every setting in the order of the table, then the properties that were given.
@@ -59,7 +59,7 @@ pub fn load(
     entries.splice(..0, login::heroku_certificates(&entries, environment));
     given_twice(&entries, &mut problems);
 
-    let mut config = Config::default();
+    let mut config = Settings::default();
     let mut sources = Vec::new();
     for setting in SETTINGS {
         sources.push(apply_setting(setting, &entries, &mut config, &mut problems));
@@ -146,7 +146,7 @@ fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
 fn apply_setting(
     setting: &'static Setting,
     entries: &[Assignment],
-    config: &mut Config,
+    config: &mut Settings,
     problems: &mut Vec<Problem>,
 ) -> EffectiveSetting {
     let own = |entry: &&Assignment| match entry.target {
@@ -188,7 +188,11 @@ fn apply_setting(
     }
 }
 
-fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut Vec<Problem>) -> Vec<EffectiveSetting> {
+fn apply_properties(
+    entries: &[Assignment],
+    config: &mut Settings,
+    problems: &mut Vec<Problem>,
+) -> Vec<EffectiveSetting> {
     let by_brokers = config.kafka.properties.get(kafka::PROTOCOL).cloned();
     let mut effective: BTreeMap<&str, EffectiveSetting> = BTreeMap::new();
     for entry in entries {
@@ -260,7 +264,7 @@ fn within_size_limit(path: &Path) -> Result<(), String> {
     }
 }
 
-fn missing(config: &Config, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {
+fn missing(config: &Settings, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {
     let mut missing = |key: &str, text: &str| {
         if !problems.iter().any(|problem| problem.key.as_deref().is_some_and(|other| other.starts_with(key))) {
             problems.push(Problem { source: None, key: Some(key.to_owned()), text: text.to_owned() });
@@ -278,7 +282,7 @@ fn missing(config: &Config, environment: &Environment, needs: RequiredServers, p
     }
 }
 
-fn warnings(given: &CommandLineSettings, config: &Config) -> Vec<String> {
+fn warnings(given: &CommandLineSettings, config: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
     let address = given.settings.iter().find(|(key, _, _)| *key == "postgres.url");
     if address.is_some_and(|(_, _, address)| values::holds_password(address.expose())) {

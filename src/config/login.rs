@@ -7,7 +7,7 @@ use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::environment::Environment;
 use super::kafka::{self, PROTOCOL};
 use super::problem::{Problem, SettingSource};
-use super::{Config, Secret};
+use super::{Secret, Settings};
 
 /// The settings `token_file`, `token_command` and `aws_iam` of one server. In a valid configuration, at most one is
 /// set.
@@ -66,7 +66,7 @@ impl TokenSettings {
 }
 
 /// Reports token settings that conflict, and adds the Kafka properties that a token implies.
-pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], problems: &mut Vec<Problem>) {
+pub(super) fn apply_tokens(config: &mut Settings, sources: &[EffectiveSetting], problems: &mut Vec<Problem>) {
     let mut refuse = |section: &str, method: &TokenMethod, text: String| {
         let key = format!("{section}.{}", method.key());
         let source = sources.iter().find(|setting| setting.key == key).map(|setting| setting.source.clone());
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::config::{CommandLineSettings, RequiredServers, load};
 
-    fn loaded(variables: &[(&str, &str)]) -> Result<Config, String> {
+    fn loaded(variables: &[(&str, &str)]) -> Result<Settings, String> {
         let environment = [("KAFKA_URL", "kafka://h:9096")].iter().chain(variables).copied().collect();
         let needs = RequiredServers { postgres: false, kafka: true };
         load(&CommandLineSettings::default(), &environment, needs).map(|it| it.config).map_err(|it| it.to_string())

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::accept::RawValue;
 use super::settings::{self, SETTINGS, Setting};
-use super::{Config, EffectiveSetting, SettingSource, TableConfig, TableList, defaults, tables};
+use super::{EffectiveSetting, SettingSource, Settings, TableSettings, defaults, tables};
 use crate::names::TablePattern;
 
 /// The settings that decide a record or its destination, as keys or prefixes of keys.
@@ -99,7 +99,7 @@ fn is_same_table(one: &str, other: &str) -> bool {
 
 impl RecordSettingsState {
     /// Collects the values that `config` was loaded from.
-    pub(super) fn of(config: &Config, sources: &[EffectiveSetting]) -> RecordSettingsState {
+    pub(super) fn of(config: &Settings, sources: &[EffectiveSetting]) -> RecordSettingsState {
         let given = || sources.iter().filter(|setting| !matches!(setting.source, SettingSource::Default));
         let values = |prefix: &str, topic: &str| {
             let value = |setting: &EffectiveSetting| {
@@ -111,14 +111,14 @@ impl RecordSettingsState {
             };
             given().filter_map(value).collect::<ValuesByKey>()
         };
-        let of_table = |table: &TableConfig| {
+        let of_table = |table: &TableSettings| {
             let mut own = values(&full_key(Some(&table.name), ""), &table.topic);
-            own.retain(|key, _| key != "route.topic" || table.topic != config.route.topic);
+            own.retain(|key, _| key != "route.topic" || table.topic != config.main.topic);
             (table.name.clone(), own)
         };
-        let tables = config.list.entries().iter().skip(1).map(|entry| of_table(&entry.settings)).collect();
+        let tables = config.sections.iter().map(of_table).collect();
         RecordSettingsState {
-            own: RecordSettings { values: values("", &config.route.topic), tables },
+            own: RecordSettings { values: values("", &config.main.topic), tables },
             names_table: given().any(|setting| setting.key == "postgres.table"),
             ..RecordSettingsState::default()
         }
@@ -142,7 +142,7 @@ impl RecordSettings {
 }
 
 /// Applies values in the order of the table of settings, in which a profile precedes the names that it sets.
-fn apply(values: &ValuesByKey, config: &mut Config) -> Result<(), String> {
+fn apply(values: &ValuesByKey, config: &mut Settings) -> Result<(), String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     for (setting, value) in SETTINGS.iter().filter_map(|setting| Some((setting, values.get(setting.key)?))) {
         let raw = match value {
@@ -155,11 +155,11 @@ fn apply(values: &ValuesByKey, config: &mut Config) -> Result<(), String> {
     Ok(())
 }
 
-impl Config {
+impl Settings {
     /// Returns these settings, completed with the stored ones. The error describes an invalid stored value.
-    pub fn completed_with(&self, stored: &RecordSettings) -> Result<Config, String> {
+    pub fn completed_with(&self, stored: &RecordSettings) -> Result<Settings, String> {
         let own = &self.record_settings.own;
-        let mut relay = Config::default();
+        let mut relay = Settings::default();
         apply(&stored.values, &mut relay)?;
         let mut comparison = SettingsComparison::default();
         let mut merge = |table: Option<&str>, given: Option<&ValuesByKey>, kept: Option<&ValuesByKey>| {
@@ -187,8 +187,10 @@ impl Config {
         let mut merged =
             RecordSettings { values: merge(None, Some(&own.values), Some(&stored.values)), tables: Vec::new() };
         let mut config = self.clone();
-        let Config { columns, headers, connect, .. } = Config::default();
-        (config.columns, config.headers, config.connect) = (columns, headers, connect);
+        let Settings { headers, main, .. } = Settings::default();
+        let TableSettings { columns, header_columns, fixed_headers, connect, .. } = main;
+        config.headers = headers;
+        config.main = TableSettings { columns, header_columns, fixed_headers, connect, ..config.main };
         apply(&merged.values, &mut config)?;
 
         let mut tables = Vec::new();
@@ -196,19 +198,19 @@ impl Config {
         for (name, _) in own.tables.iter().chain(only_stored.clone()) {
             let values = merge(Some(name), own.of_table(name), stored.of_table(name));
             let mut table = config.clone();
-            table.postgres.table.clone_from(name);
+            table.main.name.clone_from(name);
             apply(&values, &mut table)?;
-            table.connect.complete();
+            table.main.connect.complete();
             // These two settings are not stored, and those of `postgres.table` must not spread to another one.
-            let given = self.list.entries().iter().map(|entry| &entry.settings).find(|table| table.name == *name);
-            table.route.row_filter = given.map(|table| table.row_filter.clone()).unwrap_or_default();
-            table.prune.older_than = given.and_then(|table| table.prune.older_than);
-            tables.push(TableConfig::from(table));
+            let given = self.sections.iter().find(|table| table.name == *name);
+            table.main.row_filter = given.map(|table| table.row_filter.clone()).unwrap_or_default();
+            table.main.prune.older_than = given.and_then(|table| table.prune.older_than);
+            tables.push(table.main);
             merged.tables.push((name.clone(), values));
         }
         comparison.taken.extend(only_stored.map(|(name, _)| tables::section(name)));
-        config.connect.complete();
-        config.list = TableList::new(&config, tables);
+        config.main.connect.complete();
+        config.sections = tables.into();
         let state = Arc::make_mut(&mut config.record_settings);
         (state.own, state.comparison) = (merged, Some(comparison));
         Ok(config)
@@ -223,6 +225,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Outbox;
     use crate::config::tables::tests::loaded;
 
     const RELAY: &str = "after_publish = \"delete\"\non_null_key = \"allow\"\n[route]\ntopic = \"orders\"\n\
@@ -230,14 +233,14 @@ mod tests {
         profile = \"plain\"\ntoken = \"\"\nfixed = { source = \"a,b=c\" }\n[connect]\nexpand_json = true\n\
         [tables.\"billing.outbox\"]\nroute.topic = \"bills\"\ncolumns.payload = \"body\"\n[tables.\"audit.outbox\"]\n";
 
-    fn completed(given: &str) -> Config {
+    fn completed(given: &str) -> Settings {
         let stored = serde_json::to_string(&loaded(RELAY).unwrap().record_settings.own).unwrap();
         loaded(given).unwrap().completed_with(&serde_json::from_str(&stored).unwrap()).unwrap()
     }
 
     #[test]
     fn a_command_without_settings_or_with_the_same_ones_gets_the_configuration_of_the_relay() {
-        let text = |config: Config| format!("{:?}", Config { record_settings: Default::default(), ..config });
+        let text = |config: Settings| format!("{:?}", Settings { record_settings: Default::default(), ..config });
         for given in ["", RELAY] {
             assert_eq!(text(completed(given)), text(loaded(RELAY).unwrap()));
             assert_eq!(completed(given).differences_from_relay(), []);
@@ -250,7 +253,7 @@ mod tests {
             "after_publish = \"keep\"\n[route]\ntopic = \"other\"\n[headers]\nid = \"message_id\"\n[columns]\n\
              event_type = \"\"\n[tables.\"billing.outbox\"]\ncolumns.payload = \"text\"\n",
         );
-        let topics: Vec<String> = config.tables().into_iter().map(|table| table.route.topic).collect();
+        let topics: Vec<String> = Outbox::declared(&config).tables().into_iter().map(|table| table.own.topic).collect();
         assert_eq!(topics, ["other", "bills", "other"]);
         let differences: Vec<String> = config.differences_from_relay().iter().map(ToString::to_string).collect();
         let expected = [

@@ -1,5 +1,5 @@
 //! Defines the table of settings. One entry holds a setting's names, default, description and limits, and the function
-//! that stores its value in `Config`.
+//! that stores its value in `Settings`.
 //!
 //! The loaders, `--help`, `config show` and `config template` all use this table. librdkafka's properties are passed
 //! through by name, and are handled in `config::kafka`.
@@ -85,7 +85,7 @@ pub static SETTINGS: &[Setting] = &[
     .unset("the process relays all shards", "0"),
     Setting::new(
         "preset",
-        choice!(c => c.preset, Preset {
+        choice!(c => c.main.preset, Preset {
             "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium,
             "event-router" => EventRouter
         }),
@@ -128,7 +128,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("wait"),
     Setting::new(
         "on_null_payload",
-        choice!(c => c.on_null_payload, OnNullPayload {
+        choice!(c => c.main.on_null_payload, OnNullPayload {
             "error" => Error, "tombstone" => Tombstone, "skip" => Skip, "convert" => Convert
         }),
         "What the relay does with a row whose payload is NULL. `error` treats the row as unsendable (see on_poison). \
@@ -139,8 +139,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "on_null_key",
         Kind::Choice(&[
-            ("error", |c| (c.on_null_key, c.columns.key_optional) = (OnNullKey::Error, false)),
-            ("allow", |c| (c.on_null_key, c.columns.key_optional) = (OnNullKey::Allow, true)),
+            ("error", |c| (c.main.on_null_key, c.main.columns.key_optional) = (OnNullKey::Error, false)),
+            ("allow", |c| (c.main.on_null_key, c.main.columns.key_optional) = (OnNullKey::Allow, true)),
         ]),
         "What the relay does with a row whose key is NULL or empty. `error` treats the row as unsendable (see \
          on_poison). `allow` publishes the row, and derives the partition from the row's message id. With `allow`, the \
@@ -149,7 +149,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("error"),
     Setting::new(
         "after_publish",
-        choice!(c => c.after_publish, AfterPublish { "keep" => Keep, "mark" => Mark, "delete" => Delete }),
+        choice!(c => c.main.after_publish, AfterPublish { "keep" => Keep, "mark" => Mark, "delete" => Delete }),
         "What the relay does with a row after publishing it. `keep` leaves the row unchanged, `mark` marks it as \
          published (see columns.published_at), and `delete` deletes it",
     )
@@ -195,8 +195,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.table",
         Kind::Sql(|c, text| {
-            c.postgres.table = values::table_name(text)?;
-            Ok(c.postgres.table.clone())
+            c.main.name = values::table_name(text)?;
+            Ok(c.main.name.clone())
         }),
         "The name of the outbox table, optionally with its schema. Write it as in SQL, with double quotes around a \
          mixed-case name. An unquoted `*` matches any text, so `tenant_*.outbox` serves a schema per tenant",
@@ -296,7 +296,7 @@ pub static SETTINGS: &[Setting] = &[
     .empty("the broker's defaults apply"),
     Setting::new(
         "route.topic",
-        text!(printable, route.topic),
+        text!(printable, main.topic),
         "The template for the topic of a row. A name in braces is replaced with a value from the row. For example, \
          `{aggregate_type}` is the row's aggregate type (see columns.aggregate_type). You can also name a column \
          directly, as in `{region}`. `{env:NAME}` stands for an environment variable. If a row names its own topic \
@@ -322,7 +322,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("stop"),
     Setting::new(
         "route.row_filter",
-        text!(printable, route.row_filter),
+        text!(printable, main.row_filter),
         "A SQL condition that selects the rows to publish. `walpost setup` adds the condition to the publication, and \
          this requires Postgres 15 or later",
     )
@@ -369,14 +369,14 @@ pub static SETTINGS: &[Setting] = &[
     header!(origin, "The name of the header that marks recovered, backfilled, replayed and retried records"),
     Setting::new(
         "headers.columns",
-        Kind::Map(|c, map| c.headers.columns = map),
+        Kind::Map(|c, map| c.main.header_columns = map),
         "Additional headers whose values come from the row, as pairs of a header name and a column",
     )
     .unset("no columns are added as headers", "{ tenant = \"tenant_id\" }")
     .empty("no columns are added as headers"),
     Setting::new(
         "headers.fixed",
-        Kind::Map(|c, map| c.headers.fixed = map),
+        Kind::Map(|c, map| c.main.fixed_headers = map),
         "Additional headers with constant values, as pairs of a name and a value",
     )
     .unset("only the profile `cloudevents` adds constant headers", "{ ce_source = \"/shop/orders\" }")
@@ -460,7 +460,7 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Duration {
             min: Duration::from_secs(60),
             max: Duration::from_secs(3650 * 86_400),
-            set: |c, value| c.prune.older_than = Some(value),
+            set: |c, value| c.main.prune.older_than = Some(value),
         },
         "The age at which a published row is deleted, measured from the row's creation time. A running relay deletes \
          such rows, normally once a minute, and `walpost prune` uses this age by default",

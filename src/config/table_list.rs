@@ -1,14 +1,13 @@
-//! The list of tables of a relay that has several or a pattern, and the complete configuration of each.
+//! The list of an outbox's tables.
 //!
 //! The settings give the *entries*, of which `postgres.table` is the first. `store::definition::apply` finds their
-//! *tables* in the database. All copies of a [`Config`] share one list. A relay with one named table has an empty list.
+//! *tables* in the database.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::iter::once;
 use std::sync::Arc;
 
-use super::{Columns, Config, TableConfig};
+use super::{Columns, Settings, TableSettings};
 use crate::names::{TableName, TablePattern};
 
 /// A recovery locks all tables in one transaction, and Postgres's default lock table has no room for many more.
@@ -18,7 +17,7 @@ pub const TABLES_MAX: usize = 2_000;
 #[derive(Debug)]
 pub struct TableEntry {
     pub pattern: TablePattern,
-    pub settings: TableConfig,
+    pub settings: TableSettings,
 }
 
 /// How a table relates to the relay.
@@ -48,7 +47,7 @@ pub enum TableOrigin {
 /// A table that an entry names or matches.
 #[derive(Clone, Debug)]
 pub struct ListedTable {
-    /// This is zero if the table is missing or has not been looked up.
+    /// This is zero if the table is missing, or if it is found by its name, as the table of a single outbox is.
     pub oid: u32,
     pub name: TableName,
     /// The index of its entry.
@@ -69,19 +68,16 @@ pub struct TableList {
     pub strangers: Arc<[TableName]>,
     /// Identifies the state of the catalog in which the tables were found.
     pub digest: String,
-    /// If this is set, the configuration describes only this table.
-    pub selected: Option<Arc<ListedTable>>,
 }
 
 impl TableList {
-    pub(super) fn new(first: &Config, sections: Vec<TableConfig>) -> TableList {
-        // Loading the settings reports an invalid name.
-        let entry =
-            |settings: TableConfig| Some(TableEntry { pattern: TablePattern::parse(&settings.name).ok()?, settings });
-        let entries: Arc<[TableEntry]> = once(first.clone().into()).chain(sections).filter_map(entry).collect();
-        if matches!(&*entries, [only] if only.pattern.exact().is_some()) {
-            return TableList::default();
-        }
+    /// Lists one table for each entry, under the entry's own name.
+    pub(super) fn new(settings: &Settings) -> TableList {
+        let entry = |settings: &TableSettings| {
+            // An invalid name selects no table. It is reported when the settings are loaded.
+            TableEntry { pattern: TablePattern::parse(&settings.name).unwrap_or_default(), settings: settings.clone() }
+        };
+        let entries = once(&settings.main).chain(settings.sections.iter()).map(entry).collect();
         let list = TableList { entries, ..TableList::default() };
         let table = |(index, entry): (usize, &TableEntry)| Arc::new(list.table(index, 0, entry.pattern.literal()));
         list.with_tables(list.entries.iter().enumerate().map(table).collect())
@@ -137,91 +133,5 @@ impl TableList {
     pub fn label(&self, table: &ListedTable) -> String {
         let is_match = self.is_pattern(table.entry) && table.oid != 0;
         if is_match { table.name.to_string() } else { self.entries[table.entry].settings.name.clone() }
-    }
-}
-
-impl Config {
-    /// Returns whether the slot may carry the rows of more than one table.
-    pub fn shares_slot(&self) -> bool {
-        !self.list.entries.is_empty()
-    }
-
-    /// Returns whether this configuration describes one table that a pattern has matched.
-    pub fn is_pattern_match(&self) -> bool {
-        self.list.selected.as_ref().is_some_and(|table| self.list.is_pattern(table.entry))
-    }
-
-    /// Returns the index and the name of the selected table's entry, or else those of `postgres.table`.
-    pub fn entry(&self) -> (usize, &str) {
-        let index = self.list.selected.as_ref().map_or(0, |table| table.entry);
-        (index, self.list.entries.get(index).map_or(&self.postgres.table, |entry| &entry.settings.name))
-    }
-
-    /// Returns the complete configuration of one table.
-    pub fn for_table(&self, table: &Arc<ListedTable>) -> Config {
-        let mut config = self.clone();
-        self.list.entries[table.entry].settings.apply_to(&mut config);
-        config.postgres.table = self.list.label(table);
-        config.columns = table.columns.clone();
-        config.list.selected = Some(table.clone());
-        config
-    }
-
-    /// Returns the configuration that an entry gives its tables.
-    pub fn for_entry(&self, entry: usize) -> Config {
-        self.for_table(&Arc::new(self.list.table(entry, 0, self.list.entries[entry].pattern.literal())))
-    }
-
-    /// Replaces the list. The result has the settings of the first served table, by which commands inspect the slot.
-    pub fn with_list(&self, list: TableList) -> Config {
-        let first = list.tables.iter().find(|table| table.state == TableState::Served);
-        let config = first.map_or_else(|| self.for_entry(0), |table| self.for_table(table));
-        Config { list, ..config }
-    }
-
-    /// Returns the configuration of each table whose rows belong in the stream.
-    pub fn tables(&self) -> Vec<Config> {
-        self.tables_where(|table| table.state == TableState::Served)
-    }
-
-    /// Like [`Config::tables`], but includes the tables that are waiting to join.
-    pub fn existing_tables(&self) -> Vec<Config> {
-        self.tables_where(|table| matches!(table.state, TableState::Served | TableState::Waiting(_)))
-    }
-
-    /// Returns one served table of each entry, for checks that would cost too much for every match of a pattern.
-    pub fn sample_tables(&self) -> Vec<Config> {
-        let mut last = None;
-        self.tables_where(|table| table.state == TableState::Served && last.replace(table.entry) != Some(table.entry))
-    }
-
-    /// Returns the configuration of each listed table that is `wanted`, or this one if it describes only one table.
-    pub fn tables_where(&self, mut wanted: impl FnMut(&ListedTable) -> bool) -> Vec<Config> {
-        if !self.shares_slot() || self.list.selected.is_some() {
-            return vec![self.clone()];
-        }
-        self.list.tables.iter().filter(|table| wanted(table)).map(|table| self.for_table(table)).collect()
-    }
-
-    /// Returns the configuration of the table with this name, or that of `postgres.table` if there is no such table.
-    pub(crate) fn of_table(&self, schema: &str, name: &str) -> Cow<'_, Config> {
-        if !self.shares_slot() || self.list.selected.is_some() {
-            return Cow::Borrowed(self);
-        }
-        let entry = self.list.entry_of(schema, name);
-        let first = || self.list.tables.iter().find(|it| it.entry == 0 && entry.is_none() && !self.list.is_pattern(0));
-        Cow::Owned(match self.list.with_name(schema, name).or_else(first) {
-            Some(table) => self.for_table(table),
-            None => self.for_entry(entry.unwrap_or(0)),
-        })
-    }
-
-    /// Returns the configuration of the table that the user names on the command line.
-    pub(crate) fn named(&self, table: &str) -> Option<Config> {
-        let wanted = TableName::parse(table).ok()?;
-        self.existing_tables().into_iter().find(|config| {
-            config.columns.stored.table.as_ref() == Some(&wanted)
-                || TableName::parse(&config.postgres.table).is_ok_and(|name| name == wanted)
-        })
     }
 }

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, SettingSource};
 use super::settings::{self, Setting};
-use super::{Config, ConnectFormat, Environment, TABLES_MAX, TableConfig, TableList};
+use super::{ConnectFormat, Environment, Settings, TABLES_MAX, TableSettings};
 use crate::names::TablePattern;
 
 /// The section of the file that holds one section for each table.
@@ -49,13 +49,13 @@ pub(super) fn section(name: &str) -> String {
 
 /// Returns the settings of each section. `config` must otherwise be complete.
 pub(super) fn load(
-    config: &Config,
+    config: &Settings,
     tables: Vec<TableSection>,
     sources: &mut Vec<EffectiveSetting>,
     problems: &mut Vec<Problem>,
-) -> Vec<TableConfig> {
+) -> Vec<TableSettings> {
     let mut known: HashMap<TablePattern, String> = HashMap::new();
-    if let Ok(first) = TablePattern::parse(&config.postgres.table) {
+    if let Ok(first) = TablePattern::parse(&config.main.name) {
         known.insert(first, "postgres.table".to_owned());
     }
     if let Some(surplus) = tables.get(TABLES_MAX - 1) {
@@ -63,7 +63,7 @@ pub(super) fn load(
         problems.push(Problem::at(&surplus.source, section(&surplus.name), text));
         return Vec::new();
     }
-    let mut sections: Vec<TableConfig> = Vec::new();
+    let mut sections: Vec<TableSettings> = Vec::new();
     for TableSection { name, source, entries } in tables {
         let section = section(&name);
         let mut problem = |text: String| problems.push(Problem::at(&source, &section, text));
@@ -84,7 +84,7 @@ pub(super) fn load(
         }
         known.insert(table, section.clone());
         let mut own = config.clone();
-        own.postgres.table = name;
+        own.main.name = name;
         let mut has_topic = false;
         for entry in &entries {
             let AssignmentTarget::Setting(setting) = entry.target else { continue };
@@ -98,18 +98,18 @@ pub(super) fn load(
         }
         if let Some(setting) = settings::find("route.topic").filter(|_| !has_topic) {
             // This entry makes `config show` list a table that has no settings of its own.
-            let value = Some(toml::Value::String(own.route.topic.clone()));
+            let value = Some(toml::Value::String(own.main.topic.clone()));
             sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
         }
-        sections.push(TableConfig::from(own));
+        sections.push(own.main);
     }
     sections
 }
 
 /// Applies the defaults that depend on other settings, and resolves the variables in the topic of each table.
 pub(super) fn complete(
-    config: &mut Config,
-    mut sections: Vec<TableConfig>,
+    config: &mut Settings,
+    mut sections: Vec<TableSettings>,
     environment: &Environment,
     problems: &mut Vec<Problem>,
 ) {
@@ -122,11 +122,11 @@ pub(super) fn complete(
             Err(text) => problems.push(Problem { source: None, key: Some("route.topic".to_owned()), text }),
         }
     };
-    complete(&mut config.connect, &mut config.route.topic);
+    complete(&mut config.main.connect, &mut config.main.topic);
     for table in &mut sections {
         complete(&mut table.connect, &mut table.topic);
     }
-    config.list = TableList::new(config, sections);
+    config.sections = sections.into();
 }
 
 /// Replaces each `{env:NAME}` of a topic template with the value of the variable.
@@ -154,9 +154,10 @@ pub(super) mod tests {
     use std::fs;
 
     use super::*;
+    use crate::config::Outbox;
     use crate::config::{AfterPublish, CommandLineSettings, RequiredServers, load};
 
-    pub fn loaded(text: &str) -> Result<Config, String> {
+    pub fn loaded(text: &str) -> Result<Settings, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), text).unwrap();
         let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
@@ -171,20 +172,24 @@ pub(super) mod tests {
              after_publish = \"delete\"\n[tables.public.odd.columns]\npayload = \"body\"\n",
         )
         .unwrap();
-        let tables = config.tables();
+        let config = Outbox::declared(&config);
+        let tables = Vec::from_iter(config.tables().into_iter().map(|table| table.own));
         let [_, bills, odd] = tables.as_slice() else { panic!("{} tables", tables.len()) };
-        assert_eq!((bills.route.topic.as_str(), bills.after_publish), ("bills", AfterPublish::Delete));
-        assert_eq!((odd.route.topic.as_str(), odd.after_publish), ("all", AfterPublish::Keep));
-        assert_eq!((odd.on_null_key, odd.columns.payload.as_slice()), (config.on_null_key, &["body".to_owned()][..]));
-        assert!(config.columns.payload.is_empty());
-        assert_eq!(config.of_table("billing", "outbox").route.topic, "bills");
-        assert_eq!(config.of_table("public", "outbox_messages").postgres.table, "outbox_messages");
+        assert_eq!((bills.topic.as_str(), bills.after_publish), ("bills", AfterPublish::Delete));
+        assert_eq!((odd.topic.as_str(), odd.after_publish), ("all", AfterPublish::Keep));
+        assert_eq!(
+            (odd.on_null_key, odd.columns.payload.as_slice()),
+            (config.main.on_null_key, &["body".to_owned()][..])
+        );
+        assert!(config.main.columns.payload.is_empty());
+        assert_eq!(config.of_table("billing", "outbox").own.topic, "bills");
+        assert_eq!(config.of_table("public", "outbox_messages").own.name, "outbox_messages");
     }
 
-    /// A setting that `PER_TABLE` allows but `TableConfig` does not store would be silently ignored.
+    /// A setting that `PER_TABLE` allows but `TableSettings` does not store would be silently ignored.
     #[test]
     fn every_per_table_setting_reaches_the_configuration_of_its_table() {
-        let unchanged = format!("{:?}", TableConfig::from(loaded("[tables.\"a.b\"]\n").unwrap().tables().remove(1)));
+        let unchanged = format!("{:?}", Outbox::declared(&loaded("[tables.\"a.b\"]\n").unwrap()).tables()[1].own);
         for setting in settings::SETTINGS.iter().filter(|setting| is_per_table(setting)) {
             let value = match &setting.kind {
                 settings::Kind::Choice(choices) => format!("{:?}", choices[choices.len() - 1].0),
@@ -193,7 +198,7 @@ pub(super) mod tests {
                 _ => setting.example.to_owned(),
             };
             let config = loaded(&format!("[tables.\"a.b\"]\n{} = {value}\n", setting.key)).unwrap();
-            assert_ne!(format!("{:?}", TableConfig::from(config.tables().remove(1))), unchanged, "{}", setting.key);
+            assert_ne!(format!("{:?}", Outbox::declared(&config).tables()[1].own), unchanged, "{}", setting.key);
         }
     }
 

@@ -8,7 +8,7 @@ use super::defaults::default_text;
 use super::kafka::PROPERTIES;
 use super::problem::alternatives;
 use super::settings::{Kind, SETTINGS, Setting};
-use super::{Config, kafka};
+use super::{Settings, kafka};
 
 const HEAD: &str = "This file lists every setting of walpost. All settings are optional. A value in this file \
     overrides the default, a WALPOST_ variable overrides this file, and a flag overrides both.\n\
@@ -108,7 +108,7 @@ pub(super) fn names(setting: &Setting) -> String {
 
 /// Returns the default of a setting as a TOML value.
 pub(super) fn default_toml(setting: &Setting) -> Option<String> {
-    let defaults = Config::default();
+    let defaults = Settings::default();
     let text = default_text(setting, &defaults)?;
     Some(match setting.kind {
         Kind::Integer { .. } | Kind::Switch(_) => text.to_owned(),

@@ -36,7 +36,7 @@ fn other_value(setting: &Setting) -> (&'static str, &'static str) {
 }
 
 /// Shows secrets, so that two configurations can be compared.
-fn everything(config: &Config) -> String {
+fn everything(config: &Settings) -> String {
     let secret =
         |source: &Option<SecretSource>| source.as_ref().map(|source| source.read().unwrap().expose().to_owned());
     let properties: Vec<_> = config.kafka.properties.iter().map(|(k, v)| (k.clone(), v.expose().to_owned())).collect();
@@ -95,7 +95,7 @@ fn in_section(setting: &Setting, value: &str) -> String {
 
 #[test]
 fn every_setting_is_taken_from_the_file_the_environment_and_its_flag() {
-    let default = everything(&Config::default());
+    let default = everything(&Settings::default());
     for setting in SETTINGS {
         let (text, toml) = other_value(setting);
         let variable = setting.variable();
@@ -207,10 +207,10 @@ fn foreign_variables_are_read_in_their_order_and_an_empty_one_counts_as_unset() 
 
 #[test]
 fn the_defaults_are_those_that_are_documented() {
-    let config = Config::default();
-    assert_eq!(config.postgres.table, "outbox_messages");
+    let config = Settings::default();
+    assert_eq!(config.main.name, "outbox_messages");
     assert_eq!((config.postgres.slot.as_str(), config.postgres.publication.as_str()), ("walpost", "walpost"));
-    assert_eq!(config.route.topic, "outbox.event.{aggregate_type}");
+    assert_eq!(config.main.topic, "outbox.event.{aggregate_type}");
     assert_eq!(config.topics.create, TopicsCreate::Broker);
     assert_eq!((config.window.messages, config.window.bytes), (50_000, 32 << 20));
     assert_eq!(config.feedback.interval, Duration::from_secs(1));
@@ -223,7 +223,7 @@ fn the_defaults_are_those_that_are_documented() {
     // Every default is a valid value of its setting.
     for setting in SETTINGS.iter().filter(|setting| setting.default.is_some()) {
         let text = accept::RawValue::Text(setting.default.unwrap().to_owned());
-        assert!(setting.accept(&mut Config::default(), &text).is_ok(), "{}", setting.key);
+        assert!(setting.accept(&mut Settings::default(), &text).is_ok(), "{}", setting.key);
     }
 }
 
@@ -334,7 +334,7 @@ fn a_profile_provides_the_header_names_that_are_not_set() {
     let loaded = from_file("[headers]\nevent_type = \"kind\"\nprofile = \"plain\"\ncolumns = { a = \"b\" }").unwrap();
     let headers = &loaded.config.headers;
     assert_eq!((headers.id.as_str(), headers.event_type.as_str()), ("message_id", "kind"));
-    assert_eq!(headers.columns["a"], "b");
+    assert_eq!(loaded.config.main.header_columns["a"], "b");
     assert!(show::toml(&loaded).contains("id = \"message_id\""));
 }
 
@@ -431,7 +431,7 @@ fn the_example_file_is_the_template_and_loads() {
     let example = std::fs::read_to_string(path).unwrap();
     assert!(example == template::template(), "run `walpost config template > walpost.example.toml`");
     let loaded = from_file(&example).unwrap();
-    assert_eq!(everything(&loaded.config), everything(&Config::default()), "as it is, it changes nothing");
+    assert_eq!(everything(&loaded.config), everything(&Settings::default()), "as it is, it changes nothing");
     for setting in SETTINGS {
         let leaf = setting.key.rsplit('.').next().unwrap();
         assert!(example.lines().any(|line| line.starts_with(&format!("#{leaf} = "))), "{}", setting.key);
@@ -476,7 +476,7 @@ fn show_prints_loadable_toml_with_sources() {
     assert!(shown.contains("# preset is not set: walpost detects the layout"));
     let again = from_file(&shown).unwrap_or_else(|errors| panic!("{errors}\n{shown}"));
     // The file also spells out the defaults, so it differs in which settings were given.
-    let values = |config: &Config| everything(&Config { record_settings: Default::default(), ..config.clone() });
+    let values = |config: &Settings| everything(&Settings { record_settings: Default::default(), ..config.clone() });
     assert_eq!(values(&again.config), values(&loaded.config));
     let json = show::json(&loaded);
     assert_eq!(json["window.bytes"]["value"], "64MB");

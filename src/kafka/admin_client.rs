@@ -12,7 +12,7 @@ use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, Resou
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::context::LastErrorContext;
@@ -52,14 +52,14 @@ pub struct ClusterOverview {
 /// A librdkafka admin client whose methods block.
 pub struct AdminClient {
     client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
-    config: Config,
+    config: Settings,
     /// Once this is known, a request to another cluster fails.
     cluster: Arc<KnownCluster>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl AdminClient {
-    pub(super) fn open(config: &Config, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
+    pub(super) fn open(config: &Settings, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
         let client = Credentials::of(config)?.open(properties::admin(config), LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
@@ -67,7 +67,7 @@ impl AdminClient {
     }
 
     /// Creates a client for a command. This does not wait for a broker.
-    pub fn alone(config: &Config) -> Result<AdminClient, InvalidKafkaSettings> {
+    pub fn alone(config: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
         Ok(AdminClient::open(config, Arc::default())?)
     }
 
@@ -111,7 +111,7 @@ impl AdminClient {
 
     /// Describes the cluster. Fails with the latest connection error, if there is one. The error has a remedy only if
     /// its cause is known.
-    pub fn overview(config: &Config) -> Result<ClusterOverview, Diagnosis> {
+    pub fn overview(config: &Settings) -> Result<ClusterOverview, Diagnosis> {
         let (identity, metadata) = contact::cluster(config)?;
         Ok(ClusterOverview {
             identity,

@@ -1,6 +1,6 @@
 //! Builds the command lines for Kafka's own tools that remedies suggest.
 
-use crate::config::Config;
+use crate::config::Settings;
 
 /// The bytes that are added to a suggested size limit, because the key, the headers and the framing also count.
 const HEADROOM: u64 = 16 << 10;
@@ -15,7 +15,7 @@ pub struct AdminCommands {
 }
 
 impl AdminCommands {
-    pub fn new(config: &Config) -> AdminCommands {
+    pub fn new(config: &Settings) -> AdminCommands {
         let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().trim());
         let principal = match (property("sasl.username"), property("security.protocol")) {
             (Some(user), _) => user,
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn commands_can_be_pasted_as_they_are() {
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.kafka.brokers = Some("a:9092,b:9092".to_owned());
         let commands = AdminCommands::new(&config);
         assert_eq!(

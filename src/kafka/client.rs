@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
@@ -55,7 +55,7 @@ pub trait RecordProducer: Send {
 
 /// The [`Client`] that talks to real brokers.
 pub struct LibrdkafkaClient {
-    config: Arc<Config>,
+    config: Arc<Settings>,
     has_producer: Cell<bool>,
     cluster: Arc<KnownCluster>,
     mailbox: Arc<Mailbox>,
@@ -64,7 +64,7 @@ pub struct LibrdkafkaClient {
 }
 
 impl LibrdkafkaClient {
-    pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> KafkaResult<LibrdkafkaClient> {
+    pub fn start(config: &Arc<Settings>, mailbox: &Arc<Mailbox>) -> KafkaResult<LibrdkafkaClient> {
         let cluster = Arc::<KnownCluster>::default();
         Ok(LibrdkafkaClient {
             config: config.clone(),

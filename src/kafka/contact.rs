@@ -10,7 +10,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{Producer as _, ThreadedProducer};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{CredentialFiles, Credentials};
@@ -29,18 +29,18 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Returns the cluster's identity and metadata, and blocks until then. The remedy of an error is empty if the brokers
 /// are merely unreachable.
-pub fn cluster(config: &Config) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
+pub fn cluster(config: &Settings) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
     let credentials = Credentials::of(config).map_err(not_created)?;
     attempt(config, &credentials, &credentials.files(), false)
 }
 
 /// Checks whether a broker accepts a login with these files. It blocks, and the caller logs the outcome.
-pub fn try_login(config: &Config, credentials: &Arc<Credentials>, files: &CredentialFiles) -> Result<(), Diagnosis> {
+pub fn try_login(config: &Settings, credentials: &Arc<Credentials>, files: &CredentialFiles) -> Result<(), Diagnosis> {
     attempt(config, credentials, files, true).map(drop)
 }
 
 fn attempt(
-    config: &Config,
+    config: &Settings,
     credentials: &Arc<Credentials>,
     files: &CredentialFiles,
     is_trial: bool,

@@ -14,7 +14,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::config::kafka::{is_event_hubs, without_secrets};
 use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
@@ -47,7 +47,7 @@ pub struct ReportingContext {
 }
 
 impl ReportingContext {
-    pub fn new(config: &Config, credentials: &Arc<Credentials>, mailbox: Arc<Mailbox>, generation: u32) -> Self {
+    pub fn new(config: &Settings, credentials: &Arc<Credentials>, mailbox: Arc<Mailbox>, generation: u32) -> Self {
         ReportingContext {
             mailbox,
             generation,

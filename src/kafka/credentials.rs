@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use rdkafka::ClientConfig;
 use rdkafka::error::KafkaResult;
 
-use crate::config::{self, Config};
+use crate::config::{self, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::ffi::AsNativeClient;
 
@@ -64,7 +64,7 @@ impl<T> Deref for AuthenticatedClient<T> {
 
 impl Credentials {
     /// Returns the credentials that all clients with these settings share. They are renewed while one of them exists.
-    pub fn of(config: &Config) -> KafkaResult<Arc<Credentials>> {
+    pub fn of(config: &Settings) -> KafkaResult<Arc<Credentials>> {
         static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|credentials| credentials.strong_count() > 0);

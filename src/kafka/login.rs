@@ -5,7 +5,7 @@
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::config::kafka::{self, TOKEN_ENDPOINT};
-use crate::config::{self, Config, TokenMethod, redact};
+use crate::config::{self, Settings, TokenMethod, redact};
 use crate::diagnosis::Diagnosis;
 
 /// TLS alerts with which a broker refuses the client's certificate, or the lack of one.
@@ -32,7 +32,7 @@ const TEMPORARY_REFUSALS: [(&str, &str); 3] = [
 pub struct ConnectionDiagnoser(config::Kafka);
 
 impl ConnectionDiagnoser {
-    pub fn new(config: &Config) -> ConnectionDiagnoser {
+    pub fn new(config: &Settings) -> ConnectionDiagnoser {
         ConnectionDiagnoser(config.kafka.clone())
     }
 

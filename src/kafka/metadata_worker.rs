@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
@@ -31,7 +31,11 @@ struct MetadataWorker {
     creates_topics: bool,
 }
 
-pub fn start(config: &Config, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<WorkerHandle<Request>> {
+pub fn start(
+    config: &Settings,
+    cluster: Arc<KnownCluster>,
+    mailbox: Arc<Mailbox>,
+) -> KafkaResult<WorkerHandle<Request>> {
     let creates_topics = config.topics.create != TopicsCreate::Never;
     let admin = AdminClient::open(config, cluster)?;
     let worker = MetadataWorker { admin, is_reconnected: false, mailbox, known: BTreeMap::new(), creates_topics };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::Producer as _;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::cluster::{self, KnownCluster};
@@ -79,7 +79,7 @@ impl RunningProducer {
 
 impl Producer {
     pub fn start(
-        config: &Config,
+        config: &Settings,
         kind: ProducerFailureMode,
         generation: u32,
         cluster: &Arc<KnownCluster>,

@@ -9,7 +9,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::producer::BaseProducer;
 
 use crate::config::kafka::{self, PROTOCOL};
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::kafka::context::LastErrorContext;
 
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
@@ -61,12 +61,12 @@ impl From<KafkaError> for InvalidKafkaSettings {
 }
 
 /// Validates each property on its own, without a client.
-pub fn parse(config: &Config) -> Result<(), InvalidKafkaSettings> {
+pub fn parse(config: &Settings) -> Result<(), InvalidKafkaSettings> {
     Ok(common(config, ClientConfig::new()).create_native_config().map(drop)?)
 }
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
-pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
+pub fn check(config: &Settings) -> Result<(), InvalidKafkaSettings> {
     let mut client =
         producer(config, ProducerFailureMode::Gapless { batch_size: batch_size(config), is_additional: false });
     client.remove("bootstrap.servers");
@@ -79,7 +79,7 @@ pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
 }
 
 /// Adds the defaults of all clients to those in `client`, and then the user's properties.
-fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
+fn common(config: &Settings, mut client: ClientConfig) -> ClientConfig {
     client
         .set("bootstrap.servers", config.kafka.brokers.as_deref().unwrap_or_default())
         .set("client.id", "walpost")
@@ -105,7 +105,7 @@ fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-pub(super) fn producer(config: &Config, kind: ProducerFailureMode) -> ClientConfig {
+pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientConfig {
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
@@ -146,24 +146,24 @@ pub(super) fn producer(config: &Config, kind: ProducerFailureMode) -> ClientConf
     client
 }
 
-pub(super) fn batch_size(config: &Config) -> usize {
+pub(super) fn batch_size(config: &Settings) -> usize {
     config.kafka.properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok()).unwrap_or(BATCH_SIZE)
 }
 
 /// Returns how long the normal producer waits for more records before it sends a batch.
-pub(super) fn linger(config: &Config) -> Duration {
+pub(super) fn linger(config: &Settings) -> Duration {
     let millis = config.kafka.properties.get("linger.ms").and_then(|value| value.expose().trim().parse::<f64>().ok());
     millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(LINGER)
 }
 
 /// Returns how many requests a producer has in flight on one connection at most.
-pub(super) fn requests_in_flight(config: &Config, is_additional: bool) -> usize {
+pub(super) fn requests_in_flight(config: &Settings, is_additional: bool) -> usize {
     let configured = config.kafka.properties.get(IN_FLIGHT).and_then(|value| value.expose().trim().parse().ok());
     configured.unwrap_or(if is_additional { ADDITIONAL_REQUESTS_MAX } else { REQUESTS_MAX })
 }
 
 /// Returns the settings of the admin client. It never produces, so its metadata requests may create topics.
-pub(super) fn admin(config: &Config) -> ClientConfig {
+pub(super) fn admin(config: &Settings) -> ClientConfig {
     let mut client = common(config, ClientConfig::new());
     // Nothing reads this client's log, so its lines would pile up.
     client.set("log.connection.close", "false");
@@ -172,12 +172,12 @@ pub(super) fn admin(config: &Config) -> ClientConfig {
 }
 
 /// Returns the settings of a client that only requests the cluster's metadata.
-pub(super) fn contact(config: &Config) -> ClientConfig {
+pub(super) fn contact(config: &Settings) -> ClientConfig {
     common(config, ClientConfig::new())
 }
 
 /// Returns the settings of a consumer that joins no group and leaves no trace in the cluster.
-pub(super) fn consumer(config: &Config) -> ClientConfig {
+pub(super) fn consumer(config: &Settings) -> ClientConfig {
     let mut client = common(config, ClientConfig::new());
     // The nearest replica may lag behind the leader, which would look like the end of the partition.
     client.remove("client.rack").remove("statistics.interval.ms");
@@ -196,7 +196,7 @@ pub(super) fn consumer(config: &Config) -> ClientConfig {
 }
 
 /// Returns the settings of the consumer that reads the ends of partitions with little memory.
-pub(super) fn tail(config: &Config) -> ClientConfig {
+pub(super) fn tail(config: &Settings) -> ClientConfig {
     let mut client = consumer(config);
     client
         // The last offsets may hold no record: transaction markers, or compacted records.
@@ -221,8 +221,8 @@ mod tests {
     use super::*;
     use crate::config::Secret;
 
-    fn config(properties: &[(&str, &str)]) -> Config {
-        let mut config = Config::default();
+    fn config(properties: &[(&str, &str)]) -> Settings {
+        let mut config = Settings::default();
         let named = |(name, value): &(&str, &str)| (kafka::canonical(name).unwrap().to_owned(), Secret::new(*value));
         config.kafka.properties = properties.iter().map(named).collect();
         config

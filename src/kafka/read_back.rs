@@ -12,7 +12,7 @@ use rdkafka::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
@@ -104,7 +104,7 @@ struct TailLimits {
 pub type TailReader = WorkerHandle<TailRequest>;
 
 impl TailReader {
-    pub fn start(config: &Config, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<TailReader> {
+    pub fn start(config: &Settings, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<TailReader> {
         let twice = |window: usize| (window as u64).saturating_mul(2);
         let records = twice(config.window.messages).max(RECORDS_MIN);
         let bytes = twice(config.window.bytes).max(BYTES_MIN);
@@ -112,7 +112,7 @@ impl TailReader {
     }
 
     fn start_with(
-        config: &Config,
+        config: &Settings,
         cluster: Arc<KnownCluster>,
         mailbox: Arc<Mailbox>,
         limits: TailLimits,
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn the_error_names_a_disabled_header() {
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.headers.token = String::new();
         let mailbox = Arc::new(Mailbox::default());
         let reader = TailReader::start(&config, Arc::default(), mailbox.clone()).expect("a reader");

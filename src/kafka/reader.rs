@@ -10,7 +10,7 @@ use rdkafka::message::Message as _;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList, bindings as native};
 use tokio::sync::mpsc;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::refusal::{code_of, is_missing, is_unreachable};
@@ -168,7 +168,7 @@ pub(super) fn positions<'a>(all: impl IntoIterator<Item = (&'a str, i32, Offset)
 
 /// Creates a consumer with short waits, which notices a new broker or topic quickly.
 fn consumer(brokers: &str) -> KafkaResult<Consumer> {
-    properties::consumer(&Config::default())
+    properties::consumer(&Settings::default())
         .set("bootstrap.servers", brokers)
         .set("reconnect.backoff.ms", "50")
         .set("reconnect.backoff.max.ms", "500")

@@ -8,7 +8,7 @@ use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
@@ -72,14 +72,14 @@ impl From<Code> for SampleError {
 }
 
 /// Creates a consumer without a group, so that the broker neither creates its offsets topic nor checks a group's ACLs.
-fn metadata_client(config: &Config) -> KafkaResult<AuthenticatedClient<Consumer>> {
+fn metadata_client(config: &Settings) -> KafkaResult<AuthenticatedClient<Consumer>> {
     let mut settings = properties::tail(config);
     settings.remove("group.id");
     Credentials::of(config)?.open(settings, LastErrorContext::create)
 }
 
 /// Returns the number of partitions of each topic that the principal can see.
-pub fn partition_counts(config: &Config, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
+pub fn partition_counts(config: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
     let metadata = metadata_client(config)?.fetch_metadata(None, timeout)?;
     let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
     Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
@@ -104,7 +104,7 @@ fn are_all_empty(client: &Consumer, topic: &str, partitions: &HashSet<i32>) -> b
 pub struct TopicSampler(Mutex<Option<AuthenticatedClient<Consumer>>>);
 
 impl TopicSampler {
-    pub fn read(&self, config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+    pub fn read(&self, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let client = kept.take().filter(|client| !client.is_outdated()).map_or_else(|| metadata_client(config), Ok)?;
         // A client is not used again after an error, because it may hang.
@@ -112,7 +112,7 @@ impl TopicSampler {
     }
 }
 
-fn read(client: &Consumer, config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+fn read(client: &Consumer, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
     let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let Some(found) = metadata.topics().first() else { return Ok(TopicSample::default()) };
     match found.error().map(Code::from) {

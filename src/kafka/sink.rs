@@ -17,7 +17,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::{Client, LibrdkafkaClient};
 use crate::kafka::login::ConnectionDiagnoser;
@@ -99,7 +99,7 @@ pub struct SinkBusy(pub Record);
 
 impl KafkaSink {
     /// Creates a sink. This does not wait for a broker.
-    pub fn start(config: Arc<Config>) -> Result<KafkaSink, InvalidKafkaSettings> {
+    pub fn start(config: Arc<Settings>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
         let client = LibrdkafkaClient::start(&config, &mailbox)?;
         KafkaSink::over(Box::new(client), &config, mailbox)
@@ -108,7 +108,7 @@ impl KafkaSink {
     /// Creates a sink for any client that responds through `mailbox`.
     pub fn over(
         client: Box<dyn Client>,
-        config: &Config,
+        config: &Settings,
         mailbox: Arc<Mailbox>,
     ) -> Result<KafkaSink, InvalidKafkaSettings> {
         let topics = Topics::new(config);

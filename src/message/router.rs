@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner};
+use crate::config::{ConnectFormat, OnNullKey, OnNullPayload, Outbox, Partitioner, Settings, Table};
 use crate::message::outbox::{
     Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW,
     column_names, nearest_name, table_name,
@@ -123,20 +123,26 @@ pub struct Router {
 
 impl Router {
     /// Creates a router, and parses its topic templates.
-    pub fn new(config: &Config) -> Result<Router, TemplateError> {
+    pub fn new(outbox: &Outbox) -> Result<Router, TemplateError> {
+        let first = Router::of_table(&outbox.first())?;
+        Ok(Router { entries: EntryRouters::new(outbox)?, ..first })
+    }
+
+    /// Creates a router for the rows of one table.
+    pub fn of_table(config: &Table) -> Result<Router, TemplateError> {
         Ok(Router {
-            template: Template::parse(&config.route.topic)?,
-            template_is_default: config.route.topic == Config::default().route.topic,
+            template: Template::parse(&config.own.topic)?,
+            template_is_default: config.own.topic == Settings::default().main.topic,
             partitioner: config.route.partitioner,
-            on_null_payload: config.on_null_payload,
-            on_null_key: config.on_null_key,
-            own: OwnHeaders::new(&config.headers),
-            connect: config.connect.is_used().then(|| config.connect.clone()),
+            on_null_payload: config.own.on_null_payload,
+            on_null_key: config.own.on_null_key,
+            own: OwnHeaders::new(config),
+            connect: config.own.connect.is_used().then(|| config.own.connect.clone()),
             bindings: BTreeMap::new(),
             topics: InternedNames::default(),
             header_names: InternedNames::default(),
             scratch: Vec::new(),
-            entries: EntryRouters::new(config)?,
+            entries: None,
         })
     }
 

@@ -6,7 +6,7 @@ use super::{TableName, TableNameError, quote_literal, quoted_part};
 const ANY: &str = "\0";
 
 /// A table's name, or a pattern for the names of tables.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TablePattern(TableName);
 
 impl TablePattern {

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, Fallible};
 use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, SqlSession};
 
 /// Opens a SQL session, and also returns the connector for opening more.
-pub async fn postgres(config: &Config, application_name: &str) -> Fallible<(Connector, SqlSession)> {
+pub async fn postgres(config: &Settings, application_name: &str) -> Fallible<(Connector, SqlSession)> {
     let connector = Connector::new(&config.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))

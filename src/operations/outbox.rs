@@ -1,7 +1,7 @@
 //! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
 use crate::postgres::{Client, SqlSession};
@@ -11,13 +11,13 @@ use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
-pub async fn find_table(session: &Client, config: &Config) -> Fallible<TableFacts> {
-    let name = TablePattern::parse(&config.postgres.table)?.literal();
+pub async fn find_table(session: &Client, config: &Table) -> Fallible<TableFacts> {
+    let name = TablePattern::parse(&config.own.name)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub async fn cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> Fallible<Cleaner> {
+pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
@@ -31,7 +31,7 @@ pub async fn cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -
 }
 
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub async fn usable_cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> Fallible<Cleaner> {
+pub async fn usable_cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
     let InspectedOutbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
@@ -48,7 +48,7 @@ pub async fn usable_cleaner(session: &SqlSession, config: &Config, mode: Cleanup
     Ok(cleaner)
 }
 
-pub fn require_id_header(config: &Config) -> Fallible {
+pub fn require_id_header(config: &Settings) -> Fallible {
     if config.headers.id.is_empty() {
         let reason = "headers.id is empty, so a parked row could be mistaken for a published row";
         return Err(Failure::new(FailureKind::Configuration, reason, "set headers.id to a header name"));
@@ -63,19 +63,19 @@ async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowA
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
-pub async fn find(session: &SqlSession, config: &Config) -> Fallible<InspectedOutbox> {
+pub async fn find(session: &SqlSession, config: &Table) -> Fallible<InspectedOutbox> {
     inspect(session, config, find_table(session, config).await?).await
 }
 
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
-pub async fn inspect(session: &SqlSession, config: &Config, table: TableFacts) -> Fallible<InspectedOutbox> {
+pub async fn inspect(session: &SqlSession, config: &Table, table: TableFacts) -> Fallible<InspectedOutbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
     let mapping = columns::mapping(config, &table)?;
     let layout = shard_layout::read(session, slot).await?;
-    let mut shards: Vec<Config> = layout.in_state(ShardState::Open).map(|shard| shard.config(config)).collect();
+    let mut shards: Vec<Outbox> = layout.in_state(ShardState::Open).map(|shard| shard.config(&config.outbox)).collect();
     if shards.is_empty() {
-        shards.push(config.clone());
+        shards.push(config.outbox.clone());
     }
     let version = session.server_version();
     let mut publications = Vec::new();
@@ -83,7 +83,7 @@ pub async fn inspect(session: &SqlSession, config: &Config, table: TableFacts) -
     for shard in shards {
         let name = &shard.postgres.publication;
         let read_fingerprint = || catalog::fingerprint(session, version, name, &table.schema, &table.name);
-        let whole = if config.shares_slot() { None } else { Some(read_fingerprint().await?) };
+        let whole = if config.outbox.kind().tables_can_change() { None } else { Some(read_fingerprint().await?) };
         let facts = catalog::publication_of(session, version, &shard, Some(&table)).await?;
         if whole.is_none() {
             let first = catalog::recorded_table(session, config).await?;
@@ -93,7 +93,7 @@ pub async fn inspect(session: &SqlSession, config: &Config, table: TableFacts) -
             return Err(HorizonUnavailable::PublicationChanged.into());
         }
         let fingerprint = whole.or_else(|| Some(facts.as_ref()?.entry_version.clone())).unwrap_or_default();
-        publications.push(SlotPublication { slot: shard.postgres.slot, fingerprint, facts });
+        publications.push(SlotPublication { slot: shard.postgres.slot.clone(), fingerprint, facts });
     }
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
@@ -102,7 +102,7 @@ pub async fn inspect(session: &SqlSession, config: &Config, table: TableFacts) -
     Ok(InspectedOutbox {
         name: slot.to_owned(),
         identity: columns::identity(config, &table),
-        earlier_message_ids: config.columns.stored.message_ids.clone(),
+        earlier_message_ids: config.own.columns.stored.message_ids.clone(),
         closing_slots: layout.in_state(ShardState::Closing).map(|shard| shard.slot.clone()).collect(),
         table,
         shared_fingerprint,

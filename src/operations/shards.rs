@@ -1,7 +1,7 @@
 //! Lists the shards for a command that works on one slot at a time. `--shard` restricts the list to one shard.
 
 use crate::catalog::{TableFacts, columns};
-use crate::config::Config;
+use crate::config::{Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Field;
 use crate::operations::slot_admin::refuse;
@@ -13,7 +13,7 @@ use crate::store::shards::Shard;
 
 /// Returns the settings of each open or closing shard. It returns the outbox's own settings if the outbox is not
 /// sharded, or if Postgres is unavailable, in which case the command reports the error later.
-pub async fn each(config: &Config) -> Vec<Config> {
+pub async fn each(config: &Outbox) -> Vec<Outbox> {
     let shards = async {
         let session = Connector::new(&config.postgres).ok()?.sql("walpost").await.ok()?;
         of(&session, config).await.ok()
@@ -22,7 +22,7 @@ pub async fn each(config: &Config) -> Vec<Config> {
 }
 
 /// Does the same as [`each`] over an open session.
-pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryError> {
+pub async fn of(client: &Client, config: &Outbox) -> Result<Vec<Outbox>, QueryError> {
     let layout = shard_layout::read(client, &config.postgres.slot).await?;
     if !layout.is_divided() {
         return Ok(vec![config.clone()]);
@@ -33,8 +33,9 @@ pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryEr
 }
 
 /// Returns the slots in which the outbox may have parked messages, including former ones.
-pub async fn with_parked_messages(client: &Client, config: &Config) -> Result<Vec<String>, QueryError> {
-    let mut slots: Vec<String> = of(client, config).await?.into_iter().map(|shard| shard.postgres.slot).collect();
+pub async fn with_parked_messages(client: &Client, config: &Outbox) -> Result<Vec<String>, QueryError> {
+    let mut slots: Vec<String> =
+        of(client, config).await?.into_iter().map(|shard| shard.postgres.slot.clone()).collect();
     for former in left_behind::of_outbox(client, config.postgres.outbox()).await? {
         if !slots.contains(&former.slot) {
             slots.push(former.slot);
@@ -44,7 +45,7 @@ pub async fn with_parked_messages(client: &Client, config: &Config) -> Result<Ve
 }
 
 /// Counts the messages of [`with_parked_messages`].
-pub async fn count_parked(client: &Client, config: &Config) -> Result<u64, QueryError> {
+pub async fn count_parked(client: &Client, config: &Outbox) -> Result<u64, QueryError> {
     let mut messages = 0;
     for slot in with_parked_messages(client, config).await? {
         messages += parked::size(client, &slot).await?.messages;
@@ -54,7 +55,7 @@ pub async fn count_parked(client: &Client, config: &Config) -> Result<u64, Query
 
 /// Prepares the slot of `config` for publishing rows from the table, which must not overtake the rows of earlier slots.
 /// It closes those slots, and takes over their parked messages.
-pub async fn follow_earlier_slots(client: &Client, config: &Config) -> Fallible {
+pub async fn follow_earlier_slots(client: &Client, config: &Outbox) -> Fallible {
     let outbox = config.postgres.outbox();
     let layout = shard_layout::read(client, outbox).await?;
     if let shard_layout::ShardRelayNextStep::Wait { former } = layout.next_step(&config.postgres.slot) {
@@ -70,8 +71,8 @@ pub async fn follow_earlier_slots(client: &Client, config: &Config) -> Fallible 
 }
 
 /// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
-pub fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Fallible<Option<String>> {
-    let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
+pub fn row_filter(config: &Table, table: &TableFacts, shard: &ShardSlot) -> Fallible<Option<String>> {
+    let configured = Some(&config.own.row_filter).filter(|filter| !filter.is_empty());
     if shard.count == 1 {
         return Ok(configured.cloned());
     }

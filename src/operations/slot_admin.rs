@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::catalog::Inspection;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::config::Config;
+use crate::config::{Outbox, Table};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
@@ -45,9 +45,13 @@ pub fn refuse_if(problem: Option<Diagnosis>) -> Fallible {
     problem.map_or(Ok(()), |problem| refuse(problem.reason, problem.remedy))
 }
 
-pub async fn inspect(client: &Client, config: &Config) -> Fallible<Inspection> {
-    let mut database =
-        Inspection::read(client, config, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
+/// Inspects the slot, together with the first table.
+pub async fn inspect(client: &Client, outbox: &Outbox) -> Fallible<Inspection> {
+    inspect_table(client, &outbox.first()).await
+}
+
+pub async fn inspect_table(client: &Client, config: &Table) -> Fallible<Inspection> {
+    let mut database = Inspection::read(client, config, &TablePattern::parse(&config.own.name)?.literal()).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
         let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
         checkpoint.was_refused = refusal == Some(ProgressWhenCheckFailed::BeforeAnyRecord);
@@ -57,7 +61,7 @@ pub async fn inspect(client: &Client, config: &Config) -> Fallible<Inspection> {
 
 /// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other
 /// differences.
-pub async fn check_topics(client: &Client, config: &Config) -> Fallible {
+pub async fn check_topics(client: &Client, config: &Outbox) -> Fallible {
     let findings = continuity::check_tables(client, config).await;
     let refusal = continuity::decide(config, findings, |difference| tracing::warn!("{difference}"));
     refusal.map_or(Ok(()), |why| Err(Failure::new(FailureKind::Decision, why.reason, why.remedy)))

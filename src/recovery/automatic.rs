@@ -16,7 +16,7 @@ use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
 use crate::catalog::{Inspection, columns};
-use crate::config::{AutoRecover, Config};
+use crate::config::{AutoRecover, Outbox};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::operations::outbox::find_table;
@@ -53,7 +53,7 @@ impl From<RecoveryRefusal> for Failure {
 }
 
 impl RecoveryHook for AutomaticRecovery {
-    fn recover<'a>(&'a mut self, config: &'a Config, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
+    fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
         Box::pin(async move {
             match self.attempt(config, telemetry).await {
                 Ok(outcome) => outcome,
@@ -67,7 +67,7 @@ impl RecoveryHook for AutomaticRecovery {
 }
 
 impl AutomaticRecovery {
-    async fn attempt(&mut self, config: &Config, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
+    async fn attempt(&mut self, config: &Outbox, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
         if config.auto_recover == AutoRecover::Never {
             return Ok(RecoveryOutcome::NotApplicable);
         }
@@ -125,7 +125,7 @@ impl AutomaticRecovery {
 async fn find_cause(
     client: &Client,
     connector: &Connector,
-    config: &Config,
+    config: &Outbox,
     database: &Inspection,
 ) -> Fallible<Option<(RecoveryCause, RecoveryNote)>> {
     let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
@@ -134,7 +134,7 @@ async fn find_cause(
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
-pub(super) async fn missing_rows(client: &Client, config: &Config) -> Fallible<Option<String>> {
+pub(super) async fn missing_rows(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
     if config.messages.prefix.is_some() {
         return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
     }
@@ -148,16 +148,16 @@ pub(super) async fn missing_rows(client: &Client, config: &Config) -> Fallible<O
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub async fn obstacle(client: &Client, config: &Config) -> Fallible<Option<String>> {
+pub async fn obstacle(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
     if config.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
     }
     if !notes::is_available(client).await? {
         return Ok(Some("the owner of the schema walpost has not run `walpost setup` with this release".to_owned()));
     }
-    for config in config.tables().iter().filter(|config| !config.route.row_filter.is_empty()) {
+    for config in config.tables().iter().filter(|config| !config.own.row_filter.is_empty()) {
         let table = &find_table(client, config).await?;
-        let changing = changing_columns(&config.route.row_filter, config, table, &columns::mapping(config, table)?);
+        let changing = changing_columns(&config.own.row_filter, config, table, &columns::mapping(config, table)?);
         if let Some(column) = changing.first() {
             let name = table.sql();
             return Ok(Some(format!(
@@ -185,7 +185,7 @@ impl Recovery<'_> {
         let is_restored = ends.iter().any(|end| end.is_restore);
         let missing_rows = if has_kafka { missing_rows(&self.control, self.config).await? } else { None };
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
-        if definition::topic_refusal(&self.control, self.config, database.table()).await?.is_some() {
+        if definition::topic_refusal(&self.control, &self.config.first(), database.table()).await?.is_some() {
             return Err(Failure::new(
                 FailureKind::Decision,
                 "the check of an existing topic has stopped the relay",

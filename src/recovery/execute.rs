@@ -184,7 +184,7 @@ impl Recovery<'_> {
         // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
         // with another recovery.
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
-        tracing::info!("{}: publishing from the table {}", plan.reason, self.config.entry().1);
+        tracing::info!("{}: publishing from the table {}", plan.reason, self.config.main.name);
         let begun =
             log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
         self.is_unfinished.set(begun);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::{InspectedTable, columns};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::checkpoint;
@@ -17,7 +17,7 @@ use crate::units::counted;
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
-pub async fn publish(client: &Client, config: &Config, tables: &[InspectedTable], rows: ExistingRows) -> Fallible {
+pub async fn publish(client: &Client, config: &Outbox, tables: &[InspectedTable], rows: ExistingRows) -> Fallible {
     let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,

@@ -1,14 +1,14 @@
 //! Finds the tables that the slot has served, but that the settings no longer select under their current names.
 
 use crate::catalog::{self, InspectedTable, Inspection, members};
-use crate::config::{Config, TableState};
+use crate::config::{Outbox, Settings, TableState};
 use crate::postgres::{Client, QueryError};
 
 /// Returns the tables that were renamed out of their pattern. They are still in the publication, so the stream would
 /// have sent their rows.
 pub(super) async fn renamed(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     database: &Inspection,
 ) -> Result<Vec<InspectedTable>, QueryError> {
     let gone = config.list.tables().iter().filter(|table| table.state == TableState::Gone);
@@ -19,7 +19,11 @@ pub(super) async fn renamed(
 }
 
 /// Returns the names of the tables that were in the publication when a relay last streamed, and that are not `read`.
-pub(super) async fn lost(client: &Client, config: &Config, read: &[InspectedTable]) -> Result<Vec<String>, QueryError> {
+pub(super) async fn lost(
+    client: &Client,
+    config: &Settings,
+    read: &[InspectedTable],
+) -> Result<Vec<String>, QueryError> {
     let mut lost = members::stored(client, &config.postgres.slot).await?;
     lost.retain(|member| read.iter().all(|table| table.facts.oid != member.oid));
     Ok(lost.iter().map(|member| member.table_name().to_string()).collect())

@@ -11,7 +11,7 @@ use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
@@ -96,13 +96,11 @@ impl Recovery<'_> {
         }
     }
 
-    pub(super) async fn inspect(&self, config: &Config) -> Fallible<Inspection> {
+    pub(super) async fn inspect(&self, config: &Outbox) -> Fallible<Inspection> {
         let database = inspect(&self.control, config).await?;
         require_primary(&database)?;
         let mut database = database.permitted()?;
-        if !config.shares_slot() {
-            database.usable_table()?;
-        }
+        database.require_table(config)?;
         refuse_if(database.other_outbox(&self.control, &config.postgres.publication).await?)?;
         // A recovery is impossible without the schema `walpost`, and `walpost setup` reports what is missing.
         if database.schema_version.is_some() {
@@ -142,14 +140,14 @@ impl Recovery<'_> {
         situation: &SlotSituation<'_>,
     ) -> Fallible<RecoveryPlan> {
         // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
-        let config = &if self.config.shares_slot() {
+        let config = &if self.config.kind().tables_can_change() {
             definition::apply(&self.control, self.config).await?
         } else {
             self.config.clone()
         };
         let is_replaced = self.assume_published(&mut database).await?.is_some();
-        if !config.shares_slot() {
-            super::rows::require_publication(config, &database)?;
+        if !config.kind().tables_can_change() {
+            super::rows::require_publication(&config.first(), &database)?;
         }
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
@@ -175,13 +173,13 @@ impl Recovery<'_> {
             recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, is_upgraded)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
-        let mut inspected = match database.table().filter(|_| !config.shares_slot()) {
+        let mut inspected = match database.table().filter(|_| !config.kind().tables_can_change()) {
             Some(table) => {
                 if !is_replaced {
-                    refuse_if(database.row_filter_mismatch(&self.control, config).await?)?;
+                    refuse_if(database.row_filter_mismatch(&self.control, &config.first()).await?)?;
                 }
                 vec![InspectedTable {
-                    config: config.clone(),
+                    config: config.first(),
                     facts: table.clone(),
                     publication: database.publication.clone(),
                 }]
@@ -242,7 +240,7 @@ impl Recovery<'_> {
     ) -> Fallible<bool> {
         let InspectedTable { config, facts, .. } = table;
         if checkpoint.fingerprint.newer_than_slot().is_none() {
-            return Ok(!config.shares_slot()
+            return Ok(!config.outbox.kind().tables_can_change()
                 || checkpoint.fingerprint == database.fingerprint
                 || fingerprint::names(&checkpoint.fingerprint, facts.oid));
         }

@@ -4,7 +4,7 @@ use super::{OperatorChoices, Recovery, RecoveryKind};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::setup_plan::{SetupObjectKind, SetupStep, filter_clause, lock_briefly};
 use crate::catalog::{self, Inspection, PublishedTable};
-use crate::config::{Config, TableOrigin, TableState};
+use crate::config::{Outbox, Table, TableOrigin, TableState};
 use crate::failure::Fallible;
 use crate::names::quote_ident;
 use crate::operations::slot_admin::inspect;
@@ -16,19 +16,19 @@ use crate::table::joining::{self, ExistingRows};
 
 /// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
 pub struct ReplacedTables {
-    tables: Vec<Config>,
+    tables: Vec<Table>,
     wanted: ExistingRows,
     is_slot_free: bool,
 }
 
 impl ReplacedTables {
     /// Returns `None` if there are no such tables, their rows are not wanted, or the slot needs a recovery first.
-    pub async fn find(client: &Client, config: &Config, kind: RecoveryKind<'_>) -> Fallible<Option<ReplacedTables>> {
+    pub async fn find(client: &Client, config: &Outbox, kind: RecoveryKind<'_>) -> Fallible<Option<ReplacedTables>> {
         let RecoveryKind::Operator(OperatorChoices { all_rows: true, unmarked_only, .. }) = kind else {
             return Ok(None);
         };
         let tables = config.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
-        if !config.shares_slot() || tables.is_empty() {
+        if tables.is_empty() {
             return Ok(None);
         }
         let database = inspect(client, config).await?;
@@ -40,7 +40,7 @@ impl ReplacedTables {
     }
 
     pub fn names(&self) -> Vec<String> {
-        self.tables.iter().map(|table| table.postgres.table.clone()).collect()
+        self.tables.iter().map(|table| table.own.name.clone()).collect()
     }
 
     /// Counts the rows that the tables would bring.
@@ -55,7 +55,7 @@ impl ReplacedTables {
     }
 
     /// Adds the tables to the publication, and returns the number of rows that they have brought.
-    pub async fn join(&self, client: &Client, config: &Config) -> Fallible<u64> {
+    pub async fn join(&self, client: &Client, config: &Outbox) -> Fallible<u64> {
         if self.is_slot_free {
             Watches::read(client, config).await?.store(client, config, false).await?;
         }
@@ -77,7 +77,7 @@ impl Recovery<'_> {
         else {
             return Ok(None);
         };
-        if config.shares_slot()
+        if config.kind().tables_can_change()
             || checkpoint.table_oid == table.oid
             || publication.covers()
             || !publication.other_tables.is_empty()
@@ -86,8 +86,8 @@ impl Recovery<'_> {
         }
         let layout = shard_layout::read(&self.control, config.postgres.outbox()).await?;
         let row_filter = match layout.places.iter().find(|shard| shard.slot == config.postgres.slot) {
-            Some(shard) => shards::row_filter(config, table, shard)?,
-            None => Some(config.route.row_filter.clone()).filter(|filter| !filter.is_empty()),
+            Some(shard) => shards::row_filter(&config.first(), table, shard)?,
+            None => Some(config.first().own.row_filter.clone()).filter(|filter| !filter.is_empty()),
         };
         let (name, sql) = (quote_ident(&publication.name), table.sql());
         let filter = row_filter.as_deref().map(filter_clause).unwrap_or_default();

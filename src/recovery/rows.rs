@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, replication_failed};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
-use crate::config::Config;
+use crate::config::{Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
@@ -23,7 +23,7 @@ use crate::units::counted;
 
 /// The rows of one table that are to be published.
 pub struct TableRowSelection {
-    pub config: Config,
+    pub config: Table,
     pub table: TableFacts,
     pub mapping: Mapping,
     pub relation: Arc<Relation>,
@@ -65,7 +65,8 @@ impl Recovery<'_> {
         let columns = recovery::columns(&self.control, table.oid).await?;
         let mut relation = recovery::streamed_relation(table, &columns, publication, version);
         // As in the stream, a table that was renamed out of its pattern keeps its former name.
-        if let Some(listed) = &config.list.selected {
+        let listed = &config.listed;
+        if listed.state == TableState::Gone {
             relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
             relation.name.clone_from(&listed.name.name);
         }
@@ -142,7 +143,7 @@ impl Recovery<'_> {
     /// must decide.
     async fn filter_condition(
         &self,
-        config: &Config,
+        config: &Table,
         outbox: &InspectedOutbox,
         filter: Option<&str>,
         is_at_risk: &str,
@@ -186,7 +187,7 @@ impl Recovery<'_> {
 /// Returns the columns of a row filter that are not part of the event, and may therefore be updated.
 pub(super) fn changing_columns<'a>(
     filter: &str,
-    config: &Config,
+    config: &Table,
     table: &'a TableFacts,
     mapping: &Mapping,
 ) -> Vec<&'a str> {
@@ -195,7 +196,7 @@ pub(super) fn changing_columns<'a>(
 }
 
 /// Fails unless the publication will include the rows that commit after the new slot is created.
-pub(super) fn require_publication(config: &Config, database: &Inspection) -> Fallible {
+pub(super) fn require_publication(config: &Table, database: &Inspection) -> Fallible {
     columns::mapped_columns(config, database.usable_table()?)?;
     let publication = database.publication.as_ref();
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {

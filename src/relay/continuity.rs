@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::catalog;
-use crate::config::{Config, OnMovedKeys};
+use crate::config::{OnMovedKeys, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::Mapping;
@@ -59,7 +59,7 @@ pub enum MismatchSeverity {
 }
 
 /// Compares `record` with the last records of its topic.
-async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Config>, record: Record) -> Vec<TopicFinding> {
+async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Settings>, record: Record) -> Vec<TopicFinding> {
     let (sampler, config) = (sampler.clone(), config.clone());
     let check = move || match sampler.read(&config, &record.topic, SampleSize::SMALL) {
         Ok(sample) => compare::findings(&config, &sample, &record),
@@ -85,12 +85,12 @@ async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Config>, record: 
 }
 
 /// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
-pub async fn check_tables(client: &Client, config: &Config) -> Vec<TopicFinding> {
+pub async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicFinding> {
     let mut records = BTreeMap::new();
     for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
     }
-    let (sampler, config) = (Arc::default(), Arc::new(config.clone()));
+    let (sampler, config) = (Arc::default(), config.settings());
     let mut findings = Vec::new();
     for record in records.into_values() {
         findings.extend(check_topic(&sampler, &config, record).await);
@@ -103,20 +103,20 @@ pub async fn check_tables(client: &Client, config: &Config) -> Vec<TopicFinding>
 
 async fn first_record_of_each_topic(
     client: &Client,
-    config: &Config,
+    config: &Table,
     records: &mut BTreeMap<Arc<str>, Record>,
 ) -> Option<()> {
-    let lookup = catalog::table(client, &TableName::parse(&config.postgres.table).ok()?).await.ok()?;
+    let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
     let table = lookup.found()?;
     let mapped = catalog::columns::mapped_columns(config, table).ok()?;
     let mut relation = table.relation();
     relation.columns.retain(|column| mapped.contains(&column.name));
     let relation: Arc<Relation> = Arc::new(relation);
     let mapping = Mapping::of_stream(&relation, config).ok()?;
-    let mut router = Router::new(config).ok()?;
+    let mut router = Router::of_table(config).ok()?;
     router.bind(&relation, &mapping).ok()?;
     let columns = Vec::from_iter(mapped.iter().map(|name| quote_ident(name))).join(", ");
-    let filter = if config.route.row_filter.is_empty() { "true" } else { &config.route.row_filter };
+    let filter = if config.own.row_filter.is_empty() { "true" } else { &config.own.row_filter };
     let mut reader = TableReader::connect(&Connector::new(&config.postgres).ok()?, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;
     reader
@@ -138,7 +138,7 @@ async fn first_record_of_each_topic(
 }
 
 /// Returns the finding for which the user must decide, and reports the other differences through `warn`.
-pub fn decide(config: &Config, findings: Vec<TopicFinding>, mut warn: impl FnMut(Diagnosis)) -> Option<Diagnosis> {
+pub fn decide(config: &Settings, findings: Vec<TopicFinding>, mut warn: impl FnMut(Diagnosis)) -> Option<Diagnosis> {
     let mut decision = None;
     for TopicFinding { severity, diagnosis, .. } in findings {
         match severity {

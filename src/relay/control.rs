@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::catalog::synchronous::SynchronousStandbys;
 use crate::catalog::{DatabaseIdentity, slot};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Connector, SqlSession};
 use crate::relay::visibility::Snapshot;
@@ -131,7 +131,7 @@ pub enum OptionalCheckpointWriter {
 
 /// The objects that the control connection maintains or watches during one session.
 pub struct ControlContext {
-    pub config: Arc<Config>,
+    pub config: Arc<Outbox>,
     /// The server whose WAL is streamed.
     pub server: DatabaseIdentity,
     /// The OID of `postgres.table`.

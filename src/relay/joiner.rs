@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::catalog::history::RECOVER_ALL;
-use crate::config::{Config, ListedTable, TableOrigin, TableState};
+use crate::config::{ListedTable, Outbox, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::Connector;
 use crate::status::State;
@@ -40,7 +40,7 @@ pub struct JoinAttempts(BTreeMap<u32, Failure>);
 
 impl JoinAttempts {
     /// Makes one attempt for each waiting table that is due.
-    pub async fn run(&mut self, connector: &Connector, config: &Config) {
+    pub async fn run(&mut self, connector: &Connector, config: &Outbox) {
         self.0.retain(|oid, _| config.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
         let mut session = None;
         for table in config.list.tables() {
@@ -72,7 +72,7 @@ impl JoinAttempts {
     }
 
     /// Describes the tables that need attention. Unless it `is_final`, it omits failures that may soon pass.
-    pub fn problem(&self, config: &Config, is_final: bool) -> TableProblem {
+    pub fn problem(&self, config: &Outbox, is_final: bool) -> TableProblem {
         let failure = |table: &ListedTable| {
             let Failure { error, attempts, .. } =
                 self.0.get(&table.oid).filter(|_| matches!(table.state, TableState::Waiting(_)))?;
@@ -109,12 +109,12 @@ impl JoinAttempts {
 /// A handle to the task, which ends after the last handle has been dropped.
 #[derive(Clone)]
 pub struct Joiner {
-    tables: watch::Sender<Arc<Config>>,
+    tables: watch::Sender<Arc<Outbox>>,
     attempts: watch::Receiver<JoinAttempts>,
 }
 
 impl Joiner {
-    pub fn start(connector: Connector, config: Arc<Config>) -> Joiner {
+    pub fn start(connector: Connector, config: Arc<Outbox>) -> Joiner {
         let (tables, mut wanted) = watch::channel(config);
         let (results, attempts) = watch::channel(JoinAttempts::default());
         tokio::spawn(async move {
@@ -131,7 +131,7 @@ impl Joiner {
         Joiner { tables, attempts }
     }
 
-    pub fn set_tables(&self, config: Arc<Config>) {
+    pub fn set_tables(&self, config: Arc<Outbox>) {
         self.tables.send_replace(config);
     }
 

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::checkpoint::Checkpoint;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::kafka::read_back::phantoms::{PhantomSearch, SearchProblem};
 use crate::postgres::query::within;
@@ -57,7 +57,7 @@ impl PhantomWatch {
     pub async fn signed_on(
         &mut self,
         client: &Client,
-        config: &Arc<Config>,
+        config: &Arc<Outbox>,
         server: &DatabaseIdentity,
         found: Option<&Checkpoint>,
         epoch: i64,
@@ -100,7 +100,7 @@ pub fn time_text(ms: i64) -> String {
 
 struct Counter {
     connector: Connector,
-    config: Arc<Config>,
+    config: Arc<Outbox>,
     telemetry: Arc<Telemetry>,
 }
 

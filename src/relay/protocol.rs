@@ -1,7 +1,7 @@
 //! The choice between the two versions of the `pgoutput` protocol. Decision 13 in `docs/decisions` gives the reasons.
 
 use crate::catalog::slot::SlotFacts;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::pgoutput::decoder::{DecodeError, Decoder};
 use crate::units::Lsn;
 
@@ -18,7 +18,7 @@ pub enum PgoutputMode {
 }
 
 impl PgoutputMode {
-    pub(super) fn decoder(self, config: &Config) -> Decoder {
+    pub(super) fn decoder(self, config: &Settings) -> Decoder {
         let decoder = Decoder::with_messages(config.messages.prefix.as_deref());
         if self == PgoutputMode::Streaming { decoder.streaming(config.window.bytes / 4) } else { decoder }
     }

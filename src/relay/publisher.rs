@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use crate::config::{Config, OnRouteError};
+use crate::config::{OnRouteError, Outbox, Table};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
@@ -77,7 +77,7 @@ pub(super) struct DeliveredRecord {
 /// Sends routed rows to Kafka, tracks them until they are settled, and applies the policies for rows that cannot be
 /// sent.
 pub(super) struct Publisher<'a, O> {
-    config: &'a Config,
+    config: &'a Outbox,
     router: &'a mut Router,
     sink: &'a mut KafkaSink,
     source: RowSource,
@@ -107,7 +107,7 @@ pub(super) struct Publisher<'a, O> {
 
 impl<'a, O: PublishObserver> Publisher<'a, O> {
     pub fn new(
-        config: &'a Config,
+        config: &'a Outbox,
         router: &'a mut Router,
         sink: &'a mut KafkaSink,
         source: RowSource,
@@ -141,7 +141,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         Publisher { receipts, ..self }
     }
 
-    pub fn update_receipts(&mut self, config: &Config, policies: Vec<Arc<ReceiptPolicy>>) {
+    pub fn update_receipts(&mut self, config: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
         self.receipts.update(config, policies);
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures_util::future::try_join_all;
 
 use crate::catalog::{InspectedTable, TableFacts, columns};
-use crate::config::{AfterPublish, Config};
+use crate::config::{AfterPublish, Outbox, Table};
 use crate::kafka::Ticket;
 use crate::message::identity::{IdentityColumns, IdentityReader, RowIdentity, RowKey};
 use crate::message::outbox::column_bytes;
@@ -58,14 +58,14 @@ impl ReceiptPolicy {
     /// Reads the policy for a table. `row_filter` is the filter of the table's publication.
     pub async fn read(
         client: &Client,
-        config: &Config,
+        config: &Table,
         table: &TableFacts,
         row_filter: Option<&str>,
     ) -> Result<ReceiptPolicy, QueryError> {
         let without_receipts = ReceiptPolicy {
             identity: Arc::new(columns::identity(config, table)),
             plan: None,
-            is_for_after_publish: config.after_publish != AfterPublish::Keep,
+            is_for_after_publish: config.own.after_publish != AfterPublish::Keep,
             is_only_evidence: AtomicBool::new(false),
             early_rows: None,
         };
@@ -162,15 +162,15 @@ struct RelationReceiptPlan {
 }
 
 impl ReceiptIssuer {
-    pub fn new(config: &Config, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
+    pub fn new(config: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         policies.retain(|_| store.access == ReceiptAccess::Writable);
         let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
-        let has_one_table = !config.shares_slot();
+        let has_one_table = !config.kind().separates_tables();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
     }
 
     /// Replaces the policies of the tables that have changed, and forgets the tables that `config` no longer lists.
-    pub(super) fn update(&mut self, config: &Config, changed: Vec<Arc<ReceiptPolicy>>) {
+    pub(super) fn update(&mut self, config: &Outbox, changed: Vec<Arc<ReceiptPolicy>>) {
         self.policies.retain(|oid, _| config.list.with_oid(*oid).is_some());
         self.policies.extend(changed.into_iter().map(|policy| (policy.table_oid(), policy)));
         (self.current, self.others) = Default::default();

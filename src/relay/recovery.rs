@@ -6,14 +6,14 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 
 use super::{Relay, STANDBY_EVERY, alive};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{FailureKind, Fallible};
 use crate::status::{State, Telemetry};
 
 /// Recovers the slot of `config`, if `auto_recover` allows that. The future may be dropped at any time.
 pub trait RecoveryHook: Send {
-    fn recover<'a>(&'a mut self, config: &'a Config, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome>;
+    fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome>;
 }
 
 /// The result of a [`RecoveryHook`].

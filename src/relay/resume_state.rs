@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::history::{HistoryCheck, HistoryMemory, ResumeFacts, ResumeVerdict, StreamProgress};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::protocol::{self, PgoutputMode};
 use crate::relay::session::SessionCarryover;
@@ -148,7 +148,7 @@ impl ResumeState {
     }
 
     /// Returns the protocol for the next replication connection.
-    pub fn protocol(&self, config: &Config) -> PgoutputMode {
+    pub fn protocol(&self, config: &Settings) -> PgoutputMode {
         match self.fallback_until {
             _ if !config.postgres.streaming => PgoutputMode::Plain,
             Some(until) => PgoutputMode::Fallback { until },

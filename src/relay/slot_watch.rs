@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::start::SetupHook;
 use super::{control, session};
 use crate::catalog::slot::{self, SlotFacts};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::postgres::{Connector, ErrorKind};
 use crate::status::{ConnectionStatus, Target, Telemetry};
 use crate::store::shard_layout;
@@ -20,7 +20,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the slot's status and metrics until the future is dropped.
-pub(super) async fn run(connector: &Connector, config: &Config, telemetry: &Telemetry) -> Infallible {
+pub(super) async fn run(connector: &Connector, config: &Settings, telemetry: &Telemetry) -> Infallible {
     loop {
         sleep(PAUSE).await;
         let slot = timeout(QUERY_TIMEOUT, read(connector, config)).await.ok().flatten();
@@ -35,7 +35,7 @@ pub(super) async fn run(connector: &Connector, config: &Config, telemetry: &Tele
 
 /// Reads the slot. If the outbox is sharded, it returns an invalidated slot, or else the one that retains the most WAL.
 /// Errors are not reported here, because the relay reports them when it starts its first session.
-async fn read(connector: &Connector, config: &Config) -> Option<SlotFacts> {
+async fn read(connector: &Connector, config: &Settings) -> Option<SlotFacts> {
     let client = connector.sql(control::APPLICATION_NAME).await.ok()?;
     let outbox = &config.postgres.slot;
     let mut slots = Vec::from_iter(slot::facts(&client, outbox).await.ok()?);

@@ -13,7 +13,7 @@ use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, InspectedTable, Inspection, PublicationFacts, publication_age};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::TablePattern;
 use crate::postgres::error::ErrorKind;
@@ -73,7 +73,7 @@ pub trait SetupHook: Send {
 /// Starts the sessions of one relay, and keeps the state that outlives each of them.
 pub struct SessionStarter {
     /// The settings, with the definitions that the last inspection found.
-    config: Arc<Config>,
+    config: Arc<Outbox>,
     /// Receipts that a session has not written are written by the next one.
     receipts: ReceiptQueue,
     connector: Connector,
@@ -133,7 +133,7 @@ struct StartPlan {
 
 impl SessionStarter {
     pub fn new(
-        config: Arc<Config>,
+        config: Arc<Outbox>,
         connector: Connector,
         options: RunOptions,
         telemetry: Arc<Telemetry>,
@@ -166,7 +166,7 @@ impl SessionStarter {
     }
 
     /// The settings for the session that was started last.
-    pub fn config(&self) -> Arc<Config> {
+    pub fn config(&self) -> Arc<Outbox> {
         self.config.clone()
     }
 
@@ -298,9 +298,9 @@ impl SessionStarter {
         let config = &self.config.clone();
         let layout = shard_layout::read(client, &self.outbox).await?;
         let closes_at = shard::closes_at(client, config, &self.outbox, &layout).await?;
-        let name = TablePattern::parse(&config.postgres.table).map(|name| name.literal());
+        let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
         let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
-        let mut inspection = Inspection::read(client, config, &name).await?;
+        let mut inspection = Inspection::read(client, &config.first(), &name).await?;
         self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         if let Some(problem) = inspection.misnamed_publication(client, config).await? {
@@ -326,7 +326,7 @@ impl SessionStarter {
         let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
         self.warn_about_tables(&tables);
         if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
-            && config.route.row_filter.is_empty()
+            && config.first().own.row_filter.is_empty()
             && !layout.is_divided()
             && reopened(filter) == filter
             && self.warned.insert(StartWarning::RowFilter)

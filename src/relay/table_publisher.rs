@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::catalog::TableFacts;
 use crate::catalog::columns::{self, ColumnsError};
-use crate::config::Config;
+use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
 use crate::kafka::{KafkaSink, SinkWaitReason};
@@ -134,7 +134,7 @@ impl PublishObserver for &mut RowCounts {
 
 /// A table whose columns fit its settings.
 pub struct ValidatedTable<'a> {
-    config: &'a Config,
+    config: &'a Table,
     router: Router,
     layout: TableMapping,
     is_new: bool,
@@ -151,17 +151,17 @@ struct TableMapping {
 
 impl<'a> ValidatedTable<'a> {
     pub fn new(
-        config: &'a Config,
+        config: &'a Table,
         table: &TableFacts,
         relation: &Arc<Relation>,
     ) -> Result<ValidatedTable<'a>, ColumnsError> {
         let mapping = Mapping::of_stream(relation, config)?;
-        let mut router = Router::new(config)?;
+        let mut router = Router::of_table(config)?;
         router.bind(relation, &mapping)?;
         // The publication does not send the mark.
-        let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
-        let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
-        let scope = config.shares_slot().then(|| OrderingScope::table(relation.oid));
+        let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
+        let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
+        let scope = config.outbox.kind().separates_tables().then(|| OrderingScope::table(relation.oid));
         let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope };
         Ok(ValidatedTable { config, router, layout, is_new: true })
@@ -215,7 +215,7 @@ impl<'a> TablePublisher<'a> {
         &mut self,
         client: &'a Client,
         store: ParkedStore,
-        settings: Option<&Config>,
+        settings: Option<&Outbox>,
     ) -> Result<(), QueryError> {
         if checkpoint::schema_version(client).await?.is_none_or(|version| version < parked::SINCE_VERSION) {
             return Ok(());
@@ -245,7 +245,7 @@ impl<'a> TablePublisher<'a> {
     pub async fn keep_receipts(
         &mut self,
         client: &'a Client,
-        config: &Config,
+        config: &Settings,
         policies: Vec<Arc<ReceiptPolicy>>,
     ) -> Result<(), QueryError> {
         let outbox = config.postgres.outbox().to_owned();
@@ -302,11 +302,11 @@ impl<'a> TablePublisher<'a> {
         let parking = take(&mut self.parking);
         let ValidatedTable { config, router, layout, .. } = source;
         let rows = RowSource::Table(self.origin);
-        let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID)
+        let mut publisher = Publisher::new(&config.outbox, router, sink, rows, &mut tally, parking, Lsn::INVALID)
             .with_topic_gate(self.topic_gate.clone());
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
-            publisher = publisher.with_receipts(ReceiptIssuer::new(config, store, policies.clone()));
+            publisher = publisher.with_receipts(ReceiptIssuer::new(&config.outbox, store, policies.clone()));
             queue = store.queue.clone();
         }
         // All rows count as one transaction that never ends.

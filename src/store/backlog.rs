@@ -4,7 +4,7 @@
 use tokio_postgres::Client;
 
 use crate::catalog::{self, TableFacts, checkpoint};
-use crate::config::Config;
+use crate::config::Table;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::query::{self, QueryError};
 
@@ -37,12 +37,12 @@ pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> Strin
 }
 
 /// Returns how a polling relay marks the rows that it has published.
-pub fn mark(config: &Config, table: &TableFacts) -> Option<PublishedMark> {
-    Mapping::resolve(&table.relation(), &config.columns, config.preset).ok()?.mark().cloned()
+pub fn mark(config: &Table, table: &TableFacts) -> Option<PublishedMark> {
+    Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset).ok()?.mark().cloned()
 }
 
 /// Returns a warning about unpublished rows from before the slot, or `None` if there are none or they are unknown.
-pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<String>, QueryError> {
+pub async fn of_slot(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<String>, QueryError> {
     let slot = &config.postgres.slot;
     let mut backlog = read(client, slot, table.oid).await?;
     if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
@@ -95,10 +95,10 @@ impl SlotCreationSnapshot {
 
     /// Counts the rows that are not marked as published, or all rows if the table has no mark. Returns `None` if that
     /// takes more than a few seconds.
-    pub async fn count(&self, client: &Client, config: &Config, table: &TableFacts) -> Option<i64> {
+    pub async fn count(&self, client: &Client, config: &Table, table: &TableFacts) -> Option<i64> {
         let mut conditions = vec![self.condition()];
         conditions.extend(mark(config, table).map(|mark| format!("{} IS NULL", mark.value)));
-        conditions.extend(Some(config.route.row_filter.clone()).filter(|filter| !filter.is_empty()));
+        conditions.extend(Some(config.own.row_filter.clone()).filter(|filter| !filter.is_empty()));
         let statement = format!("SELECT count(*) FROM {} WHERE ({})", table.sql(), conditions.join(") AND ("));
         query::read(client, "the backlog").one_with("SET LOCAL statement_timeout = '4s'", &statement, &[]).await.ok()
     }

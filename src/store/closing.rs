@@ -1,7 +1,7 @@
 //! Removes the slot of a shard that other shards have replaced.
 
 use crate::catalog::slot;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::postgres::{Client, QueryError};
 use crate::store::parked::left_behind;
 use crate::store::{checkpoint, shard_layout};
@@ -19,7 +19,7 @@ pub enum CloseOutcome {
 /// Closes a closing shard of `outbox` if all of its rows are published or parked.
 pub async fn close_if_drained(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     outbox: &str,
     slot: &str,
 ) -> Result<CloseOutcome, QueryError> {
@@ -43,7 +43,7 @@ pub async fn close_if_drained(
 
 /// Hands the parked messages on to the new shards, and drops the slot and then its checkpoint. In this order, an
 /// interrupted attempt can be completed by the next one.
-pub async fn close(client: &Client, config: &Config, outbox: &str, slot: &str) -> Result<(), QueryError> {
+pub async fn close(client: &Client, config: &Outbox, outbox: &str, slot: &str) -> Result<(), QueryError> {
     left_behind::hand_on(client, config, outbox, slot).await?;
     shard_layout::follow_epoch(client, outbox, slot).await?;
     if slot::facts(client, slot).await?.is_some() {

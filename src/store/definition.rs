@@ -3,6 +3,7 @@
 //! which the command runs changes a record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
@@ -13,7 +14,8 @@ use super::shard_layout::{self, ShardState};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, TableFacts, checkpoint, columns};
 use crate::config::{
-    ColumnDescription, Columns, Config, Converter, InferredMapping, StoredColumnFacts, TableDescription,
+    ColumnDescription, Columns, Converter, InferredMapping, ListedTable, Outbox, Settings, StoredColumnFacts, Table,
+    TableDescription,
 };
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, FieldReader, Mapping};
@@ -76,15 +78,16 @@ struct StoredTableDefinition {
 
 impl StoredTableDefinition {
     fn new(
-        config: &Config,
+        config: &Table,
         table: &TableFacts,
         mapping: &Mapping,
         writer: DefinitionWriter,
         stored: Option<&(u32, StoredTableDefinition)>,
     ) -> StoredTableDefinition {
         let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
-        let key_converter = config.connect.key;
+        let key_converter = config.own.connect.key;
         let key_column = config
+            .own
             .columns
             .described
             .columns
@@ -92,10 +95,10 @@ impl StoredTableDefinition {
             .find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
         let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.found(field));
         let ids = ids.flat_map(FieldReader::alternatives).map(|id| id.name().to_string());
-        let message_ids: BTreeSet<String> = ids.chain(config.columns.stored.message_ids.clone()).collect();
+        let message_ids: BTreeSet<String> = ids.chain(config.own.columns.stored.message_ids.clone()).collect();
         let identity = columns::identity(config, table).columns;
         let sweep = stored.filter(|(oid, _)| *oid == table.oid).and_then(|(_, stored)| stored.sweep.clone());
-        let mut inferred = mapping.inferred(&table.relation(), &config.columns);
+        let mut inferred = mapping.inferred(&table.relation(), &config.own.columns);
         inferred.fields.retain(|_, column| column.is_some() || writer != DefinitionWriter::Join);
         StoredTableDefinition {
             sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(config)),
@@ -110,7 +113,7 @@ impl StoredTableDefinition {
         }
     }
 
-    fn column_facts(&self, config: &Config, is_same_table: bool) -> StoredColumnFacts {
+    fn column_facts(&self, config: &Table, is_same_table: bool) -> StoredColumnFacts {
         let inferred = |field: Field| self.mapping.fields.get(field.name()).map(|it| it.as_ref().map(|it| &it.column));
         let mut message_ids = self.message_ids.clone();
         message_ids.extend([Field::MessageId, Field::Id].into_iter().filter_map(inferred).flatten().cloned());
@@ -118,7 +121,7 @@ impl StoredTableDefinition {
             identity_column: self.identity_column.filter(|_| is_same_table),
             message_ids,
             // The mapping has no entry for a field that a setting named.
-            id_setting_has_changed: match (inferred(Field::Id), config.columns.id.first()) {
+            id_setting_has_changed: match (inferred(Field::Id), config.own.columns.id.first()) {
                 (Some(Some(inferred)), Some(named)) => inferred != named,
                 (inferred, named) => inferred.is_none() && named.is_none(),
             },
@@ -136,41 +139,44 @@ pub enum ProgressWhenCheckFailed {
     AfterOtherTopics,
 }
 
-/// Returns the settings, completed with the stored definition of each table.
-pub async fn apply(client: &Client, config: &Config) -> Result<Config, QueryError> {
-    let mut config = complete(client, config).await?;
-    if config.shares_slot() && config.list.selected.is_none() {
-        return list::resolve(client, &config).await;
+/// Finds the tables of the settings, and completes each with its stored definition.
+pub async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, QueryError> {
+    let outbox = Outbox::declared(&complete(client, settings).await?);
+    if outbox.kind().tables_can_change() {
+        return list::resolve(client, &outbox).await;
     }
-    apply_to_table(client, &mut config).await?;
-    Ok(config)
+    let table = apply_to_table(client, &outbox.first()).await?;
+    let listed = ListedTable { columns: table.own.columns, ..Arc::unwrap_or_clone(table.listed) };
+    Ok(outbox.with_list(outbox.list.with_tables(vec![Arc::new(listed)])))
 }
 
-async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), QueryError> {
-    let Ok(name) = TableName::parse(&config.postgres.table) else { return Ok(()) };
+/// Returns one table, completed with its stored definition.
+pub async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
+    let mut config = table.clone();
+    let Ok(name) = TableName::parse(&config.own.name) else { return Ok(config) };
     let lookup = catalog::table(client, &name).await?;
-    let stored = read(client, config, lookup.found()).await?;
+    let stored = read(client, &config, lookup.found()).await?;
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table| table.oid == *oid);
-    let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(config, is_same_table(oid)));
+    let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&config, is_same_table(oid)));
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    config.columns.stored = StoredColumnFacts {
+    config.own.columns.stored = StoredColumnFacts {
         validates_json,
         table: lookup.found().map(TableFacts::table_name),
         ..facts.unwrap_or_default()
     };
-    if config.connect.is_used() {
+    if config.own.connect.is_used() {
         let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
-        config.columns.described = describe(client, lookup.found(), key_column).await?;
+        config.own.columns.described = describe(client, lookup.found(), key_column).await?;
     }
-    config.columns.inferred = match (lookup.found(), stored) {
+    config.own.columns.inferred = match (lookup.found(), stored) {
         // In development mode, the relay may see a table between two steps of its migration.
         _ if config.is_development => None,
         (Some(_), Some((_, stored))) => Some(stored.mapping),
-        (Some(table), None) => streamed_so_far(client, config, table).await?,
-        (None, Some((_, stored))) if config.shares_slot() => Some(stored.mapping),
+        (Some(table), None) => streamed_so_far(client, &config, table).await?,
+        (None, Some((_, stored))) if config.outbox.kind().tables_can_change() => Some(stored.mapping),
         (None, _) => None,
     };
-    Ok(())
+    Ok(config)
 }
 
 /// Returns the table's current columns. The key column keeps its stored description as long as its type is unchanged.
@@ -197,13 +203,13 @@ async fn describe(
 /// that such a role can still use `tail` and `doctor`.
 async fn read(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: Option<&TableFacts>,
 ) -> Result<Option<(u32, StoredTableDefinition)>, QueryError> {
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(None);
     }
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.map_or(0, |table| table.oid)];
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &table.map_or(0, |table| table.oid)];
     let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
         stored => stored?.map(|(oid, Json(stored)): (u32, Json<StoredTableDefinition>)| (oid, stored)),
@@ -219,15 +225,15 @@ async fn read(
 /// publication lists.
 async fn streamed_so_far(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
 ) -> Result<Option<InferredMapping>, QueryError> {
     let layout = match shard_layout::read(client, config.postgres.outbox()).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(None),
         layout => layout?,
     };
-    let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.config(config));
-    let slot = shard.as_ref().unwrap_or(config);
+    let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.config(&config.outbox));
+    let slot = shard.as_ref().unwrap_or(&config.outbox);
     if !matches!(checkpoint::read(client, &slot.postgres.slot).await, Ok(Some(_))) {
         return Ok(None);
     }
@@ -237,8 +243,8 @@ async fn streamed_so_far(
     };
     let mut relation = table.relation();
     relation.columns.retain(|column| publication.without(std::slice::from_ref(&column.name)).is_empty());
-    let columns = Columns { published_at: Vec::new(), inferred: None, ..config.columns.clone() };
-    let Ok(mapping) = Mapping::resolve(&relation, &columns, config.preset) else { return Ok(None) };
+    let columns = Columns { published_at: Vec::new(), inferred: None, ..config.own.columns.clone() };
+    let Ok(mapping) = Mapping::resolve(&relation, &columns, config.own.preset) else { return Ok(None) };
     let mut inferred = mapping.inferred(&relation, &columns);
     // Cleanup used these two fields even if the publication did not list them.
     let is_for_cleanup = |field: &str| matches!(Field::by_name(field), Some(Field::Id | Field::CreatedAt));
@@ -246,18 +252,18 @@ async fn streamed_so_far(
     Ok(Some(inferred))
 }
 
-/// Stores the definition that `config` gives the table, if the role is permitted to. `config` must come from [`apply`].
+/// Stores the definition that `config` gives the table, if the role is permitted to.
 ///
 /// Returns a diagnosis instead if the key changes while messages are parked. Parked records keep their key, so rows
 /// with the new key would overtake them.
 pub async fn store(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
     writer: DefinitionWriter,
 ) -> Result<Option<Diagnosis>, QueryError> {
     let relation = table.relation();
-    let Ok(mapping) = Mapping::resolve(&relation, &config.columns, config.preset) else { return Ok(None) };
+    let Ok(mapping) = Mapping::resolve(&relation, &config.own.columns, config.own.preset) else { return Ok(None) };
     if receipts::access(client).await? != ReceiptAccess::Writable {
         return Ok(None);
     }
@@ -283,14 +289,14 @@ pub async fn store(
     interval::adopt(client, config, table, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.oid, &json];
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &table.oid, &json];
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
 }
 
 /// Returns whether a topic check stopped the slot's last run.
 pub async fn topic_refusal(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: Option<&TableFacts>,
 ) -> Result<Option<ProgressWhenCheckFailed>, QueryError> {
     Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
@@ -298,7 +304,7 @@ pub async fn topic_refusal(
 
 pub async fn set_topic_refusal(
     client: &Client,
-    config: &Config,
+    config: &Settings,
     refusal: Option<ProgressWhenCheckFailed>,
 ) -> Result<(), QueryError> {
     let refusal = serde_json::json!(refusal).to_string();
@@ -307,7 +313,7 @@ pub async fn set_topic_refusal(
 }
 
 /// Marks the slot as unused if its only run was stopped before the first record. The slot must be idle.
-pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &Checkpoint) -> Result<(), QueryError> {
+pub async fn forget_refused_run(client: &Client, config: &Settings, checkpoint: &Checkpoint) -> Result<(), QueryError> {
     if checkpoint.was_refused {
         query::checkpoint(client, "write")
             .execute(statement!(checkpoint, forget_use), &[&config.postgres.slot])
@@ -319,7 +325,7 @@ pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &C
 
 /// Returns the setting that changes the key of rows, with its old and its new value.
 fn key_change(
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
     stored: &StoredTableDefinition,
     current: &StoredTableDefinition,
@@ -328,7 +334,7 @@ fn key_change(
     let new = current.key.as_ref()?;
     // If the old column was dropped or is still listed, the values have only moved to another column.
     let is_replaced = FieldReader::named(&table.relation(), old).is_ok_and(|reader| reader.is_some())
-        && !config.columns.aggregate_id.contains(old);
+        && !config.own.columns.aggregate_id.contains(old);
     if is_replaced && old != new {
         return Some(("columns.aggregate_id", old.clone(), new.clone()));
     }

@@ -2,13 +2,13 @@
 
 use super::{backlog, checkpoint, interval, notes, receipts, take_over};
 use crate::catalog::has_own_table;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
 
 const PARKED: &str = "walpost.parked_messages";
 
 /// Records whether the checkpoint belongs to a relay in development mode.
-pub async fn note(client: &Client, config: &Config) -> Result<bool, QueryError> {
+pub async fn note(client: &Client, config: &Settings) -> Result<bool, QueryError> {
     notes::write(client, &config.postgres.slot, "development", &config.is_development).await
 }
 

@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use super::earlier_rows::{self, RowHashExpression};
 use crate::catalog::{self, ColumnFacts, TableFacts, has_own_table};
-use crate::config::Config;
+use crate::config::{Settings, Table};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
@@ -56,7 +56,7 @@ async fn stored(client: &Client, outbox: &str, table_oid: u32) -> Result<Option<
 /// Returns the table's interval, or `None` if the horizon covers none of its rows.
 pub async fn read(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
@@ -64,7 +64,7 @@ pub async fn read(
     let Some((first, number)) = stored(client, outbox, table.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => table.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
-        None => id_column(table, mapping).filter(|_| !config.columns.stored.id_setting_has_changed),
+        None => id_column(table, mapping).filter(|_| !config.own.columns.stored.id_setting_has_changed),
     };
     let read = of_table(statement!(interval, read), outbox, table.oid, &[]);
     let without_id = |contains| Interval { contains, first_id: None };
@@ -92,7 +92,7 @@ pub fn attached_partitions(outbox: &str, table_oid: u32) -> String {
 }
 
 /// Begins an interval after the existing rows, unless the table has one. A table without an integer id gets none.
-pub async fn begin(client: &Client, config: &Config, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
+pub async fn begin(client: &Client, config: &Table, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
     let Some(column) = id_column(table, mapping) else { return Ok(()) };
     if read(client, config, table, mapping).await?.is_some() {
         return Ok(());
@@ -105,12 +105,7 @@ pub async fn begin(client: &Client, config: &Config, table: &TableFacts, mapping
 }
 
 /// Replaces the interval with one after the existing rows, in a transaction that has turned row security off.
-pub async fn restart(
-    client: &Client,
-    config: &Config,
-    table: &TableFacts,
-    mapping: &Mapping,
-) -> Result<(), QueryError> {
+pub async fn restart(client: &Client, config: &Table, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
     end(client, config.postgres.outbox(), Some(table.oid)).await?;
     let Some(column) = id_column(table, mapping) else { return Ok(()) };
     let first = query::read(client, &table.sql()).one(&next_id(table, column), &[]).await?;
@@ -123,7 +118,7 @@ fn next_id(table: &TableFacts, column: &ColumnFacts) -> String {
 
 async fn set(
     client: &Client,
-    config: &Config,
+    config: &Settings,
     table: &TableFacts,
     column: &ColumnFacts,
     first: i64,
@@ -143,13 +138,13 @@ async fn set(
 /// This must precede a change of the stored definition, which is the only record of that column.
 pub(super) async fn adopt(
     client: &Client,
-    config: &Config,
+    config: &Table,
     table: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
     let outbox = config.postgres.outbox();
     let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox, table.oid).await? else { return Ok(()) };
-    let Some(column) = id_column(table, mapping).filter(|_| !config.columns.stored.id_setting_has_changed) else {
+    let Some(column) = id_column(table, mapping).filter(|_| !config.own.columns.stored.id_setting_has_changed) else {
         return end(client, outbox, Some(table.oid)).await;
     };
     if !catalog::has_identity_columns(client).await? {

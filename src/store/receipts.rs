@@ -15,7 +15,7 @@ use super::interval;
 use super::parked::RetryBatchResults;
 use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::{self, setup_plan};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
@@ -51,7 +51,7 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
 
 /// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
 /// replica would receive them.
-pub async fn create_if_missing(client: &Client, config: &Config) -> Result<ReceiptAccess, QueryError> {
+pub async fn create_if_missing(client: &Client, config: &Settings) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing
         && (catalog::has_current_format(client).await?

@@ -13,7 +13,7 @@
 use serde::Deserialize;
 
 use crate::catalog;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
@@ -48,12 +48,12 @@ pub struct ShardSlot {
 
 impl ShardSlot {
     /// Derives the settings for this shard's relay from those of the outbox.
-    pub fn config(&self, config: &Config) -> Config {
-        let mut config = config.clone();
-        config.postgres.sharded_slot = Some(config.postgres.outbox().to_owned());
-        config.postgres.slot.clone_from(&self.slot);
-        config.postgres.publication.clone_from(&self.publication);
-        config
+    pub fn config(&self, config: &Outbox) -> Outbox {
+        config.with_settings(|settings| {
+            settings.postgres.sharded_slot = Some(config.postgres.outbox().to_owned());
+            settings.postgres.slot.clone_from(&self.slot);
+            settings.postgres.publication.clone_from(&self.publication);
+        })
     }
 }
 
@@ -82,7 +82,7 @@ impl ShardLayout {
     }
 
     /// Returns the settings of the relay that serves the whole outbox, or `None` if several shards share it.
-    pub fn whole(&self, config: &Config) -> Option<Config> {
+    pub fn whole(&self, config: &Outbox) -> Option<Outbox> {
         let mut open = self.in_state(ShardState::Open);
         match (open.next(), open.next()) {
             (None, _) => Some(config.clone()),

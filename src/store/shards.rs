@@ -8,7 +8,7 @@
 //!
 //! Every row must pass exactly one shard. A row filter that evaluates to NULL drops its row, so these filters never do.
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 
@@ -135,7 +135,7 @@ pub fn index_in_name(outbox: &str, slot: &str) -> Option<u32> {
 }
 
 /// Returns a diagnosis if a relay with these settings cannot serve one of `count` shards.
-pub fn conflict(config: &Config, count: u32) -> Option<Diagnosis> {
+pub fn conflict(config: &Settings, count: u32) -> Option<Diagnosis> {
     config.messages.prefix.as_ref().filter(|_| count > 1)?;
     Some(Diagnosis::new(
         "messages.prefix is set, but logical messages are sent to every slot, so each shard would publish them",

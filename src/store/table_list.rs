@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::backlog::{self, SlotCreationSnapshot};
 use super::checkpoint;
 use crate::catalog::{TableFacts, has_current_format, members};
-use crate::config::{Config, TableState};
+use crate::config::{Outbox, Settings, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::Params;
 use crate::postgres::{Client, QueryError, query};
@@ -40,7 +40,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub async fn read(client: &Client, config: &Config) -> Result<Watches, QueryError> {
+    pub async fn read(client: &Client, config: &Settings) -> Result<Watches, QueryError> {
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&config.postgres.publication]).await?;
@@ -90,7 +90,7 @@ impl Watches {
     }
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
-    pub fn expect(&self, config: &Config) -> bool {
+    pub fn expect(&self, config: &Outbox) -> bool {
         config.list.entries().iter().all(|entry| self.stored.contains_key(&entry.settings.name))
     }
 
@@ -102,16 +102,17 @@ impl Watches {
     pub async fn store_without_tables(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Settings,
         moment: Moment,
     ) -> Result<(), QueryError> {
         self.write(client, config, BTreeMap::from([(NO_TABLES.to_owned(), moment)])).await
     }
 
     /// Stores a watch for each entry of the settings, and removes the others.
-    pub async fn store(&self, client: &Client, config: &Config, is_streaming: bool) -> Result<(), QueryError> {
+    pub async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
         let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
-        let watches = config.list.entries().iter().map(|entry| {
+        let entries = config.list.entries().iter().filter(|_| config.kind().tables_can_change());
+        let watches = entries.map(|entry| {
             let moment = self.of(&entry.settings.name);
             (entry.settings.name.clone(), if has_waiting { moment } else { Moment { time: self.now.time, ..moment } })
         });
@@ -122,7 +123,7 @@ impl Watches {
     async fn write(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Settings,
         watches: BTreeMap<String, Moment>,
     ) -> Result<(), QueryError> {
         if watches != self.stored && has_current_format(client).await? {
@@ -137,11 +138,11 @@ impl Watches {
 pub async fn follow(
     client: &Client,
     version: u32,
-    config: &Config,
+    config: &Outbox,
     first: &TableFacts,
     joining: Option<u32>,
 ) -> Result<bool, QueryError> {
-    while config.shares_slot()
+    while config.kind().tables_can_change()
         && let Some(change) = members::harmless_change(client, version, config, first, joining).await?
     {
         let stores_members = change.stored.is_some() || has_current_format(client).await?;
@@ -163,7 +164,7 @@ pub async fn follow(
 }
 
 /// Records that a table is served without some of its existing rows, and returns the warning.
-pub async fn leave_rows(client: &Client, config: &Config, table: &TableFacts) -> Result<Diagnosis, QueryError> {
+pub async fn leave_rows(client: &Client, config: &Settings, table: &TableFacts) -> Result<Diagnosis, QueryError> {
     backlog::note(client, &config.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
     query::write(client, WHAT)
         .execute(statement!(table_list, add_undecided), &[&config.postgres.outbox(), &table.oid])
@@ -172,20 +173,20 @@ pub async fn leave_rows(client: &Client, config: &Config, table: &TableFacts) ->
 }
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
-pub async fn undecided(client: &Client, config: &Config) -> Result<Vec<(u32, String)>, QueryError> {
+pub async fn undecided(client: &Client, config: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
     if !has_current_format(client).await? {
         return Ok(Vec::new());
     }
     query::read(client, WHAT).all(statement!(table_list, undecided), &[&config.postgres.outbox()]).await
 }
 
-pub async fn undecided_warning(client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
+pub async fn undecided_warning(client: &Client, config: &Settings) -> Result<Option<Diagnosis>, QueryError> {
     let names = Vec::from_iter(undecided(client, config).await?.into_iter().map(|(_, name)| name));
     Ok((!names.is_empty()).then(|| left_rows(&some_of(&names))))
 }
 
 /// Ends the warning about the tables of [`undecided`], and returns their names.
-pub async fn decide(client: &Client, config: &Config) -> Result<Vec<String>, QueryError> {
+pub async fn decide(client: &Client, config: &Settings) -> Result<Vec<String>, QueryError> {
     let tables = undecided(client, config).await?;
     if !tables.is_empty() {
         query::write(client, WHAT).execute(statement!(table_list, decide), &[&config.postgres.outbox()]).await?;

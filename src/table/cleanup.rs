@@ -12,7 +12,7 @@ use super::evidence::{HorizonEvidence, InspectedOutbox, created_at};
 use super::unsent::UnsentKind;
 use crate::catalog::RowAccessKind;
 use crate::catalog::row_moves::new_rows_are_marked;
-use crate::config::{AfterPublish, Config};
+use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::MARK;
 use crate::postgres::Transaction;
@@ -57,14 +57,17 @@ impl CleanupMode {
     }
 
     /// Returns the modes that the settings enable.
-    pub fn asked_for(config: &Config) -> Vec<CleanupMode> {
-        let after = match config.after_publish {
+    pub fn asked_for(config: &Table) -> Vec<CleanupMode> {
+        let after = match config.own.after_publish {
             AfterPublish::Keep => None,
             AfterPublish::Mark => Some(CleanupMode::Mark),
             // Nothing is left to prune.
             AfterPublish::Delete => return vec![CleanupMode::DELETE_ALL],
         };
-        after.into_iter().chain(config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than })).collect()
+        after
+            .into_iter()
+            .chain(config.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }))
+            .collect()
     }
 }
 

@@ -16,7 +16,7 @@ use super::recovery::{self, COMPARABLE};
 use super::unsent::UnsentKind;
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{PublicationFacts, RelationKind, RelationName, TableFacts, row_moves};
-use crate::config::Config;
+use crate::config::Table;
 use crate::message::identity::IdentityColumns;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -43,7 +43,7 @@ impl HorizonScope {
     /// shard.
     pub async fn read(
         client: &Client,
-        config: &Config,
+        config: &Table,
         table: &TableFacts,
         mapping: &Mapping,
         filter: Option<&str>,

@@ -13,7 +13,7 @@ use super::evidence::created_at;
 use super::{order, recovery};
 use crate::catalog::setup_plan::{WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry};
 use crate::catalog::{self, InspectedTable, PublicationFacts, TableFacts, columns};
-use crate::config::{Config, ListedTable, TABLES_MAX, TableOrigin, TableState};
+use crate::config::{ListedTable, Settings, TABLES_MAX, Table, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::message::outbox::{MARK, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -44,7 +44,7 @@ pub enum ExistingRows {
 
 impl ExistingRows {
     /// Returns `None` if an operator must decide.
-    pub fn of(origin: TableOrigin, config: &Config) -> Option<ExistingRows> {
+    pub fn of(origin: TableOrigin, config: &Settings) -> Option<ExistingRows> {
         match origin {
             _ if config.is_development => Some(ExistingRows::Unmarked),
             TableOrigin::New { absent_at } => Some(ExistingRows::Since(absent_at)),
@@ -53,11 +53,11 @@ impl ExistingRows {
         }
     }
 
-    pub fn conditions(self, config: &Config, table: &TableFacts, mapping: &Mapping) -> RowConditions {
+    pub fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
         // A column that every new row has set is no mark.
         let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(table));
         let mark = mark.filter(|_| self != ExistingRows::All || config.skip_marked_rows);
-        let filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
+        let filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
         RowConditions {
             is_unpublished: format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value)),
             is_wanted: match (self, created_at(table, mapping)) {
@@ -142,13 +142,13 @@ pub struct Joined {
 
 /// Lets the table of `config` join. Returns `None` if it has already joined or was dropped. The client must not be in a
 /// transaction.
-pub async fn join(client: &Client, config: &Config, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
+pub async fn join(client: &Client, config: &Table, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
     let version = catalog::server_version(client).await?;
     let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
     check(client, version, &table).await?;
     wait_for_writers(client, &table.facts).await?;
     let first = catalog::recorded_table(client, config).await?;
-    table_list::follow(client, version, config, &first, None).await?;
+    table_list::follow(client, version, &config.outbox, &first, None).await?;
     let (session, name) = (query::to(client, "change", "the publication"), table.facts.sql());
     let lock = format!("LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE");
     let transaction = session.begin(&format!("SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; {lock}")).await?;
@@ -168,7 +168,7 @@ pub async fn join(client: &Client, config: &Config, rows: ExistingRows) -> Resul
     Ok(Some(joined))
 }
 
-async fn still_waiting(client: &Client, version: u32, config: &Config) -> Result<Option<InspectedTable>, QueryError> {
+async fn still_waiting(client: &Client, version: u32, config: &Table) -> Result<Option<InspectedTable>, QueryError> {
     let table = catalog::inspect_tables(client, version, vec![config.clone()]).await?.pop();
     Ok(table.filter(|table| table.publication.as_ref().is_some_and(|publication| !publication.in_itself)))
 }
@@ -181,7 +181,7 @@ pub async fn check(client: &Client, version: u32, table: &InspectedTable) -> Res
     let is_ahead = |it: &&Arc<ListedTable>| {
         it.state == TableState::Served || matches!(it.state, TableState::Waiting(_)) && it.oid < facts.oid
     };
-    if config.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
+    if config.outbox.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
         return Err(unsuitable(QueryError::TooManyTables.to_string()));
     }
     let mapped = columns::mapped_columns(config, facts).map_err(|error| unsuitable(error.text()))?;
@@ -228,7 +228,7 @@ async fn wait_for_writers(client: &Client, table: &TableFacts) -> Result<(), Joi
 struct Joining<'a> {
     client: &'a Client,
     version: u32,
-    config: &'a Config,
+    config: &'a Table,
     table: &'a TableFacts,
     mapping: Mapping,
     /// The number of copied rows, once [`CARRIER`] is in the publication.
@@ -288,7 +288,7 @@ impl Joining<'_> {
         // A column list would make Postgres refuse the later steps of the table's migration.
         let listed =
             columns::has_generated(table, &mapped).then(|| Vec::from_iter(sent.iter().map(|it| it.name.clone())));
-        let filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
+        let filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
         self.alter(&format!(
             "ADD TABLE {}{}",
             table_entry(&name, listed.as_deref(), version),
@@ -298,11 +298,11 @@ impl Joining<'_> {
         interval::restart(client, config, table, &self.mapping).await?;
         let horizon = self.copied.map(|_| oldest.unwrap_or(i64::MAX).min(watches.now.transaction));
         if !checkpoint::execute(client, statement!(joining, hold_horizon), &[slot, &horizon]).await?
-            || !table_list::follow(client, version, config, first, Some(table.oid)).await?
+            || !table_list::follow(client, version, &config.outbox, first, Some(table.oid)).await?
         {
             return Err(JoinError::temporary(format!("slot {slot} needs a recovery first")));
         }
-        if !Watches::read(client, config).await?.expect(config) {
+        if !Watches::read(client, config).await?.expect(&config.outbox) {
             return Err(JoinError::temporary("the relay has other settings, and does not know the table"));
         }
         let left = if has_left { Some(table_list::leave_rows(client, config, table).await?) } else { None };
@@ -336,8 +336,9 @@ impl Joining<'_> {
 
     /// Handles the table that had this name before, which is still published if it was renamed.
     async fn remove_predecessor(&self) -> Result<(), QueryError> {
-        let Config { list, postgres, is_development, .. } = self.config;
-        let Some(TableState::Waiting(TableOrigin::Replaces(oid))) = list.selected.as_ref().map(|it| it.state) else {
+        let Settings { postgres, is_development, .. } = &**self.config;
+        let list = &self.config.outbox.list;
+        let TableState::Waiting(TableOrigin::Replaces(oid)) = self.config.listed.state else {
             return Ok(());
         };
         if list.with_oid(oid).is_some_and(|earlier| earlier.state != TableState::Gone) {

@@ -14,7 +14,7 @@ use super::cleanup::CleanupMode;
 use super::evidence::created_at;
 use super::recovery::written_since;
 use crate::catalog::{TableFacts, columns};
-use crate::config::Config;
+use crate::config::Table;
 use crate::message::identity::{IdentityColumns, RowKey};
 use crate::names::quote_ident;
 use crate::postgres::query::{self, Params, QueryError};
@@ -53,7 +53,7 @@ pub struct LastRowWatch {
 }
 
 impl LastRowWatch {
-    pub fn new(config: &Config, table: &TableFacts) -> LastRowWatch {
+    pub fn new(config: &Table, table: &TableFacts) -> LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
         LastRowWatch {
             slot: config.postgres.slot.clone(),

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ::walpost::config::{Config, Secret};
+use ::walpost::config::{Secret, Settings};
 use ::walpost::kafka::mailbox::{Mailbox, MailboxContents};
 use ::walpost::kafka::read_back::{
     IdentityHeaders, PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
@@ -32,7 +32,7 @@ struct ReadBackClient {
 }
 
 impl ReadBackClient {
-    fn new(config: &Config) -> ReadBackClient {
+    fn new(config: &Settings) -> ReadBackClient {
         let mailbox = Arc::new(Mailbox::default());
         let reader = TailReader::start(config, Arc::default(), mailbox.clone()).expect("a reader");
         ReadBackClient { mailbox, reader }
@@ -75,8 +75,8 @@ impl ReadBackClient {
     }
 }
 
-fn config(brokers: String) -> Config {
-    let mut config = Config::default();
+fn config(brokers: String) -> Settings {
+    let mut config = Settings::default();
     config.kafka.brokers = Some(brokers);
     config
 }
@@ -141,7 +141,7 @@ fn records_that_a_relay_wrote_are_found() {
     let expected = workload.run();
     fixture.catch_up(seconds(60));
     let client = ReadBackClient::plain(kafka);
-    let names = IdentityHeaders::of(&Config::default().headers).expect("the token is on");
+    let names = IdentityHeaders::of(&Settings::default().headers).expect("the token is on");
     let mut known = 0;
     for topic in workload.topics() {
         let partitions = kafka.partition_count(&topic) as u32;

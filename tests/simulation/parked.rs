@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use walpost::config::Config;
+use walpost::config::Outbox;
 use walpost::message::router::Router;
 use walpost::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, reroute};
@@ -90,7 +90,7 @@ impl ParkedTable {
 
     /// Returns the queues that a session loads at its start. Rows that were parked unmapped are assigned to queues
     /// according to the session's configuration.
-    pub fn queues(&mut self, config: &Config) -> ParkedQueues {
+    pub fn queues(&mut self, config: &Outbox) -> ParkedQueues {
         let mut router = Router::new(config).expect("the template is valid");
         for message in self.messages.iter_mut().map(|entry| &mut entry.message) {
             let scope = message

@@ -8,7 +8,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use walpost::catalog::history::ResumeVerdict;
-use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
+use walpost::config::{OnNullPayload, OnPoison, OnRouteError, Outbox, Secret, Settings};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
@@ -108,9 +108,9 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         config.messages.prefix = state.streaming.as_ref().map(|_| streaming::PREFIX.to_owned());
         if !state.names_topics {
             // This exceeds the maximum length of a topic name.
-            config.route.topic = "{event_type}".repeat(32);
+            config.main.topic = "{event_type}".repeat(32);
         }
-        (Arc::new(config), state.relays[number as usize].telemetry.clone())
+        (Outbox::declared(&config), state.relays[number as usize].telemetry.clone())
     };
     let mailbox = Arc::default();
     let sink = KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &mailbox)), &config, mailbox);
@@ -136,8 +136,8 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
 
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Config {
-    let mut config = Config { name: NAME.to_owned(), ..Config::default() };
+fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Settings {
+    let mut config = Settings { name: NAME.to_owned(), ..Settings::default() };
     config.window.messages = plan.window_messages;
     config.window.bytes = plan.window_bytes;
     config.shutdown.timeout = plan.shutdown_timeout;
@@ -147,7 +147,7 @@ fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Config {
     config.auto_recover = plan.failover.auto_recover;
     config.postgres.wait_until_visible = plan.failover.wait_until_visible;
     config.read_back = plan.read_back;
-    config.on_null_payload = OnNullPayload::Skip;
+    config.main.on_null_payload = OnNullPayload::Skip;
     config.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
     config
 }
@@ -157,7 +157,7 @@ fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Config {
 struct RelayProcess {
     world: SharedWorld,
     number: u32,
-    config: Arc<Config>,
+    config: Outbox,
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
     router: Router,

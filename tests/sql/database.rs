@@ -9,7 +9,7 @@ use walpost::commands::Console;
 use walpost::commands::doctor::{self, CheckResult, CheckSeverity};
 use walpost::commands::setup::{Setup, SetupArgs};
 use walpost::commands::teardown::TeardownArgs;
-use walpost::config::{Config as Settings, Secret, SecretSource};
+use walpost::config::{Outbox, Secret, SecretSource, Settings};
 use walpost::failure::Failure;
 use walpost::names::TableName;
 use walpost::store::checkpoint::{self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
@@ -162,14 +162,16 @@ impl TestDatabase {
         let mut answer = answer.map(str::as_bytes);
         let answers = answer.as_mut().map(|answer| answer as &mut (dyn std::io::BufRead + Send));
         let options = TeardownArgs { yes, ..TeardownArgs::default() };
-        let result = options.one_slot(&self.client, &self.settings(), &mut Console { out: &mut out, answers }).await;
+        let result = options
+            .one_slot(&self.client, &Outbox::declared(&self.settings()), &mut Console { out: &mut out, answers })
+            .await;
         (result, String::from_utf8(out).unwrap())
     }
 
     /// Returns the Postgres checks of `doctor` that did not pass, except the one that depends on the test server's WAL
     /// limit.
     pub async fn doctor(&self, settings: &Settings) -> Vec<CheckResult> {
-        let found = doctor::postgres(settings, false).await;
+        let found = doctor::postgres(settings, doctor::Subject::Slot).await;
         let odd = found
             .checks
             .into_iter()

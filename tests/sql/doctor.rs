@@ -46,7 +46,7 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     assert_eq!(database.doctor(&settings).await, []);
 
     let mut wrong = settings.clone();
-    wrong.columns.payload = vec!["body".into()];
+    wrong.main.columns.payload = vec!["body".into()];
     assert_eq!(
         names(&database.doctor(&wrong).await),
         [("table.mapping", CheckSeverity::Fail), ("publication.columns", CheckSeverity::Skip)]

@@ -1,6 +1,6 @@
 //! The SQL form of a JSON path reads every valid document, and fails for none.
 
-use walpost::config::Config;
+use walpost::config::{Outbox, Settings};
 use walpost::message::outbox::{Field, Mapping};
 use walpost::pgoutput::{Column, Relation};
 
@@ -9,15 +9,16 @@ use super::database::*;
 #[tokio::test]
 async fn a_path_is_null_in_exactly_the_documents_that_are_not_json() {
     let database = TestDatabase::new("json").await;
-    let mut config = Config::default();
-    config.columns.aggregate_id = vec!["payload->>'k'".to_owned()];
+    let mut config = Settings::default();
+    config.main.columns.aggregate_id = vec!["payload->>'k'".to_owned()];
     let columns = [("id", 20), ("aggregate_type", 25), ("payload", 17)].map(|(name, type_oid)| Column {
         name: name.to_owned(),
         type_oid,
         key: false,
     });
     let relation = Relation { oid: 1, schema: "public".to_owned(), name: "outbox".to_owned(), columns: columns.into() };
-    let key = Mapping::of_stream(&relation, &config).unwrap().sql(Field::AggregateId).unwrap();
+    let key =
+        Mapping::of_stream(&relation, &Outbox::declared(&config).first()).unwrap().sql(Field::AggregateId).unwrap();
 
     let valid = r#"{"k": "a", "v":[-1.5e+3,{"}":[[],{ }]},true,null,"\"\\\u00e9é€😀", 0]}"#.as_bytes();
     let mut documents = Vec::new();

@@ -4,7 +4,7 @@
 use walpost::catalog;
 use walpost::catalog::slot;
 use walpost::commands::setup::{OptionalObject, PartitionBy, Setup, SetupArgs};
-use walpost::config::Preset;
+use walpost::config::{Outbox, Preset};
 use walpost::failure::FailureKind;
 use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState};
 
@@ -42,7 +42,7 @@ async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they
     database.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise jsonb").await;
     database.setup(SetupArgs::default()).await;
     let mut settings = database.settings();
-    settings.headers.columns.insert("tenant".into(), "tenant".into());
+    settings.main.header_columns.insert("tenant".into(), "tenant".into());
     let epoch = database.record().await.epoch;
     let writer = database.writer(epoch, "relay-1");
     let before = database.fingerprint().await;
@@ -77,9 +77,9 @@ async fn the_insert_privilege_suffices_for_a_table_created_by_setup() {
     ];
     for (table, preset, by_day, values) in tables {
         let mut settings = database.settings();
-        settings.postgres.table = table.to_owned();
+        settings.main.name = table.to_owned();
         settings.postgres.publication = format!("walpost_{by_day}");
-        settings.preset = Some(preset);
+        settings.main.preset = Some(preset);
         let install = if by_day { vec![OptionalObject::Record] } else { Vec::new() };
         let options = SetupArgs { partition_by: by_day.then_some(PartitionBy::Day), install, ..create_table() };
         let (result, said) = database.setup_with(&settings, &options).await;
@@ -233,7 +233,7 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
     let client = database.as_role("walpost_sql_replica").await;
     let mut out = Vec::new();
     let error = Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
-        .one_slot(&database.settings(), None)
+        .one_slot(&Outbox::declared(&database.settings()), None)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), FailureKind::NotPermitted, "{error:?}");
@@ -242,7 +242,7 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
     // After the owner has created the publication, `setup` succeeds and reports that gap detection is off.
     database.sql(include_str!("../../sql/010_publication.sql")).await;
     Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
-        .one_slot(&database.settings(), None)
+        .one_slot(&Outbox::declared(&database.settings()), None)
         .await
         .unwrap();
     let said = String::from_utf8(out).unwrap();

@@ -113,7 +113,7 @@ fn imports(file: &RepositoryFile) -> Vec<(usize, String)> {
 }
 
 /// Returns the modules that an import names: one for `postgres::socket::Socket`, and two for `{units, config::{self,
-/// Config}}`. Module names are recognized by their lowercase initial. Modules that are listed in braces are returned
+/// Settings}}`. Module names are recognized by their lowercase initial. Modules that are listed in braces are returned
 /// with their full paths.
 fn targets(path: &str) -> Vec<String> {
     if let Some(list) = path.strip_prefix('{') {

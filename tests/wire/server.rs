@@ -197,7 +197,7 @@ pub fn connector(url: &str) -> Connector {
     let postgres = config::Postgres {
         url: Some(SecretSource::Value(Secret::new(url))),
         password: None,
-        ..config::Config::default().postgres
+        ..config::Settings::default().postgres
     };
     Connector::new(&postgres).unwrap_or_else(|error| panic!("{url}: {error}"))
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::commands::Console;
 use crate::commands::setup::{Setup, SetupArgs};
 use crate::commands::teardown::TeardownArgs;
-use crate::config::{Config, OnPoison, Preset, TopicsCreate};
+use crate::config::{OnPoison, Outbox, Preset, Settings, TopicsCreate};
 use crate::failure::{Failure, Fallible};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::properties;
@@ -22,14 +22,14 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The temporary table, publication, slot and topic of a benchmark, which all have the same name.
 pub struct ScratchOutbox {
     /// The settings of the measured relay.
-    pub config: Config,
+    pub config: Settings,
     /// Whether the schema `walpost` existed before the benchmark.
     schema_existed: bool,
 }
 
 impl ScratchOutbox {
     /// Chooses a name and reports the leftovers of killed measurements. Creates nothing.
-    pub async fn prepare(config: &Config, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
+    pub async fn prepare(config: &Settings, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
         properties::check(config)?;
         let settings = config.clone();
         let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&settings)).await;
@@ -50,17 +50,16 @@ impl ScratchOutbox {
         let name = format!("walpost_bench_{:08x}", clock.subsec_nanos() ^ std::process::id().rotate_left(16));
         let mut config = config.clone();
         config.name.clone_from(&name);
-        config.postgres.table.clone_from(&name);
-        config.list = Default::default();
-
+        config.main.name.clone_from(&name);
+        config.sections = [].into();
         config.postgres.slot.clone_from(&name);
         config.postgres.publication.clone_from(&name);
-        config.route.topic = name;
-        config.preset = Some(Preset::Walpost);
-        config.columns = Config::default().columns;
+        config.main.topic = name;
+        config.main.preset = Some(Preset::Walpost);
+        config.main.columns = Settings::default().main.columns;
         // These columns belong to the user's own table.
-        config.headers.columns.clear();
-        config.connect = Config::default().connect;
+        config.main.header_columns.clear();
+        config.main.connect = Settings::default().main.connect;
         config.http.listen = None;
         config.on_poison = OnPoison::Stop;
         if !matches!(config.topics.create, TopicsCreate::Create { .. }) {
@@ -79,7 +78,9 @@ impl ScratchOutbox {
     pub async fn make(&self, connector: &Connector) -> Fallible {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
-        let created = Setup { client: &session, args, out: &mut std::io::stderr() }.one_slot(&self.config, None).await;
+        let created = Setup { client: &session, args, out: &mut std::io::stderr() }
+            .one_slot(&Outbox::declared(&self.config), None)
+            .await;
         created.map_err(|error| error.context("the temporary table, slot and publication could not be created"))
     }
 
@@ -122,7 +123,10 @@ impl ScratchOutbox {
         loop {
             let args = TeardownArgs { yes: true, ..TeardownArgs::default() };
             let mut out = std::io::sink();
-            match args.one_slot(client, &self.config, &mut Console { out: &mut out, answers: None }).await {
+            match args
+                .one_slot(client, &Outbox::declared(&self.config), &mut Console { out: &mut out, answers: None })
+                .await
+            {
                 Err(error) if error.cause::<SlotInUseError>().is_some() && Instant::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                 }

@@ -1,7 +1,7 @@
 //! Checks that published rows can be marked or deleted, if cleanup is configured.
 
 use super::CheckResult;
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::operations::outbox;
 use crate::postgres::SqlSession;
@@ -11,7 +11,7 @@ use crate::table::cleanup::CleanupMode;
 const NAME: &str = "after_publish";
 
 /// Returns the check, or `None` if no cleanup is configured.
-pub(super) async fn check(session: &SqlSession, config: &Config) -> Option<CheckResult> {
+pub(super) async fn check(session: &SqlSession, config: &Table) -> Option<CheckResult> {
     let modes = CleanupMode::asked_for(config);
     if modes.is_empty() {
         return None;
@@ -29,7 +29,7 @@ pub(super) async fn check(session: &SqlSession, config: &Config) -> Option<Check
 }
 
 /// Returns the name of the table, or the problem that prevents cleanup.
-async fn check_modes(session: &SqlSession, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
+async fn check_modes(session: &SqlSession, config: &Table, modes: &[CleanupMode]) -> Result<String, String> {
     let mut table = String::new();
     for mode in modes {
         let cleaner = outbox::usable_cleaner(session, config, *mode).await.map_err(|error| error.to_string())?;

@@ -2,14 +2,14 @@
 
 use super::CheckResult;
 use crate::commands::certificates::configured;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, PemSource};
 use crate::units::human_estimate;
 
 /// Returns one check for each certificate that expires soon. If there is none, it returns one passing check, or no
 /// check if no certificate is configured.
-pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
+pub(super) fn checks(config: &Settings) -> Vec<CheckResult> {
     // Another check reports an invalid connection string.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
     let name = "certificates";
@@ -26,13 +26,13 @@ pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
 
 /// Returns the file of the Kafka certificate, or `None` if the certificate is given as text. As in librdkafka, a key
 /// store takes precedence over the text, and the text over a PEM file.
-fn kafka_file(config: &Config) -> Option<String> {
+fn kafka_file(config: &Settings) -> Option<String> {
     let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().to_owned());
     let pem_file = property("ssl.certificate.location").filter(|_| property("ssl.certificate.pem").is_none());
     property("ssl.keystore.location").or(pem_file)
 }
 
-fn late(name: &'static str, config: &Config, certificate: &Certificate, left: f64) -> CheckResult {
+fn late(name: &'static str, config: &Settings, certificate: &Certificate, left: f64) -> CheckResult {
     let file = match &certificate.pem {
         PemSource::File(path) => Some(path.display().to_string()),
         PemSource::Text(_) | PemSource::InUse(_) => kafka_file(config),

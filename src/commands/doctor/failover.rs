@@ -10,7 +10,7 @@ use crate::catalog::history::timelines;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::FAILOVER_SLOTS;
-use crate::config::{AutoRecover, Config};
+use crate::config::{AutoRecover, Outbox, Settings};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::recovery::automatic;
 use crate::store::notes;
@@ -20,7 +20,7 @@ use crate::units::Lsn;
 pub struct FailoverInput<'a> {
     pub session: &'a SqlSession,
     pub connector: &'a Connector,
-    pub config: &'a Config,
+    pub config: &'a Outbox,
     pub server: &'a ServerFacts,
     pub inspection: &'a Inspection,
     pub followers: &'a [PhysicalReplica],
@@ -157,7 +157,7 @@ fn not_inspected(follower: &PhysicalReplica) -> CheckResult {
 
 /// Warns about a slot that Patroni may drop. SQL cannot read Patroni's configuration, so only a copy on a standby shows
 /// that Patroni knows the slot.
-fn patroni(config: &Config, server: &ServerFacts) -> Option<CheckResult> {
+fn patroni(config: &Settings, server: &ServerFacts) -> Option<CheckResult> {
     let slot = &config.postgres.slot;
     let then = match config.auto_recover {
         AutoRecover::Always => "every restart of the relay or of Postgres can then cause a recovery",

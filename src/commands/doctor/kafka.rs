@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, ServerCheckResults};
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::metadata::TopicInfo;
@@ -23,7 +23,7 @@ const TOPICS_MAX: usize = 20;
 const READ_MAX: usize = 3;
 
 /// Runs the Kafka checks on a separate thread, because each request blocks.
-pub async fn look(config: &Config) -> ServerCheckResults {
+pub async fn look(config: &Settings) -> ServerCheckResults {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
@@ -31,7 +31,7 @@ pub async fn look(config: &Config) -> ServerCheckResults {
     })
 }
 
-fn check_cluster(config: &Config) -> ServerCheckResults {
+fn check_cluster(config: &Settings) -> ServerCheckResults {
     let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
     // A check must not create a topic.
     let mut asked = config.clone();
@@ -109,7 +109,7 @@ pub fn same_cluster(slot: &str, postgres: &ServerCheckResults, kafka: &ServerChe
 trait TopicCheckKafkaCalls {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
     /// Returns recent records, or an empty sample if the topic cannot be read.
-    fn sample(&self, config: &Config, topic: &str) -> TopicSample;
+    fn sample(&self, config: &Settings, topic: &str) -> TopicSample;
     fn access(&self, topic: &str) -> TopicAccess;
     fn defaults_to_unclean_election(&self) -> bool;
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
@@ -120,7 +120,7 @@ impl TopicCheckKafkaCalls for AdminClient {
         AdminClient::describe(self, topic)
     }
 
-    fn sample(&self, config: &Config, topic: &str) -> TopicSample {
+    fn sample(&self, config: &Settings, topic: &str) -> TopicSample {
         TopicSampler::default().read(config, topic, SampleSize::SMALL).unwrap_or_default()
     }
 
@@ -137,8 +137,8 @@ impl TopicCheckKafkaCalls for AdminClient {
     }
 }
 
-fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckKafkaCalls) -> Vec<CheckResult> {
-    let template = config.route.topic.as_str();
+fn topics(config: &Settings, existing: &[Arc<str>], brokers: &impl TopicCheckKafkaCalls) -> Vec<CheckResult> {
+    let template = config.main.topic.as_str();
     let prefix = template.split_once('{').map_or(template, |(before, _)| before);
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
     let fits = |topic: &&Arc<str>| {
@@ -283,7 +283,7 @@ mod tests {
             Ok(self.info)
         }
 
-        fn sample(&self, _: &Config, _: &str) -> TopicSample {
+        fn sample(&self, _: &Settings, _: &str) -> TopicSample {
             TopicSample::default()
         }
 
@@ -324,11 +324,11 @@ mod tests {
     fn unclean_leader_election_causes_a_warning_for_existing_and_future_topics() {
         let unclean = TopicInfo { unclean_election: true, ..info(3, Some(2)) };
         let brokers = ScriptedTopicRequests { info: unclean, ..brokers(TopicAccess::Unknown) };
-        let warnings = |config: &Config, existing: &[&str]| {
+        let warnings = |config: &Settings, existing: &[&str]| {
             let checks = topics(config, &cluster(existing), &brokers).into_iter();
             checks.filter(|check| check.outcome == CheckSeverity::Warn && check.saw.contains("unclean")).count()
         };
-        let mut config = Config::default();
+        let mut config = Settings::default();
         assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [1, 2]);
         config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
         assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [0, 1]);
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn only_topics_that_match_the_template_are_checked() {
-        let config = Config::default();
+        let config = Settings::default();
         let there = cluster(&["outbox.event.order", "payments", "__consumer_offsets"]);
         let checks = topics(&config, &there, &brokers(TopicAccess::Unknown));
         assert_eq!(checks.len(), 1);
@@ -347,9 +347,9 @@ mod tests {
 
     #[test]
     fn an_unauthorized_topic_is_not_reported_as_missing() {
-        let mut config = Config::default();
+        let mut config = Settings::default();
         for template in ["orders", "orders.{aggregate_type}"] {
-            config.route.topic = template.into();
+            config.main.topic = template.into();
             let checks = topics(&config, &cluster(&[]), &brokers(TopicAccess::Hidden));
             assert_eq!(checks.len(), 1, "{checks:?}");
             assert_eq!(checks[0].outcome, CheckSeverity::Fail);
@@ -374,8 +374,9 @@ mod tests {
 
     #[test]
     fn the_check_of_a_missing_topic_reports_how_it_would_be_created() {
-        let mut config = Config::default();
-        let outcome = |config: &Config| topics(config, &cluster(&[]), &brokers(TopicAccess::Missing)).remove(0).outcome;
+        let mut config = Settings::default();
+        let outcome =
+            |config: &Settings| topics(config, &cluster(&[]), &brokers(TopicAccess::Missing)).remove(0).outcome;
         assert_eq!(outcome(&config), CheckSeverity::Warn);
         config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
         assert_eq!(outcome(&config), CheckSeverity::Ok);

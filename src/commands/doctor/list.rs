@@ -2,7 +2,7 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog;
-use crate::config::{Config, TableOrigin, TableState};
+use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::operations::connect;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::joiner::JoinAttempts;
@@ -11,16 +11,18 @@ use crate::table::joining;
 use crate::units::counted;
 
 /// Returns one table of each entry, apart from the table that is checked together with the slot.
-pub(super) async fn further_tables(config: &Config) -> Vec<Config> {
+pub(super) async fn further_tables(config: &Settings) -> Vec<Table> {
+    if config.sections.is_empty() {
+        return Vec::new();
+    }
     let listed = async {
-        let (_, session) =
-            connect::postgres(Some(config).filter(|it| it.shares_slot())?, "walpost doctor").await.ok()?;
+        let (_, session) = connect::postgres(config, "walpost doctor").await.ok()?;
         definition::apply(&session, config).await.ok()
     };
-    listed.await.iter().flat_map(Config::sample_tables).skip(1).collect()
+    listed.await.iter().flat_map(Outbox::sample_tables).skip(1).collect()
 }
 
-pub(super) async fn checks(session: &SqlSession, config: &Config) -> Result<Vec<CheckResult>, QueryError> {
+pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<CheckResult>, QueryError> {
     const WHY: &str = "these rows do not reach Kafka";
     let left = table_list::undecided_warning(session, config).await?;
     let mut checks =

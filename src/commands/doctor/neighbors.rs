@@ -2,7 +2,7 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{Inspection, neighbors};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::operations::outbox;
 use crate::postgres::{QueryError, SqlSession};
 use crate::table::cleanup::CleanupMode;
@@ -10,16 +10,17 @@ use crate::table::days;
 
 pub(super) async fn checks(
     session: &SqlSession,
-    config: &Config,
+    config: &Outbox,
     database: &Inspection,
 ) -> Result<Vec<CheckResult>, QueryError> {
     let effects = neighbors::side_effects(session, config, database, None).await?.into_iter();
     let mut checks =
         Vec::from_iter(effects.map(|it| CheckResult::of(CheckSeverity::Warn, it.check, it.consequence, it.diagnosis)));
     // Other checks report why an outbox cannot be inspected.
+    let config = &config.first();
     let Ok(outbox) = outbox::find(session, config).await else { return Ok(checks) };
     let has_receipts = outbox.scope.not_plain.is_some() && database.checkpoint.is_some();
-    let is_swept = config.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
+    let is_swept = config.own.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
     if (has_receipts || !CleanupMode::asked_for(config).is_empty())
         && let Some(index) = outbox.missing_index(session, is_swept).await?
     {

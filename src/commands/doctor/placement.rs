@@ -1,7 +1,7 @@
 //! Checks that walpost's records match those that the previous producer wrote to the existing topics.
 
 use super::CheckResult;
-use crate::config::{Config, OnMovedKeys};
+use crate::config::{OnMovedKeys, Settings};
 use crate::kafka::sample::TopicSample;
 use crate::operations::connect;
 use crate::relay::continuity::{self, MismatchSeverity, TopicFinding, compare};
@@ -10,12 +10,12 @@ use crate::store::definition;
 const WHY: &str = "consumers may notice that the producer has changed";
 
 /// Checks the partitioning of a topic whose name matches the template. Returns `None` if the sample is too small.
-pub(super) fn check(config: &Config, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
+pub(super) fn check(config: &Settings, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
     compare::placement(config, topic, sample).map(|finding| result(config, finding))
 }
 
 /// Checks the topics of the rows that are in the tables. Other checks report an unreachable database.
-pub(super) async fn of_rows(config: &Config) -> Vec<CheckResult> {
+pub(super) async fn of_rows(config: &Settings) -> Vec<CheckResult> {
     let Ok((_, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
     let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
     continuity::check_tables(&session, &config).await.into_iter().map(|finding| result(&config, finding)).collect()
@@ -29,7 +29,7 @@ pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> boo
 }
 
 /// A check fails only if the finding would also stop the relay.
-fn result(config: &Config, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
+fn result(config: &Settings, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
     match severity {
         MismatchSeverity::Match => CheckResult::ok(check, diagnosis.reason),
         MismatchSeverity::Unchecked => CheckResult::skip(check, diagnosis.reason),

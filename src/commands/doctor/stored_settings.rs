@@ -1,14 +1,14 @@
 //! Completes the settings of `doctor` with those that the relay has stored, and reports how they differ.
 
 use super::CheckResult;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::operations::connect;
 use crate::store::definition;
 
 const NAME: &str = "settings.stored";
 
 /// Returns the settings unchanged if the database is unavailable, which the other checks report.
-pub(super) async fn complete(config: &Config) -> Config {
+pub(super) async fn complete(config: &Settings) -> Settings {
     let completed = async {
         let (_, session) = connect::postgres(config, "walpost doctor").await.ok()?;
         definition::complete(&session, config).await.ok()
@@ -16,7 +16,7 @@ pub(super) async fn complete(config: &Config) -> Config {
     completed.await.unwrap_or_else(|| config.clone())
 }
 
-pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
+pub(super) fn checks(config: &Settings) -> Vec<CheckResult> {
     let Some(comparison) = &config.record_settings.comparison else { return Vec::new() };
     let taken = comparison.taken.join(", ");
     let taken = (!taken.is_empty()).then(|| CheckResult::ok(NAME, format!("using the relay's settings for {taken}")));

@@ -4,7 +4,7 @@ use super::{CheckResult, CheckSeverity};
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::RoleFacts;
 use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
-use crate::config::Config;
+use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Field;
 use crate::names::TablePattern;
@@ -71,7 +71,7 @@ pub fn checks(
 
 /// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
 /// for each row.
-pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
+pub fn updates(config: &Table, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
     let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
         CheckResult::warn(
@@ -85,7 +85,7 @@ pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i
 }
 
 /// Warns about message ids that a promoted standby can assign again.
-pub fn reusable_ids(config: &Config, table: &TableFacts) -> Option<CheckResult> {
+pub fn reusable_ids(config: &Table, table: &TableFacts) -> Option<CheckResult> {
     let mapping = columns::mapping(config, table).ok()?;
     let name =
         mapping.column_name(if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id })?;

@@ -9,7 +9,7 @@ use super::event::{Event, Fate, RelayFacts};
 use super::{EVENTS_MAX, Wanted, warn};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, columns};
-use crate::config::{AfterPublish, Config, TableState};
+use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, Fallible};
 use crate::message::outbox::{Field, Mapping};
@@ -46,7 +46,7 @@ pub(super) struct Findings {
 
 pub(super) async fn read(
     session: &SqlSession,
-    config: &Config,
+    config: &Outbox,
     table: Option<&str>,
     wanted: &Wanted,
 ) -> Fallible<Findings> {
@@ -83,14 +83,12 @@ pub(super) async fn read(
     Ok(found)
 }
 
-async fn relay_facts(session: &SqlSession, config: &Config) -> Fallible<RelayFacts> {
+async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
     let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None };
     for shard in &shards::of(session, config).await? {
         let database = inspect(session, shard).await?.permitted()?;
-        if !config.shares_slot() {
-            database.usable_table()?;
-        }
+        database.require_table(config)?;
         let slot = &shard.postgres.slot;
         match database.verdict(shard, None) {
             ResumeVerdict::NotSetUp(why) => {
@@ -123,13 +121,13 @@ impl Findings {
     async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable, wanted: &Wanted) -> Fallible {
         let InspectedTable { config, facts, .. } = table;
         let (name, mapping) = (facts.sql(), columns::mapping(config, facts)?);
-        let mut router = Router::new(config)?;
+        let mut router = Router::of_table(config)?;
         self.templates.extend(router.topic_templates(&facts.relation(), &mapping));
         self.rows_name_topics |= mapping
             .column(Field::Topic)
             .and_then(|index| facts.columns.get(index))
             .is_some_and(|column| column.not_null);
-        self.key_selects_partition &= config.connect.key.is_none() && mapping.found(Field::Partition).is_none();
+        self.key_selects_partition &= config.own.connect.key.is_none() && mapping.found(Field::Partition).is_none();
         self.id_is_message_id |=
             mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
         let field = if wanted.field == Field::Id && mapping.found(Field::Id).is_none() {
@@ -168,7 +166,7 @@ impl Findings {
         {
             let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
             let not_before_ms =
-                known.created_ms.filter(|_| config.connect.timestamp.is_none()).map_or(0, |ms| (ms - error).max(0));
+                known.created_ms.filter(|_| config.own.connect.timestamp.is_none()).map_or(0, |ms| (ms - error).max(0));
             self.events.push(Event {
                 table: Some(name.clone()),
                 not_before_ms,
@@ -179,7 +177,7 @@ impl Findings {
     }
 
     /// Adds what `walpost.parked_messages` and `walpost.unsent_messages` say.
-    async fn add_messages(&mut self, session: &SqlSession, config: &Config, wanted: &Wanted) -> Result<(), QueryError> {
+    async fn add_messages(&mut self, session: &SqlSession, config: &Outbox, wanted: &Wanted) -> Result<(), QueryError> {
         let id_of =
             |event: &Event| String::from_utf8_lossy(event.message_id.as_deref().unwrap_or_default()).into_owned();
         let wanted_id = self.wanted_id(wanted);
@@ -241,7 +239,7 @@ impl Findings {
     }
 }
 
-async fn unsent(session: &SqlSession, config: &Config, message_id: &str) -> Result<Option<Event>, QueryError> {
+async fn unsent(session: &SqlSession, config: &Settings, message_id: &str) -> Result<Option<Event>, QueryError> {
     let found = query::read(session, "walpost.unsent_messages")
         .first(statement!(find, unsent), &[&config.postgres.outbox(), &message_id])
         .await?;
@@ -257,7 +255,7 @@ async fn unsent(session: &SqlSession, config: &Config, message_id: &str) -> Resu
 }
 
 /// Describes the record that the relay's settings give a row.
-fn describe(config: &Config, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
+fn describe(config: &Table, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
     let mapping = Mapping::of_stream(&row.relation, config)?;
     router.bind(&row.relation, &mapping)?;
     let readable = mapping.readable(row);
@@ -282,10 +280,10 @@ fn describe(config: &Config, router: &mut Router, row: &Row, known: TableRowFact
         // The relay parks or skips the row when it reads it.
         Err(_) => {}
     }
-    if known.is_marked && config.skip_marked_rows && config.after_publish != AfterPublish::Mark {
+    if known.is_marked && config.skip_marked_rows && config.own.after_publish != AfterPublish::Mark {
         event.stated = skipped("the row is marked as published, and skip_marked_rows is on");
     }
-    if config.list.selected.as_ref().is_some_and(|table| table.state != TableState::Served) {
+    if config.listed.state != TableState::Served {
         event.stated =
             Some((Fate::Pending, Diagnosis::new("its table has not joined the publication", "see `walpost doctor`")));
     }

@@ -15,7 +15,7 @@ use super::database::Findings;
 use super::event::{Event, Place};
 use super::{EVENTS_MAX, FindArgs, Wanted};
 use crate::commands::progress::bar;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::read_back::search::{Coverage, SearchRange, TopicSearch};
 use crate::kafka::reader::ConsumedRecord;
@@ -31,7 +31,7 @@ const RECENT_RECORDS: u64 = 1_000;
 /// A shorter message id may be a number that recurs after a reset, so the record's value must match too.
 const UNIQUE_ID_BYTES: usize = 26;
 
-pub(super) fn search(config: &Config, args: &FindArgs, wanted: &Wanted, found: &mut Findings) {
+pub(super) fn search(config: &Settings, args: &FindArgs, wanted: &Wanted, found: &mut Findings) {
     let kafka = TopicSearch::connect(config).map_err(|error| {
         Diagnosis::new(format!("Kafka could not be read: {error}"), "check the connection with `walpost doctor`")
     });
@@ -67,7 +67,7 @@ pub(super) fn search(config: &Config, args: &FindArgs, wanted: &Wanted, found: &
 }
 
 struct Search<'a> {
-    config: &'a Config,
+    config: &'a Settings,
     args: &'a FindArgs,
     wanted: &'a Wanted,
     found: &'a mut Findings,
@@ -275,9 +275,9 @@ impl Search<'_> {
 
     /// Assigns a record to its event, and returns whether it is a wanted one.
     fn visit(&mut self, record: &ConsumedRecord, may_add: bool) -> bool {
-        let Config { headers, connect, .. } = self.config;
+        let Settings { headers, main, .. } = self.config;
         let header =
-            |name: &str| Some(plain_id(connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())));
+            |name: &str| Some(plain_id(main.connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())));
         let key = record.key.as_deref();
         let is_wanted = match self.wanted.field {
             Field::AggregateId => key.is_some_and(|key| {

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use super::RecoveryCommand;
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::recovery::ReplacedTables;
@@ -16,7 +16,7 @@ impl RecoveryCommand {
     pub(super) async fn join_replacements(
         &self,
         client: &Client,
-        config: &Config,
+        config: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible<bool> {
         let Some(tables) = ReplacedTables::find(client, config, self.kind).await? else { return Ok(false) };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use super::RecoveryCommand;
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Settings};
 use crate::failure::Fallible;
 use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
 use crate::relay::table_publisher::RowCounts;
@@ -19,7 +19,7 @@ impl RecoveryCommand {
     /// Returns the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
     pub(super) fn report(
         &self,
-        config: &Config,
+        config: &Settings,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
@@ -60,7 +60,7 @@ impl RecoveryCommand {
 
     pub(super) fn print_json(
         &self,
-        config: &Config,
+        config: &Settings,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
@@ -69,7 +69,7 @@ impl RecoveryCommand {
         Ok(writeln!(out, "{:#}", self.report(config, reason, rows, new_epoch))?)
     }
 
-    pub(super) fn print_nothing_to_do(&self, config: &Config, reason: &str, out: &mut dyn Write) -> Fallible {
+    pub(super) fn print_nothing_to_do(&self, config: &Settings, reason: &str, out: &mut dyn Write) -> Fallible {
         if self.json {
             return self.print_json(config, reason, None, None, out);
         }
@@ -78,7 +78,7 @@ impl RecoveryCommand {
 
     pub(super) fn print_preview(
         &self,
-        config: &Config,
+        config: &Settings,
         plan: &RecoveryPlan,
         tally: &RowCounts,
         out: &mut dyn Write,
@@ -105,7 +105,7 @@ impl RecoveryCommand {
 
     pub(super) fn print_result(
         &self,
-        config: &Config,
+        config: &Settings,
         plan: &RecoveryPlan,
         tally: &RowCounts,
         new_epoch: Option<NewEpochValues>,

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::APPLICATION_NAME;
 use crate::catalog::TableFacts;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
@@ -35,14 +35,14 @@ impl Drop for SlotLock {
 
 impl SlotLock {
     pub async fn acquire(
-        config: &Config,
+        config: &Outbox,
         connector: &Connector,
         session: &SqlSession,
         table: &TableFacts,
     ) -> Fallible<SlotLock> {
         let mut held = Vec::new();
         // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
-        let whole = &Config { shard: None, ..config.clone() };
+        let whole = &config.with_all_shards();
         for config in shards::of(session, whole).await? {
             let slot = &config.postgres.slot;
             let publication = &config.postgres.publication;

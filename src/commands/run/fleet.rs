@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::{new_relay, telemetry_of};
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::failure::Fallible;
 use crate::operations::background;
 use crate::recovery::automatic;
@@ -19,7 +19,7 @@ use crate::store::shard_layout::{ShardLayout, ShardState};
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
 /// Returns whether they have caught up.
 pub(super) async fn run(
-    config: &Config,
+    config: &Outbox,
     mut options: RunOptions,
     telemetry: Arc<Telemetry>,
     status: &ProcessStatus,
@@ -53,7 +53,7 @@ pub(super) async fn run(
 /// Runs a relay for each shard that this process serves, and returns their common outcome. It is `Closed` only if all
 /// these shards were closed by a resharding.
 async fn shards(
-    config: &Config,
+    config: &Outbox,
     layout: &ShardLayout,
     until_caught_up: bool,
     status: &ProcessStatus,
@@ -73,7 +73,7 @@ async fn shards(
     let open = places.iter().filter(|place| place.state == ShardState::Open).count();
     let at_once = open.max(places.len() - open);
     for place in &places {
-        let shard = share(place.config(config), at_once);
+        let shard = place.config(config).with_settings(|settings| share(settings, at_once));
         let telemetry = telemetry_of(&shard, Some(place.index));
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
         let outbox = Some(config.postgres.slot.clone());
@@ -120,11 +120,10 @@ async fn shards(
 }
 
 /// Divides the window among the relays of one process.
-fn share(mut config: Config, relays: usize) -> Config {
+fn share(config: &mut Settings, relays: usize) {
     let relays = relays.max(1);
     config.window.messages = (config.window.messages / relays).max(1);
     config.window.bytes = (config.window.bytes / relays).max(1 << 20);
-    config
 }
 
 #[cfg(test)]
@@ -133,7 +132,8 @@ mod tests {
 
     #[test]
     fn shards_in_one_process_share_the_limits_of_one_relay() {
-        let config = share(Config::default(), 4);
+        let mut config = Settings::default();
+        share(&mut config, 4);
         assert_eq!((config.window.messages, config.window.bytes), (12_500, 8 << 20));
     }
 }

@@ -11,7 +11,7 @@ use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
 use crate::catalog::{self, InspectedTable, Inspection, TableLookup, slot};
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
@@ -26,7 +26,7 @@ use crate::table::joining::ExistingRows;
 
 /// The [`SetupHook`] of one relay.
 pub(super) struct Preparation {
-    config: Config,
+    config: Settings,
     /// Whether `--setup` has yet to succeed.
     sets_up: bool,
     is_brief: bool,
@@ -69,7 +69,7 @@ impl SetupHook for Preparation {
 }
 
 impl Preparation {
-    pub(super) fn new(config: Config, args: &RunArgs) -> Preparation {
+    pub(super) fn new(config: Settings, args: &RunArgs) -> Preparation {
         Preparation { config, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
     }
 
@@ -84,9 +84,7 @@ impl Preparation {
         for shard in &shards::of(session, config).await? {
             // The relay's own inspection must not find a table or a slot that has appeared since this one.
             let database = inspect(session, shard).await?;
-            if !config.shares_slot() {
-                database.usable_table()?;
-            }
+            database.require_table(config)?;
             if let ResumeVerdict::NotSetUp(why) = database.verdict(shard, None) {
                 return refuse(why.reason, why.remedy);
             }
@@ -156,9 +154,7 @@ impl Preparation {
     async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> Fallible {
         let config = &definition::apply(session, &self.config).await?;
         let mut database = inspect(session, config).await?.permitted()?;
-        if !config.shares_slot() {
-            database.usable_table()?;
-        }
+        database.require_table(config)?;
         require_free(database.slot.as_ref())?;
         if let ResumeVerdict::Refused(why) = database.verdict(config, None) {
             return refuse(why.reason, why.remedy);
@@ -198,7 +194,7 @@ impl Preparation {
     }
 }
 
-async fn are_new(session: &SqlSession, config: &Config, tables: &[InspectedTable], moment: Moment) -> Fallible<bool> {
+async fn are_new(session: &SqlSession, config: &Settings, tables: &[InspectedTable], moment: Moment) -> Fallible<bool> {
     let watches = Watches::read(session, config).await?;
     for table in tables {
         if !watches.is_new(session, &table.facts, moment).await? {
@@ -209,7 +205,7 @@ async fn are_new(session: &SqlSession, config: &Config, tables: &[InspectedTable
 }
 
 /// Creates the schema `walpost`, unless the setup would first have to warn about its effect on a logical replica.
-async fn create_schema(session: &SqlSession, config: &Config, database: &Inspection) -> Fallible {
+async fn create_schema(session: &SqlSession, config: &Settings, database: &Inspection) -> Fallible {
     let plan = setup_plan::plan(&DesiredState::new(config, &database.table_name), &database.present());
     let Some(step) = plan.steps.iter().find(|step| step.kind == SetupObjectKind::Schema && !step.done) else {
         return Ok(());
@@ -220,7 +216,7 @@ async fn create_schema(session: &SqlSession, config: &Config, database: &Inspect
     Ok(())
 }
 
-async fn require_development_database(session: &SqlSession, config: &Config) -> Result<(), StartBlocked> {
+async fn require_development_database(session: &SqlSession, config: &Settings) -> Result<(), StartBlocked> {
     let because = match development::ordinary_slot(session).await? {
         Some(slot) => format!("an ordinary relay has served it through slot {slot}"),
         None if shard_layout::read(session, &config.postgres.slot).await?.is_divided() => {

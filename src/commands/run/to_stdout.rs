@@ -9,7 +9,7 @@ use std::io::Write;
 use serde_json::{Map, json};
 
 use super::RunArgs;
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader::{self, ConsumedRecord};
@@ -17,7 +17,7 @@ use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
 /// Relays the pending rows to the mock broker, and prints their records.
-pub async fn run(mut config: Config, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
+pub async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
     if let Some(brokers) = &config.kafka.brokers {
         return Err(Failure::new(
             FailureKind::Usage,

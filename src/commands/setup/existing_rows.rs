@@ -3,7 +3,7 @@
 
 use super::Setup;
 use crate::catalog::{TableFacts, columns};
-use crate::config::Config;
+use crate::config::{Settings, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
 use crate::operations::slot_admin::refuse_if;
@@ -16,7 +16,7 @@ use crate::table::days;
 impl Setup<'_> {
     /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
     /// neither the partitions nor the interval, so a failure to create them is only printed.
-    pub(super) async fn finish_table(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn finish_table(&mut self, config: &Table) -> Fallible {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
         let client = self.client;
@@ -47,7 +47,7 @@ impl Setup<'_> {
 
     /// Before the first run, compares the existing topics with the records that walpost would write for the existing
     /// rows.
-    pub(super) async fn warn_about_topics(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn warn_about_topics(&mut self, config: &Settings) -> Fallible {
         let checkpoint = checkpoint::read(self.client, &config.postgres.slot).await;
         if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {
             return Ok(());
@@ -62,7 +62,7 @@ impl Setup<'_> {
     }
 
     /// Saves and prints which rows of one table the slot will never send.
-    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &SlotCreationSnapshot) -> Fallible {
+    pub(super) async fn save_backlog(&mut self, config: &Table, backlog: &SlotCreationSnapshot) -> Fallible {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         if let Err(error) = backlog::note(self.client, &config.postgres.slot, table.oid, backlog).await {
             writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
@@ -73,7 +73,7 @@ impl Setup<'_> {
     /// Prints how many rows of the table the new slots will never send.
     pub(super) async fn print_backlog(
         &mut self,
-        config: &Config,
+        config: &Table,
         table: &TableFacts,
         backlog: &SlotCreationSnapshot,
         remedy: &str,

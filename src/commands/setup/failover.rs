@@ -5,7 +5,7 @@ use crate::catalog::provider::set_and_reload;
 use crate::catalog::server::{self, PhysicalReplica};
 use crate::catalog::slot::{self, FAILOVER_SLOTS};
 use crate::commands::doctor::{CheckSeverity, DoctorReport, standby};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::operations::shards;
 use crate::operations::slot_admin::{refuse, require_free};
@@ -14,7 +14,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::mark_for_failover;
 
 impl Setup<'_> {
-    pub(super) async fn enable_failover(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn enable_failover(&mut self, config: &Outbox) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
         let server = server::server(client).await?;

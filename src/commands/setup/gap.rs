@@ -4,7 +4,7 @@
 use super::Setup;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, Inspection};
-use crate::config::Config;
+use crate::config::{Outbox, Settings};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{lock, refuse, refuse_if, require_free};
@@ -29,7 +29,7 @@ pub(super) fn decision_required(gap: Diagnosis) -> Failure {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_gap(&mut self, config: &Config, database: &mut Inspection) -> Fallible<GapDecision> {
+    pub(super) async fn find_gap(&mut self, config: &Outbox, database: &mut Inspection) -> Fallible<GapDecision> {
         let client = self.client;
         let slot = &config.postgres.slot;
         database.infer_checkpoint(client, config, true).await?;
@@ -84,7 +84,7 @@ impl Setup<'_> {
     }
 
     /// With `--accept-gap`, gives up the events that an unfinished takeover has left in a connector's slot.
-    pub(super) async fn abandon_take_over(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn abandon_take_over(&mut self, config: &Settings) -> Fallible {
         if self.args.accept_gap && !self.args.print {
             for slot in take_over::abandon(self.client, &config.postgres.slot).await? {
                 let rest = "walpost does not publish its events that are older than walpost's slot";
@@ -94,7 +94,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn print_rows_at_risk(&mut self, config: &Config, database: &Inspection) -> Fallible {
+    async fn print_rows_at_risk(&mut self, config: &Outbox, database: &Inspection) -> Fallible {
         let out = &mut self.out;
         let Some(checkpoint) = &database.checkpoint else {
             return Ok(writeln!(out, "  there is no checkpoint, so it is unknown which rows may be missing")?);

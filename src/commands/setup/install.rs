@@ -3,7 +3,7 @@
 use super::{Setup, step_failed_with};
 use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
 use crate::catalog::{self, ColumnFacts, TableFacts, columns};
-use crate::config::{Config, Preset};
+use crate::config::{Outbox, Preset, Settings};
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
@@ -24,7 +24,7 @@ pub enum OptionalObject {
 impl OptionalObject {
     pub(super) fn step(
         self,
-        config: &Config,
+        config: &Settings,
         table: &str,
         preset: Preset,
         payload: Option<&ColumnFacts>,
@@ -71,24 +71,22 @@ impl OptionalObject {
 }
 
 impl Setup<'_> {
-    pub(super) async fn install(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn install(&mut self, config: &Outbox) -> Fallible {
         let objects = &self.args.install;
         if objects.is_empty() {
             return Ok(());
         }
-        if config.shares_slot()
-            && config.list.is_pattern(0)
-            && objects.iter().any(|object| *object != OptionalObject::Emit)
-        {
+        if config.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
                 "--install applies to one table, but postgres.table is a pattern",
                 "add the statements of sql/120_record.sql or sql/121_payload_limit.sql to your migration",
             );
         }
         // With --print, the table may exist only in the script.
+        let config = &config.first();
         let table = self.find_table(config).await?;
-        let name = table.as_ref().map_or_else(|| config.postgres.table.clone(), TableFacts::sql);
-        let table = table.unwrap_or_else(|| setup_plan::preset_table(config.preset.unwrap_or(Preset::Walpost)));
+        let name = table.as_ref().map_or_else(|| config.own.name.clone(), TableFacts::sql);
+        let table = table.unwrap_or_else(|| setup_plan::preset_table(config.own.preset.unwrap_or(Preset::Walpost)));
         let mapping = columns::mapping(config, &table)?;
         let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
         // If one object cannot be installed, none is.

@@ -7,7 +7,7 @@ use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns};
-use crate::config::{Config, Preset};
+use crate::config::{Outbox, Preset, Settings, Table};
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{TablePattern, quote_ident, quote_literal};
@@ -15,10 +15,12 @@ use crate::operations::connect;
 use crate::sql::fill;
 
 impl SetupArgs {
-    pub(super) async fn print_migration(&self, config: &Config, out: &mut (dyn Write + Send)) -> Fallible {
+    pub(super) async fn print_migration(&self, config: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
         let session = connect::postgres(config, APPLICATION_NAME).await.ok();
-        let name = TablePattern::parse(&config.postgres.table)?.literal();
-        let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(config, &name) };
+        let config = &Outbox::declared(config);
+        let first = config.first();
+        let name = TablePattern::parse(&first.own.name)?.literal();
+        let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(&first, &name) };
         // An earlier version stands for any state of the schema, and gives its roles the privileges on added tables.
         let mut steps =
             setup_plan::plan(&wanted, &CurrentState { schema_version: Some(0), ..CurrentState::default() }).steps;
@@ -27,12 +29,12 @@ impl SetupArgs {
             step.sql = block(statement!(setup, publication_if_missing), config, &[("creation", &step.sql)]);
         }
         for config in config.tables().iter().filter(|config| !config.is_pattern_match()) {
-            let name = TablePattern::parse(&config.postgres.table)?.literal();
+            let name = TablePattern::parse(&config.own.name)?.literal();
             let found = match &session {
                 Some((_, session)) => catalog::table(session, &name).await?.found().cloned(),
                 None => None,
             };
-            let preset = setup_plan::preset_table(config.preset.unwrap_or(Preset::Walpost));
+            let preset = setup_plan::preset_table(config.own.preset.unwrap_or(Preset::Walpost));
             let schema = name.schema.unwrap_or_else(|| "public".to_owned());
             let is_found = found.is_some() && !self.create_table;
             steps.extend(self.table_steps(
@@ -50,7 +52,7 @@ impl SetupArgs {
         Ok(())
     }
 
-    fn table_steps(&self, config: &Config, table: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
+    fn table_steps(&self, config: &Table, table: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
         let name = table.sql();
         let present = CurrentState { table: is_found.then_some(table), ..CurrentState::default() };
         let mut steps = self.plan_for(config, &table.table_name(), &present, None)?.steps;
@@ -62,14 +64,14 @@ impl SetupArgs {
         let needs_list =
             columns::mapped_columns(config, table).is_ok_and(|mapped| columns::has_generated(table, &mapped));
         let mut entry = setup_plan::table_entry(&name, needs_list.then_some(&all), COLUMN_LISTS);
-        if !config.route.row_filter.is_empty() {
-            entry += &setup_plan::filter_clause(&config.route.row_filter);
+        if !config.own.row_filter.is_empty() {
+            entry += &setup_plan::filter_clause(&config.own.row_filter);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             let words = [("outbox_messages", &*name), ("table_text", &quote_literal(&name)), ("table_entry", &entry)];
             step.sql = block(statement!(setup, entry_if_missing), config, &words);
         }
-        for object in self.install.iter().filter(|_| config.entry().0 == 0) {
+        for object in self.install.iter().filter(|_| config.listed.entry == 0) {
             let mapping = columns::mapping(config, table)?;
             let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
             let mut step = object.step(config, &name, mapping.preset(), payload)?;
@@ -83,7 +85,7 @@ impl SetupArgs {
 }
 
 /// Returns a DO block on one line, because some migration tools split statements at a semicolon that ends a line.
-fn block(statement: &str, config: &Config, words: &[(&str, &str)]) -> String {
+fn block(statement: &str, config: &Settings, words: &[(&str, &str)]) -> String {
     let publication = &config.postgres.publication;
     let own = [("publication_text", &*quote_literal(publication)), ("publication_name", &quote_ident(publication))];
     let body = fill(&statement.replace('\n', " "), &[&own, words].concat());

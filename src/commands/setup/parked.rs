@@ -3,7 +3,7 @@
 use super::Setup;
 use crate::catalog::slot;
 use crate::commands::parked::describe_former;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::operations::shards;
 use crate::operations::slot_admin::{refuse, require_free};
@@ -12,7 +12,7 @@ use crate::store::shards::is_slot_of;
 use crate::units::counted;
 
 impl Setup<'_> {
-    pub(super) async fn inherit_parked(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn inherit_parked(&mut self, config: &Outbox) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         let is_adopted = |slot: &str| self.args.adopt_parked.as_ref().is_some_and(|other| is_slot_of(other, slot));
@@ -22,7 +22,7 @@ impl Setup<'_> {
                 let reason = format!("slot {other} has left no parked messages behind");
                 return refuse(reason, "tear that slot down first, or see `walpost parked list`");
             }
-            for shard in shards::of(client, &Config { shard: None, ..config.clone() }).await? {
+            for shard in shards::of(client, &config.with_all_shards()).await? {
                 require_free(slot::facts(client, &shard.postgres.slot).await?.as_ref())?;
             }
         }

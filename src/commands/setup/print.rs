@@ -1,26 +1,27 @@
 //! `walpost setup --print` prints the plan as SQL for a migration, and changes nothing.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use super::{Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
 use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupPlan};
-use crate::config::{Config, TableState};
+use crate::config::{ListedTable, Outbox, Settings, TableState};
 use crate::failure::Fallible;
 use crate::names::TablePattern;
-use crate::operations::slot_admin::inspect;
+use crate::operations::slot_admin::inspect_table;
 
 impl Setup<'_> {
     /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
-    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> Fallible {
-        for table in config.list.tables().iter().filter(|table| table.state != TableState::Gone) {
+    pub(super) async fn print(&mut self, config: &Outbox, server: &ServerFacts, mut plan: SetupPlan) -> Fallible {
+        for table in added_separately(config).iter().filter(|table| table.state != TableState::Gone) {
             let config = &config.for_table(table);
             if let TableState::Waiting(_) = table.state {
                 plan.notes.push(format!("{} must join with its rows, so run `walpost setup` as its owner", table.name));
                 continue;
             }
-            let mut database = inspect(self.client, config).await?;
+            let mut database = inspect_table(self.client, config).await?;
             if !self.args.create_table {
                 database.usable_table()?;
             }
@@ -35,18 +36,29 @@ impl Setup<'_> {
 
 impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
-    pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> Fallible {
-        let table = TablePattern::parse(&config.postgres.table)?.literal();
+    pub fn print_offline(&self, config: &Settings, out: &mut dyn Write) -> Fallible {
+        let config = &Outbox::declared(config);
+        let first = config.first();
+        let table = TablePattern::parse(&first.own.name)?.literal();
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
-        let mut plan = setup_plan::plan(&self.wanted(config, &table), &empty);
+        let wanted = setup_plan::DesiredState {
+            without_table: !config.kind().requires_its_table(),
+            ..self.wanted(&first, &table)
+        };
+        let mut plan = setup_plan::plan(&wanted, &empty);
         let publication = PublicationFacts::empty(&config.postgres.publication);
-        for table in config.list.tables().iter().filter(|table| !config.list.is_pattern(table.entry)) {
+        for table in added_separately(config).iter().filter(|table| !config.list.is_pattern(table.entry)) {
             let present = CurrentState { publication: Some(&publication), ..empty.clone() };
             add_steps(&mut plan, setup_plan::plan(&self.wanted(&config.for_table(table), &table.name), &present));
         }
         write_plan(&plan, out)
     }
+}
+
+/// Returns the tables whose steps are not part of the slot's plan.
+fn added_separately(config: &Outbox) -> &[Arc<ListedTable>] {
+    if config.kind().requires_its_table() { &[] } else { config.list.tables() }
 }
 
 fn add_steps(plan: &mut SetupPlan, of_table: SetupPlan) {

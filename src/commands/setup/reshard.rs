@@ -18,7 +18,7 @@ use crate::catalog::row_filter::RowFilter;
 use crate::catalog::setup_plan::SetupObjectKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
 use crate::commands::teardown::drop_publication;
-use crate::config::Config;
+use crate::config::{Outbox, OutboxKind, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards::row_filter;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
@@ -42,7 +42,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Setup<'_> {
     /// Sets up the slot, or each shard if the outbox is sharded.
-    pub(super) async fn each_shard(&mut self, config: &Config) -> Fallible {
+    pub(super) async fn each_shard(&mut self, config: &Outbox) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         let layout = shard_layout::read(client, outbox).await?;
@@ -51,7 +51,7 @@ impl Setup<'_> {
         }
         for shard in layout.in_state(ShardState::Open) {
             if config.shard.is_none_or(|only| shard.index == only) {
-                let filter = row_filter(config, inspect(client, config).await?.usable_table()?, shard)?;
+                let filter = row_filter(&config.first(), inspect(client, config).await?.usable_table()?, shard)?;
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
             }
         }
@@ -75,7 +75,7 @@ impl Setup<'_> {
     }
 
     /// Applies `--adopt` and `--accept-gap` to the slots that still drain after a resharding, and reports their gaps.
-    async fn old_shards(&mut self, config: &Config, layout: &ShardLayout) -> Fallible {
+    async fn old_shards(&mut self, config: &Outbox, layout: &ShardLayout) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         for shard in layout.served_by(config.shard).into_iter().filter(|shard| shard.state == ShardState::Closing) {
@@ -109,7 +109,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> Fallible {
+    pub(super) async fn reshard(&mut self, config: &Outbox, count: u32) -> Fallible {
         let client = self.client;
         let outbox = &config.postgres.slot;
         refuse_if(shards::conflict(config, count))?;
@@ -144,15 +144,15 @@ impl Setup<'_> {
         let mut filters = Vec::new();
         for shard in &old {
             require_replaceable(client, config, shard).await?;
-            filters.push((shard, Some(closed_filter(row_filter(config, &table, shard)?.as_deref()))));
+            filters.push((shard, Some(closed_filter(row_filter(&config.first(), &table, shard)?.as_deref()))));
         }
         for shard in &new {
-            filters.push((shard, row_filter(config, &table, shard)?));
+            filters.push((shard, row_filter(&config.first(), &table, shard)?));
             require_unused_names(client, config, shard).await?;
         }
         let existing_rows = SlotCreationSnapshot::now(client).await?;
         if let [ShardSlot { count: 1, .. }] = old[..]
-            && let Some(rows) = backlog::of_slot(client, config, &table).await?
+            && let Some(rows) = backlog::of_slot(client, &config.first(), &table).await?
         {
             writeln!(self.out, "warning: {rows}; {}", backlog::REMEDY_AFTER_SHARDING)?;
         }
@@ -185,14 +185,14 @@ impl Setup<'_> {
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
         if old.is_empty() {
-            self.print_backlog(config, &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
+            self.print_backlog(&config.first(), &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
         }
         self.wait_until_drained(config, &old).await
     }
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
-    async fn prepare_schema(&mut self, config: &Config) -> Fallible<TableFacts> {
-        if config.shares_slot() {
+    async fn prepare_schema(&mut self, config: &Outbox) -> Fallible<TableFacts> {
+        if config.kind() == OutboxKind::List {
             let reason = "the slot serves several tables ([tables] or a pattern), but only a slot with one table \
                 can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");
@@ -202,9 +202,13 @@ impl Setup<'_> {
             let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);
             return refuse(reason, "shards require PostgreSQL 15 or later");
         }
-        let table = self.ensure_table(config, &mut database).await?;
-        for step in
-            self.args.plan(config, &database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Schema)
+        let table = self.ensure_table(&config.first(), &mut database).await?;
+        for step in self
+            .args
+            .plan(&config.first(), &database, None)?
+            .steps
+            .iter()
+            .filter(|step| step.kind == SetupObjectKind::Schema)
         {
             self.run_step(step, None).await?;
         }
@@ -214,7 +218,7 @@ impl Setup<'_> {
 
     async fn switch_with_retries(
         &mut self,
-        config: &Config,
+        config: &Outbox,
         table: &TableFacts,
         filters: &ShardFilters<'_>,
     ) -> Fallible {
@@ -234,7 +238,7 @@ impl Setup<'_> {
     }
 
     /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
-    async fn remove_leftovers(&mut self, config: &Config) -> Fallible {
+    async fn remove_leftovers(&mut self, config: &Outbox) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
         for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
@@ -257,7 +261,7 @@ impl Setup<'_> {
     }
 
     /// Waits until the running relays, if there are any, have drained the old slots.
-    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardSlot]) -> Fallible {
+    async fn wait_until_drained(&mut self, config: &Outbox, old: &[ShardSlot]) -> Fallible {
         let mut has_relay = false;
         for shard in old {
             shard_layout::closes_at(self.client, &shard.slot).await?;
@@ -288,10 +292,11 @@ impl Setup<'_> {
 type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
 /// Runs the transaction in which the new shards replace the old ones.
-async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
+async fn switch(client: &Client, config: &Outbox, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
     let version = catalog::server_version(client).await?;
-    let mut mapped = columns::mapped_columns(config, table)?;
-    let key: Vec<String> = columns::key_columns(config, table).into_iter().filter(|it| !mapped.contains(it)).collect();
+    let mut mapped = columns::mapped_columns(&config.first(), table)?;
+    let key: Vec<String> =
+        columns::key_columns(&config.first(), table).into_iter().filter(|it| !mapped.contains(it)).collect();
     mapped.extend(key);
     let mut has_list = false;
     for (shard, _) in filters {
@@ -323,7 +328,7 @@ fn is_leftover(shard: &ShardSlot) -> bool {
 }
 
 /// Returns the new shards. A single shard uses the configured names again.
-fn new_shards(config: &Config, layout: &ShardLayout, count: u32) -> Fallible<Vec<ShardSlot>> {
+fn new_shards(config: &Settings, layout: &ShardLayout, count: u32) -> Fallible<Vec<ShardSlot>> {
     let generation = layout.generation() + 1;
     let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
     if count == 1 {
@@ -337,14 +342,14 @@ fn new_shards(config: &Config, layout: &ShardLayout, count: u32) -> Fallible<Vec
     Shard::all(generation, count)?.into_iter().map(named).collect()
 }
 
-fn undivided(config: &Config) -> ShardSlot {
+fn undivided(config: &Settings) -> ShardSlot {
     let slot = config.postgres.slot.clone();
     let publication = config.postgres.publication.clone();
     ShardSlot { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
 }
 
 /// Fails unless new shards can safely replace this shard.
-async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot) -> Fallible {
+async fn require_replaceable(client: &Client, config: &Outbox, shard: &ShardSlot) -> Fallible {
     let config = shard.config(config);
     let database = inspect(client, &config).await?;
     match database.verdict(&config, None) {
@@ -369,12 +374,12 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     }
     // Without the setting, the new shards would include rows that the old ones exclude.
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
-    if let Some(filter) = filter.filter(|_| config.route.row_filter.is_empty()) {
+    if let Some(filter) = filter.filter(|_| config.first().own.row_filter.is_empty()) {
         let reason =
             format!("publication {publication} includes only rows for which {filter}, but route.row_filter is not set");
         return refuse(reason, "set route.row_filter to that condition, so that the new shards apply it too");
     }
-    refuse_if(database.row_filter_mismatch(client, &config).await?)?;
+    refuse_if(database.row_filter_mismatch(client, &config.first()).await?)?;
     if !database.publication.is_some_and(|found| found.in_itself && found.is_only_for(&database.table_name)) {
         let reason = format!("publication {publication} cannot be sharded, because it includes other tables");
         return refuse(reason, "give walpost its own publication that includes only the outbox");
@@ -396,7 +401,7 @@ async fn require_known_keys(client: &Client, slot: &str) -> Fallible {
 
 /// Fails if an object already has a new shard's name, because it would send rows too early or be dropped with the
 /// shard.
-async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlot) -> Fallible {
+async fn require_unused_names(client: &Client, config: &Outbox, shard: &ShardSlot) -> Fallible {
     let database = inspect(client, &shard.config(config)).await?;
     let taken = match (database.publication, database.slot) {
         (None, None) => return Ok(()),

@@ -3,7 +3,7 @@
 use super::{APPLICATION_NAME, Setup};
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::{Inspection, slot};
-use crate::config::Config;
+use crate::config::{Outbox, OutboxKind};
 use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
@@ -16,7 +16,7 @@ impl Setup<'_> {
     /// Creates the slot if necessary. If it creates the slot and can identify the older rows, it returns them.
     pub(super) async fn ensure_slot(
         &mut self,
-        config: &Config,
+        config: &Outbox,
         server: &ServerFacts,
         database: &Inspection,
         recreate: bool,
@@ -24,7 +24,7 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         let name = &config.postgres.slot;
-        let table = if config.shares_slot() { "the tables" } else { &config.postgres.table };
+        let table = if config.kind() == OutboxKind::List { "the tables" } else { &config.main.name };
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();

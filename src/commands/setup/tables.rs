@@ -6,11 +6,11 @@ use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
 use crate::catalog::setup_plan::{CurrentState, SetupObjectKind};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
-use crate::config::{Config, TableOrigin, TableState};
+use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
-use crate::operations::slot_admin::{inspect, refuse, refuse_if};
+use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::FingerprintUpdate;
@@ -31,13 +31,13 @@ pub struct RelayLacksTableError {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_table(&mut self, config: &Config) -> Fallible<Option<TableFacts>> {
-        let lookup = catalog::table(self.client, &TablePattern::parse(&config.postgres.table)?.literal()).await?;
+    pub(super) async fn find_table(&mut self, config: &Table) -> Fallible<Option<TableFacts>> {
+        let lookup = catalog::table(self.client, &TablePattern::parse(&config.own.name)?.literal()).await?;
         Ok(lookup.found().cloned())
     }
 
     /// Returns the table, and creates it first if it is missing and `--create-table` is given.
-    pub(super) async fn ensure_table(&mut self, config: &Config, database: &mut Inspection) -> Fallible<TableFacts> {
+    pub(super) async fn ensure_table(&mut self, config: &Table, database: &mut Inspection) -> Fallible<TableFacts> {
         for step in
             self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Table)
         {
@@ -50,7 +50,7 @@ impl Setup<'_> {
     /// Checks that the existing tables can be published and can share a slot, before anything is created.
     pub(super) async fn check_tables(
         &mut self,
-        config: &Config,
+        config: &Outbox,
         server: &ServerFacts,
         database: &Inspection,
     ) -> Fallible {
@@ -66,41 +66,41 @@ impl Setup<'_> {
                 );
                 return refuse(reason, columns::PLAIN_COLUMN);
             }
-            refuse_if(columns::without_own_ids(config, table).filter(|_| config.shares_slot()))?;
+            refuse_if(columns::without_own_ids(config, table).filter(|_| config.outbox.kind().separates_tables()))?;
         }
         Ok(())
     }
 
     /// Returns the settings with their tables. A named table must exist or be created, unless a relay will wait for it.
-    pub(super) async fn find_tables(&mut self, given: &Config) -> Fallible<Config> {
+    pub(super) async fn find_tables(&mut self, given: &Settings) -> Fallible<Outbox> {
         let config = definition::apply(self.client, given).await?;
         let missing = Vec::from_iter(config.list.tables().iter().filter(|it| it.state == TableState::Missing));
         if missing.is_empty() || self.args.print || self.args.at_start && missing.len() < config.list.entries().len() {
             return Ok(config);
         }
         for table in missing.into_iter().map(|table| config.for_table(table)) {
-            let mut database = inspect(self.client, &table).await?;
+            let mut database = inspect_table(self.client, &table).await?;
             self.ensure_table(&table, &mut database).await?;
         }
         Ok(definition::apply(self.client, given).await?)
     }
 
     /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.
-    fn wanted_tables(&self, config: &Config, is_set_up: bool) -> Vec<Config> {
+    fn wanted_tables(&self, config: &Outbox, is_set_up: bool) -> Vec<Table> {
         config.tables_where(|it| {
             it.state == TableState::Served && !(self.args.at_start && is_set_up && config.list.is_pattern(it.entry))
         })
     }
 
-    async fn inspect_tables(&mut self, config: &Config, database: &Inspection) -> Fallible<Vec<InspectedTable>> {
+    async fn inspect_tables(&mut self, config: &Outbox, database: &Inspection) -> Fallible<Vec<InspectedTable>> {
         let tables = self.wanted_tables(config, database.checkpoint.is_some());
         Ok(catalog::inspect_tables(self.client, database.version, tables).await?)
     }
 
     /// Adds the tables of a shared slot to the publication. This loses no rows, so a checkpoint that `is_gapless` is updated
     /// for the change.
-    pub(super) async fn add_tables(&mut self, config: &Config, database: &Inspection, is_gapless: bool) -> Fallible {
-        if !config.shares_slot() {
+    pub(super) async fn add_tables(&mut self, config: &Outbox, database: &Inspection, is_gapless: bool) -> Fallible {
+        if config.kind().requires_its_table() {
             return Ok(());
         }
         let (client, postgres, version) = (self.client, &config.postgres, database.version);
@@ -130,7 +130,7 @@ impl Setup<'_> {
                 }
                 let follows = is_gapless
                     && database.checkpoint.is_some()
-                    && table_list::follow(client, version, config, &database.recorded, None).await?;
+                    && table_list::follow(client, version, &config.outbox, &database.recorded, None).await?;
                 let current = if follows { checkpoint::read(client, &postgres.slot).await? } else { None };
                 let follow =
                     current.as_ref().map(|it| following(it, &postgres.publication, &database.recorded, version));
@@ -146,7 +146,7 @@ impl Setup<'_> {
                 }
             }
         }
-        let mut printed = self.args.plan(config, database, None)?.notes;
+        let mut printed = self.args.plan_slot(config, database, None)?.notes;
         for note in notes {
             if !printed.contains(&note) {
                 writeln!(self.out, "note: {note}")?;
@@ -158,13 +158,13 @@ impl Setup<'_> {
     }
 
     /// Stores the definitions and the settings, and lets the waiting tables join. `watches` must be older than the list.
-    pub(super) async fn finish_tables(&mut self, config: &Config, watches: &Watches) -> Fallible {
+    pub(super) async fn finish_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {
         let client = self.client;
         for config in &self.wanted_tables(config, watches.last_run.is_some()) {
             self.finish_table(config).await?;
         }
         definition::store_settings(client, config, DefinitionWriter::Setup).await?;
-        let joined = if config.shares_slot() { self.join_tables(config, watches).await } else { Ok(()) };
+        let joined = if config.kind().tables_can_change() { self.join_tables(config, watches).await } else { Ok(()) };
         if self.args.accept_gap {
             for table in table_list::decide(client, config).await? {
                 writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;
@@ -173,7 +173,7 @@ impl Setup<'_> {
         joined
     }
 
-    async fn join_tables(&mut self, config: &Config, watches: &Watches) -> Fallible {
+    async fn join_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {
         let client = self.client;
         let database = inspect(client, config).await?;
         let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
@@ -189,18 +189,15 @@ impl Setup<'_> {
         let mut result = Ok(());
         for table in waiting.iter().filter(|_| !self.args.at_start) {
             let joined = self.join_table(table, &database).await;
-            result = result
-                .and(joined.map_err(|error| {
-                    error.context(format!("{} has not joined the publication", table.postgres.table))
-                }));
+            result = result.and(
+                joined.map_err(|error| error.context(format!("{} has not joined the publication", table.own.name))),
+            );
         }
         result
     }
 
-    async fn join_table(&mut self, config: &Config, database: &Inspection) -> Fallible {
-        let (Some(table), Some(TableState::Waiting(origin))) =
-            (self.find_table(config).await?, config.list.selected.as_ref().map(|it| it.state))
-        else {
+    async fn join_table(&mut self, config: &Table, database: &Inspection) -> Fallible {
+        let (Some(table), TableState::Waiting(origin)) = (self.find_table(config).await?, config.listed.state) else {
             return Ok(());
         };
         let origin = if self.args.takes_over.is_some() { TableOrigin::Older } else { origin };
@@ -243,6 +240,6 @@ impl Setup<'_> {
     }
 }
 
-fn relay_lacks(config: &Config, holder: String) -> Failure {
-    Failure::caused_by(FailureKind::Temporary, RelayLacksTableError { table: config.postgres.table.clone(), holder })
+fn relay_lacks(config: &Table, holder: String) -> Failure {
+    Failure::caused_by(FailureKind::Temporary, RelayLacksTableError { table: config.own.name.clone(), holder })
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::view::RowPreview;
 use crate::catalog::TableFacts;
-use crate::config::Config;
+use crate::config::Table;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::postgres::Client;
@@ -67,11 +67,11 @@ impl MarkComparison {
     /// Returns `None` if the table has no mark and the comparison `is_optional`.
     pub async fn begin(
         client: &Client,
-        config: &Config,
+        config: &Table,
         table: &TableFacts,
         is_optional: bool,
     ) -> Fallible<Option<MarkComparison>> {
-        let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
+        let mapping = Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset)?;
         let reason =
             format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
         let no_mark =

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::compare::GRACE_PERIOD;
 use super::view::RowPreview;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
@@ -34,7 +34,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Collects the expected records of recent rows, to compare them with the old relay's records.
 pub(super) struct RecordComparer {
-    config: Config,
+    config: Outbox,
     rows: VecDeque<ExpectedRecord>,
     bytes: usize,
     report: RecordReport,
@@ -72,7 +72,7 @@ fn size(record: &Record) -> usize {
 }
 
 impl RecordComparer {
-    pub fn new(config: &Config) -> RecordComparer {
+    pub fn new(config: &Outbox) -> RecordComparer {
         RecordComparer { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
     }
 

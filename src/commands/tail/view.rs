@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Outbox};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, PoisonError, PoisonReason, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
@@ -55,7 +55,7 @@ enum RoutingOutcome {
 
 /// Routes rows in the same way as the relay, except that the token's epoch is always 0.
 pub(super) struct Previewer {
-    config: Config,
+    config: Outbox,
     router: Router,
     mappings: StreamMappings,
     /// The number of partitions of each existing topic.
@@ -64,7 +64,7 @@ pub(super) struct Previewer {
 
 impl Previewer {
     pub fn new(
-        config: &Config,
+        config: &Outbox,
         tables: KnownTables,
         partitions: HashMap<String, u32>,
     ) -> Result<Previewer, TemplateError> {
@@ -80,7 +80,7 @@ impl Previewer {
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
         let is_of_main_table = relation.oid != MESSAGES_OID
-            && config.of_table(&relation.schema, &relation.name).postgres.table == config.postgres.table;
+            && config.of_table(&relation.schema, &relation.name).own.name == config.first().own.name;
         let preview =
             |outcome, message_id| RowPreview { place, outcome, message_id, is_of_main_table, partition: None };
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };

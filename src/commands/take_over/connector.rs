@@ -11,7 +11,7 @@ use super::coverage::{ConnectorFacts, Coverage};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, TableFacts, connector};
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TableName;
 use crate::operations::slot_admin::{NEXT_PROGRESS, refuse};
@@ -58,7 +58,7 @@ impl OldConnector {
     /// Checks that the argument names a usable slot of this database, and tables of this relay.
     pub(super) async fn find(
         client: &Client,
-        config: &Config,
+        config: &Settings,
         argument: &ConnectorArgument,
         tables: &[TableFacts],
     ) -> Fallible<OldConnector> {

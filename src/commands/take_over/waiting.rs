@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::connector::OldConnector;
 use crate::catalog::{self, TableFacts, connector};
 use crate::commands::Console;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
@@ -39,7 +39,7 @@ type MissingPublications = BTreeMap<Lsn, BTreeSet<String>>;
 pub(super) struct WaitingEvents<'a> {
     pub session: &'a SqlSession,
     pub postgres: &'a Connector,
-    pub config: &'a Config,
+    pub config: &'a Outbox,
     pub tables: &'a [TableFacts],
     pub connectors: &'a [OldConnector],
     pub checkpoint: &'a Checkpoint,
@@ -259,8 +259,8 @@ impl<'a> WaitingEvents<'a> {
         Ok(wanted)
     }
 
-    async fn publisher(&self, config: &'a Arc<Config>) -> Fallible<WaitingRowsPublisher<'a>> {
-        let mut sink = KafkaSink::start(config.clone())?;
+    async fn publisher(&self, config: &'a Arc<Outbox>) -> Fallible<WaitingRowsPublisher<'a>> {
+        let mut sink = KafkaSink::start(config.settings())?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
         // Waiting rows must queue behind the messages that a former slot has parked.
@@ -272,7 +272,7 @@ impl<'a> WaitingEvents<'a> {
             router: Router::new(config)?,
             sink,
             parked: ParkedStore { slot, system_identifier, epoch, holder: None },
-            topic_gate: TopicGate::new(config.clone(), None, false),
+            topic_gate: TopicGate::new(config.settings(), None, false),
             telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
         })
     }

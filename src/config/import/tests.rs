@@ -1,7 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{CommandLineSettings, Config, Converter, RequiredServers, load};
+use crate::config::Outbox;
+use crate::config::{CommandLineSettings, Converter, RequiredServers, Settings, load};
 
 const OPTIONS: [(&str, &str); 9] = [
     ("connector.class", "io.debezium.connector.postgresql.PostgresConnector"),
@@ -41,7 +42,7 @@ fn import(connector: &str) -> Result<String, String> {
 }
 
 /// Loads the file that an import has generated.
-fn settings(toml: &str) -> Config {
+fn settings(toml: &str) -> Settings {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), toml).unwrap();
     let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
@@ -74,7 +75,7 @@ fn every_form_of_one_connector_gives_the_same_file() {
             assert_eq!(import_bytes(&bytes, None).as_ref(), Ok(&expected), "{text}");
         }
     }
-    assert_eq!(settings(&expected).route.topic, "shop.{aggregate_type}");
+    assert_eq!(settings(&expected).main.topic, "shop.{aggregate_type}");
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn every_option_is_named_and_no_secret_is_copied() {
 fn a_converter_takes_its_options_from_the_file_that_names_it() {
     let converters = |more: &str, worker| {
         let config = settings(&import_bytes(properties(more).as_bytes(), worker).unwrap());
-        (config.connect.key.unwrap(), config.connect.value.unwrap(), config.kafka.brokers)
+        (config.main.connect.key.unwrap(), config.main.connect.value.unwrap(), config.kafka.brokers)
     };
     let json = "org.apache.kafka.connect.json.JsonConverter";
     let own = format!("key.converter={json}\nvalue.converter.schemas.enable=false");
@@ -137,7 +138,7 @@ fn a_converter_takes_its_options_from_the_file_that_names_it() {
     ] {
         let config =
             settings(&import_bytes(properties(&format!("key.converter={json}")).as_bytes(), Some(&worker)).unwrap());
-        let found = (config.connect.key, config.connect.value, config.kafka.brokers.as_deref());
+        let found = (config.main.connect.key, config.main.connect.value, config.kafka.brokers.as_deref());
         assert_eq!(found, (Some(Converter::JsonWithSchema), Some(Converter::Json), Some("k:1")), "{worker}");
     }
 }
@@ -151,9 +152,9 @@ fn debezium_server_has_its_own_names_and_defaults() {
     let more = "debezium.sink.type=kafka\ndebezium.format.key=simplestring\ndebezium.format.schemas.enable=false\n\
                 debezium.sink.kafka.producer.bootstrap.servers=k:1\n%prod.debezium.source.table.include.list=${TABLE}";
     let config = settings(&import(&format!("{server}{more}")).unwrap());
-    let formats = [config.connect.key, config.connect.value, config.connect.headers].map(Option::unwrap);
+    let formats = [config.main.connect.key, config.main.connect.value, config.main.connect.headers].map(Option::unwrap);
     assert_eq!(formats, [Converter::String, Converter::Json, Converter::Json]);
-    assert_eq!([&config.route.topic, &config.postgres.table], ["shop.{aggregate_type}", "app.events"]);
+    assert_eq!([&config.main.topic, &config.main.name], ["shop.{aggregate_type}", "app.events"]);
     assert!(import(&format!("{server}debezium.sink.type=pubsub")).unwrap_err().contains("only to Kafka"));
 }
 
@@ -177,13 +178,16 @@ fn additional_transformations_shape_the_topic_and_the_headers() {
         ))
         .unwrap(),
     );
-    assert_eq!(Vec::from_iter(config.tables().into_iter().map(|it| it.postgres.table)), ["a.outbox", "b.\"Outbox\""]);
-    assert_eq!(config.route.topic, "dev-{aggregate_type}");
     assert_eq!(
-        [&config.headers.fixed["origin"], &config.headers.origin, &config.headers.columns["kind"]],
+        Vec::from_iter(Outbox::declared(&config).tables().into_iter().map(|it| it.own.name)),
+        ["a.outbox", "b.\"Outbox\""]
+    );
+    assert_eq!(config.main.topic, "dev-{aggregate_type}");
+    assert_eq!(
+        [&config.main.fixed_headers["origin"], &config.headers.origin, &config.main.header_columns["kind"]],
         ["cdc", "walpost_origin", "type"]
     );
-    assert_eq!(config.connect.envelope, [("at".to_owned(), "at".to_owned())]);
+    assert_eq!(config.main.connect.envelope, [("at".to_owned(), "at".to_owned())]);
 }
 
 #[test]
@@ -198,7 +202,7 @@ fn an_excluded_column_and_a_credential_in_a_header_are_not_carried_over() {
          transforms.add.value.literal=Bearer hunter2",
     ))
     .unwrap();
-    assert_eq!(Vec::from_iter(settings(&toml).headers.columns.into_keys()), ["kept"]);
+    assert_eq!(Vec::from_iter(settings(&toml).main.header_columns.into_keys()), ["kept"]);
     assert!(!toml.contains("hunter2") && toml.contains("Authorization=VALUE"), "{toml}");
 }
 

@@ -5,9 +5,13 @@ use super::{Kind, Setting};
 /// Defines the setting `columns.<field>`.
 macro_rules! column {
     ($field:ident, $help:literal) => {
-        Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
-            .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
-            .empty("walpost tries to detect the column")
+        Setting::new(
+            concat!("columns.", stringify!($field)),
+            Kind::List(|c, names| c.main.columns.$field = names),
+            $help,
+        )
+        .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
+        .empty("walpost tries to detect the column")
     };
 }
 

@@ -5,7 +5,7 @@ use crate::config::{BinaryMode, Converter, DecimalMode, TimeMode, values};
 
 pub(super) const KEY: Setting = Setting::new(
     "connect.key",
-    choice!(c => c.connect.key, Converter {
+    choice!(c => c.main.connect.key, Converter {
         "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the record's key",
@@ -14,7 +14,7 @@ pub(super) const KEY: Setting = Setting::new(
 
 pub(super) const VALUE: Setting = Setting::new(
     "connect.value",
-    choice!(c => c.connect.value, Converter {
+    choice!(c => c.main.connect.value, Converter {
         "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the record's value",
@@ -27,7 +27,7 @@ pub(super) const VALUE: Setting = Setting::new(
 
 pub(super) const HEADERS: Setting = Setting::new(
     "connect.headers",
-    choice!(c => c.connect.headers, Converter {
+    choice!(c => c.main.connect.headers, Converter {
         "simple" => Simple, "string" => String, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the message id header and for headers.columns",
@@ -36,7 +36,7 @@ pub(super) const HEADERS: Setting = Setting::new(
 
 pub(super) const KEEP_BYTEA: Setting = Setting::new(
     "connect.keep_bytea",
-    Kind::Switch(|c, on| c.connect.keep_bytea = on),
+    Kind::Switch(|c, on| c.main.connect.keep_bytea = on),
     "Whether a bytea payload bypasses the converter of connect.value, as with Debezium's BinaryDataConverter. This \
      setting has no effect if connect.envelope is set",
 )
@@ -44,7 +44,7 @@ pub(super) const KEEP_BYTEA: Setting = Setting::new(
 
 pub(super) const EXPAND_JSON: Setting = Setting::new(
     "connect.expand_json",
-    Kind::Switch(|c, on| c.connect.expand_json = on),
+    Kind::Switch(|c, on| c.main.connect.expand_json = on),
     "Whether a JSON payload is converted as a structure instead of a string, as with Debezium's \
      table.expand.json.payload",
 )
@@ -52,7 +52,7 @@ pub(super) const EXPAND_JSON: Setting = Setting::new(
 
 pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
     "connect.keep_json_nulls",
-    Kind::Switch(|c, on| c.connect.keep_json_nulls = on),
+    Kind::Switch(|c, on| c.main.connect.keep_json_nulls = on),
     "Whether connect.expand_json keeps the payload's null fields, as with Debezium's \
      table.json.payload.null.behavior=optional_bytes",
 )
@@ -60,7 +60,7 @@ pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
 
 pub(super) const ENVELOPE: Setting = Setting::new(
     "connect.envelope",
-    Kind::List(|c, members| c.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
+    Kind::List(|c, members| c.main.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
     "The columns that are written next to the payload in the record's value, in the order listed. The resulting \
      structure is called the envelope. Each entry is the name of a column. To write a column under another name, use \
      the form `name=column`, as in `event_id=id`",
@@ -70,7 +70,7 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
-    text!(printable, connect.schema_prefix),
+    text!(printable, main.connect.schema_prefix),
     "The prefix of the envelope's schema name. It corresponds to the Debezium connector's topic.prefix. If \
      connect.envelope is set and connect.value is `json_with_schema`, each record contains a Kafka Connect schema with \
      a name such as `shop.public.outbox.order.Value`. In this example, `shop` is the prefix, `public.outbox` is the \
@@ -80,14 +80,14 @@ pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
 
 pub(super) const TIMESTAMP: Setting = Setting::new(
     "connect.timestamp",
-    text!(printable, connect.timestamp),
+    text!(printable, main.connect.timestamp),
     "The column that contains the record's timestamp. Its type must be timestamp or timestamptz",
 )
 .unset("the timestamp is the time at which the record is sent", "\"created_at\"");
 
 pub(super) const TIMES: Setting = Setting::new(
     "connect.times",
-    choice!(c => c.connect.times, TimeMode {
+    choice!(c => c.main.connect.times, TimeMode {
         "adaptive" => Adaptive, "connect" => Connect, "microseconds" => Microseconds,
         "nanoseconds" => Nanoseconds, "isostring" => IsoString
     }),
@@ -97,14 +97,14 @@ pub(super) const TIMES: Setting = Setting::new(
 
 pub(super) const DECIMALS: Setting = Setting::new(
     "connect.decimals",
-    choice!(c => c.connect.decimals, DecimalMode { "precise" => Precise, "double" => Double, "string" => String }),
+    choice!(c => c.main.connect.decimals, DecimalMode { "precise" => Precise, "double" => Double, "string" => String }),
     "How numeric columns are converted, as with Debezium's decimal.handling.mode",
 )
 .default("precise");
 
 pub(super) const BINARY: Setting = Setting::new(
     "connect.binary",
-    choice!(c => c.connect.binary, BinaryMode {
+    choice!(c => c.main.connect.binary, BinaryMode {
         "bytes" => Bytes, "base64" => Base64, "base64-url-safe" => Base64UrlSafe, "hex" => Hex
     }),
     "How bytea columns are converted, as with Debezium's binary.handling.mode",

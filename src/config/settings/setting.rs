@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{Config, SecretSource};
+use crate::config::{SecretSource, Settings};
 
 /// The definition of one setting.
 pub struct Setting {
@@ -34,37 +34,37 @@ pub struct Setting {
 /// The type of a setting's value, with the function that stores the value in the configuration.
 pub enum Kind {
     /// A string with its own syntax. The function returns the normalized form.
-    Text(fn(&mut Config, &str) -> Result<String, String>),
+    Text(fn(&mut Settings, &str) -> Result<String, String>),
     /// A string in SQL syntax, in which double quotes are significant.
-    Sql(fn(&mut Config, &str) -> Result<String, String>),
+    Sql(fn(&mut Settings, &str) -> Result<String, String>),
     /// A string such as `a,b` or `a=1,b=2`, which the file can also give as an array or a table.
-    Joined(fn(&mut Config, &str) -> Result<String, String>),
+    Joined(fn(&mut Settings, &str) -> Result<String, String>),
     Integer {
         min: u64,
         max: u64,
-        set: fn(&mut Config, u64),
+        set: fn(&mut Settings, u64),
     },
     Size {
         min: u64,
         max: u64,
-        set: fn(&mut Config, u64),
+        set: fn(&mut Settings, u64),
     },
     Duration {
         min: Duration,
         max: Duration,
-        set: fn(&mut Config, Duration),
+        set: fn(&mut Settings, Duration),
     },
     Choice(&'static [Choice]),
-    Switch(fn(&mut Config, bool)),
-    List(fn(&mut Config, Vec<String>)),
-    Map(fn(&mut Config, BTreeMap<String, String>)),
-    Secret(fn(&mut Config, SecretSource)),
+    Switch(fn(&mut Settings, bool)),
+    List(fn(&mut Settings, Vec<String>)),
+    Map(fn(&mut Settings, BTreeMap<String, String>)),
+    Secret(fn(&mut Settings, SecretSource)),
     /// The path of a file. A relative path in the configuration file is relative to that file's directory.
-    Path(fn(&mut Config, PathBuf)),
+    Path(fn(&mut Settings, PathBuf)),
 }
 
 /// One allowed value of a setting, with the function that applies it.
-pub type Choice = (&'static str, fn(&mut Config));
+pub type Choice = (&'static str, fn(&mut Settings));
 
 impl Setting {
     pub(super) const fn new(key: &'static str, kind: Kind, help: &'static str) -> Self {

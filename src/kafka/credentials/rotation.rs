@@ -10,7 +10,7 @@ use rdkafka::error::KafkaResult;
 
 use super::Credentials;
 use super::files::{CredentialFiles, paths};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::{contact, worker};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ type FileStamps = Vec<Option<(u64, u64, i64, i64)>>;
 
 /// Detects changes of the credential files, and reloads them.
 struct FileWatcher {
-    config: Config,
+    config: Settings,
     stamps: FileStamps,
     /// When the files are read next, or `None` if they have not changed.
     read_at: Option<Instant>,
@@ -31,7 +31,7 @@ struct FileWatcher {
 }
 
 /// Starts watching, unless the settings name no file.
-pub fn start(config: &Config, credentials: &Arc<Credentials>) -> KafkaResult<()> {
+pub fn start(config: &Settings, credentials: &Arc<Credentials>) -> KafkaResult<()> {
     if paths(&config.kafka).next().is_none() {
         return Ok(());
     }
@@ -42,7 +42,7 @@ pub fn start(config: &Config, credentials: &Arc<Credentials>) -> KafkaResult<()>
     worker::spawn("kafka-files", move || watcher.watch(&credentials)).map(drop)
 }
 
-fn stamps(config: &Config) -> FileStamps {
+fn stamps(config: &Settings) -> FileStamps {
     let metadata = paths(&config.kafka).map(|(_, path)| path.metadata().ok());
     metadata.map(|file| file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()))).collect()
 }

@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn the_configured_header_name_is_used() {
-        let mut headers = crate::config::Config::default().headers;
+        let mut headers = crate::config::Settings::default().headers;
         headers.token = "stream-token".into();
         let names = IdentityHeaders::of(&headers).expect("the token is on");
         let written: [RawHeader; 1] = [(b"stream-token", Some(TOKEN.as_bytes()))];

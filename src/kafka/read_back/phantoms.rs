@@ -14,7 +14,7 @@ use rdkafka::consumer::Consumer as _;
 use regex_lite::Regex;
 
 use super::{IdentityHeaders, offsets};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::read_back::range_reader::Partition;
 use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer};
@@ -41,7 +41,7 @@ const UNKNOWN_EPOCHS_MAX: usize = 100;
 
 /// Describes the phantoms of one failover, and where they can be.
 pub struct PhantomQuery {
-    pub config: Arc<Config>,
+    pub config: Arc<Outbox>,
     pub cluster_id: Option<String>,
     /// The topics that the settings name, or that the outbox is known to use.
     pub topics: Vec<Regex>,
@@ -192,7 +192,7 @@ impl PhantomSearch {
             }
         }
         // A timestamp that comes from the row does not show when a record was written.
-        let has_row_times = query.config.sample_tables().iter().any(|table| table.connect.timestamp.is_some());
+        let has_row_times = query.config.sample_tables().iter().any(|table| table.own.connect.timestamp.is_some());
         let since = Offset::Offset(query.period_ms.start.saturating_sub(CLOCK_ERROR_MS).max(0));
         let since = if has_row_times { Offset::Beginning } else { since };
         let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);

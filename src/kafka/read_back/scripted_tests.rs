@@ -21,7 +21,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 /// A mock broker with a producer that fills its topics.
 struct ReadBackFixture {
     broker: MockBroker,
-    config: Config,
+    config: Settings,
     producer: BaseProducer,
     mailbox: Arc<Mailbox>,
 }
@@ -29,7 +29,7 @@ struct ReadBackFixture {
 impl ReadBackFixture {
     fn new() -> ReadBackFixture {
         let broker = MockBroker::start().expect("a mock cluster");
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.kafka.brokers = Some(broker.brokers());
         let mut client = ClientConfig::new();
         let producer = client.set("bootstrap.servers", broker.brokers()).create().expect("a producer");

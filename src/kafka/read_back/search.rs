@@ -9,7 +9,7 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use super::offsets;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
@@ -49,7 +49,7 @@ pub struct TopicSearch {
 }
 
 impl TopicSearch {
-    pub fn connect(config: &Config) -> Result<TopicSearch, SampleError> {
+    pub fn connect(config: &Settings) -> Result<TopicSearch, SampleError> {
         let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
         let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
         let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();

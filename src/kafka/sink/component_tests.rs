@@ -103,7 +103,7 @@ fn pending_records_count_one_report_each_and_only_from_their_producer() {
 
 #[test]
 fn the_publish_latency_includes_the_wait_for_a_partition() {
-    let config = Config { read_back: false, ..Config::default() };
+    let config = Settings { read_back: false, ..Settings::default() };
     let mailbox = Arc::<Mailbox>::default();
     let start = Instant::now();
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
@@ -122,7 +122,7 @@ fn the_publish_latency_includes_the_wait_for_a_partition() {
 
 #[test]
 fn producers_send_nothing_beside_an_oversize_record() {
-    let mut producers = Producers::new(&Config::default(), Instant::now());
+    let mut producers = Producers::new(&Settings::default(), Instant::now());
     producers.require_cluster(CLUSTER);
     let client = Calls::default();
     producers.restart(100, &client).unwrap();
@@ -140,7 +140,7 @@ fn producers_send_nothing_beside_an_oversize_record() {
 
 #[test]
 fn producers_isolate_for_a_thousand_deliveries() {
-    let mut producers = Producers::new(&Config::default(), Instant::now());
+    let mut producers = Producers::new(&Settings::default(), Instant::now());
     producers.require_cluster(CLUSTER);
     producers.set_isolation(true);
     producers.restart(100, &Calls::default()).unwrap();
@@ -151,7 +151,7 @@ fn producers_isolate_for_a_thousand_deliveries() {
 
 #[test]
 fn topics_change_a_partition_count_only_when_idle() {
-    let mut topics = Topics::new(&Config::default());
+    let mut topics = Topics::new(&Settings::default());
     let client = Calls::default();
     let now = Instant::now();
     let id = topics.id(&"t".into());
@@ -167,7 +167,7 @@ fn topics_change_a_partition_count_only_when_idle() {
 
 #[test]
 fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
-    let mut topics = Topics::new(&Config::default());
+    let mut topics = Topics::new(&Settings::default());
     let client = Calls::default();
     let now = Instant::now();
     topics.block(&"t".into(), Code::TopicAuthorizationFailed.into(), now);
@@ -186,7 +186,7 @@ fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
 
 #[test]
 fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
-    let mut deduplication = Deduplication::new(&Config::default());
+    let mut deduplication = Deduplication::new(&Settings::default());
     let client = Calls::default();
     for _ in 0..2 {
         deduplication.begin(Lsn(1)..Lsn(9), 0);
@@ -194,7 +194,7 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
     }
     for TailRequest { topic, id, .. } in client.tails.take() {
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
-        let names = IdentityHeaders::of(&Config::default().headers).unwrap();
+        let names = IdentityHeaders::of(&Settings::default().headers).unwrap();
         let found = [1, 3].map(|lsn| FoundRecord::new(names.identify_record(&record(lsn)).unwrap(), 0));
         let tail = PartitionTailHashes::new(found.into(), None);
         deduplication.on_response(TOPIC, TailResponse { topic, id, tails: Ok(vec![(0, tail)]) });
@@ -230,7 +230,7 @@ fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
 
 #[test]
 fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
-    let config = Config { read_back: false, ..Config::default() };
+    let config = Settings { read_back: false, ..Settings::default() };
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, Arc::default()).unwrap();
     sink.producers.require_cluster(CLUSTER);
     let now = Instant::now();
@@ -251,7 +251,7 @@ fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
 #[test]
 fn nothing_is_read_back_for_a_row_that_committed_during_the_session() {
     let client = Calls::default();
-    let mut deduplication = Deduplication::new(&Config::default());
+    let mut deduplication = Deduplication::new(&Settings::default());
     deduplication.begin(Lsn(1)..Lsn(9), 0);
     assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(9), None, &client), DuplicateLookup::New);
     assert!(client.tails.take().is_empty());

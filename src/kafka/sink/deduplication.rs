@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::TopicIndex;
 use crate::kafka::client::Client;
 use crate::kafka::read_back::{
@@ -49,7 +49,7 @@ pub enum DuplicateLookup {
 }
 
 impl Deduplication {
-    pub fn new(config: &Config) -> Deduplication {
+    pub fn new(config: &Settings) -> Deduplication {
         let headers = IdentityHeaders::of(&config.headers).filter(|_| config.read_back);
         Deduplication {
             headers,

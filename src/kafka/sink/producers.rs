@@ -24,7 +24,7 @@ use super::pending::{PendingRecord, wire_size};
 use super::pool::{Destination, NotSent, ProducerPool};
 use super::pool_sizer::PoolSizer;
 use super::proof::FailedProof;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::client::{Client, RecordProducer};
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{self, ProducerFailureMode};
@@ -83,7 +83,7 @@ pub enum SendResult {
 }
 
 impl Producers {
-    pub fn new(config: &Config, now: Instant) -> Producers {
+    pub fn new(config: &Settings, now: Instant) -> Producers {
         Producers {
             pool: ProducerPool::default(),
             sizer: PoolSizer::new(config.kafka.max_producers, now),

@@ -103,13 +103,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        Fixture::with(Config::default())
+        Fixture::with(Settings::default())
     }
 
-    fn with(config: Config) -> Fixture {
+    fn with(config: Settings) -> Fixture {
         let client = ScriptedClient::default();
         client.cluster().bootstrap = Some(CLUSTER);
-        let config = Config { read_back: false, ..config };
+        let config = Settings { read_back: false, ..config };
         let mut sink = KafkaSink::over(Box::new(client.clone()), &config, client.1.clone()).unwrap();
         sink.producers.require_cluster(CLUSTER);
         let topic = sink.topics.id(&"t".into());
@@ -197,7 +197,7 @@ async fn a_replacement_and_the_oversize_producer_wait_for_the_right_cluster() {
 #[tokio::test(start_paused = true)]
 async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger() {
     for (linger, records_per_step, flushes) in [(None, 1, 50), (None, 0, 0), (None, 100, 0), (Some("1"), 1, 0)] {
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.kafka.properties.extend(linger.map(|millis| ("linger.ms".into(), Secret::new(millis))));
         let mut fixture = Fixture::with(config);
         fixture.run(2, records_per_step, 10).await;

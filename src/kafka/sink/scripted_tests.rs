@@ -32,7 +32,7 @@ impl SinkFixture {
 
     fn with(batch_size: &str, linger_ms: &str) -> SinkFixture {
         let broker = MockBroker::start().expect("a mock cluster");
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.kafka.brokers = Some(broker.brokers());
         config.kafka.properties.insert("batch.size".into(), Secret::new(batch_size));
         config.kafka.properties.insert("linger.ms".into(), Secret::new(linger_ms));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata::{MetadataRequest, TopicInfo, UNCLEAN_ELECTION};
@@ -74,7 +74,7 @@ pub enum TopicUnavailable {
 }
 
 impl Topics {
-    pub fn new(config: &Config) -> Topics {
+    pub fn new(config: &Settings) -> Topics {
         Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
     }
 

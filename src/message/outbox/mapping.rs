@@ -9,7 +9,7 @@ use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, UnresolvedField, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark, REPLACE_ROW};
-use crate::config::{ColumnDescription, Columns, Config, Preset, TableDescription};
+use crate::config::{ColumnDescription, Columns, Preset, Table, TableDescription};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
@@ -177,33 +177,34 @@ impl Mapping {
 
     /// Resolves the columns of a relation in the stream. Logical messages have fixed field names, regardless of the
     /// table's columns.
-    pub fn of_stream(relation: &Relation, config: &Config) -> Result<Mapping, MappingError> {
+    pub fn of_stream(relation: &Relation, config: &Table) -> Result<Mapping, MappingError> {
         match relation.oid {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
             _ => {
-                let config = &*config.of_table(&relation.schema, &relation.name);
-                let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
-                if mapping.found(Field::AggregateId).is_none() && !config.columns.key_optional {
+                let separates_tables = config.outbox.kind().separates_tables();
+                let mut mapping =
+                    Mapping::resolve_rows(relation, &config.own.columns, config.own.preset, RelationSource::Wal)?;
+                if mapping.found(Field::AggregateId).is_none() && !config.own.columns.key_optional {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
-                    return Err(mapping.error(relation, &config.columns, vec![(Field::AggregateId, Vec::new())]));
+                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::AggregateId, Vec::new())]));
                 }
-                if config.shares_slot() && mapping.found(Field::Payload).is_none() {
+                if separates_tables && mapping.found(Field::Payload).is_none() {
                     // With several tables, this error parks all rows of this table in order.
-                    return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
+                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::Payload, Vec::new())]));
                 }
                 // If two tables fell back on their `id`, the ids would collide, and consumers would discard new events
                 // as duplicates. `postgres.table` may do so for rows from before its configured column was added.
                 let may_predate =
-                    config.entry().0 == 0 && !config.is_pattern_match() && !config.columns.message_id.is_empty();
-                if config.shares_slot() && mapping.found(Field::MessageId).is_none() && !may_predate {
-                    return Err(mapping.error(relation, &config.columns, vec![(Field::MessageId, Vec::new())]));
+                    config.listed.entry == 0 && !config.is_pattern_match() && !config.own.columns.message_id.is_empty();
+                if separates_tables && mapping.found(Field::MessageId).is_none() && !may_predate {
+                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::MessageId, Vec::new())]));
                 }
-                for column in config.headers.columns.values() {
+                for column in config.own.header_columns.values() {
                     if matches!(mapping.place(relation, column), Ok(None)) {
                         mapping.lacking.push(column.clone());
                     }
                 }
-                if config.shares_slot() && mapping.found(Field::MessageId).is_some() {
+                if separates_tables && mapping.found(Field::MessageId).is_some() {
                     // A NULL `message_id` must not fall back on an id that a row of another table may also have.
                     mapping.found[Field::Id as usize] = None;
                 }

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Columns, Preset};
+use crate::config::{Columns, Outbox, Preset};
 use crate::pgoutput::{Column, Relation};
 
 pub const TEXT: u32 = 25;
@@ -243,26 +243,32 @@ fn ambiguous_columns_are_both_named() {
 
 #[test]
 fn a_column_that_older_wal_rows_lack_is_null() {
-    let mut config = crate::config::Config::default();
-    config.columns.event_type = vec!["kind".into()];
-    config.headers.columns.insert("tenant".into(), "tenant_id".into());
+    let mut config = crate::config::Settings::default();
+    config.main.columns.event_type = vec!["kind".into()];
+    config.main.header_columns.insert("tenant".into(), "tenant_id".into());
     let relation = relation(&["id", "aggregate_id", "payload"]);
-    assert!(Mapping::resolve(&relation, &config.columns, None).is_err());
-    let mapping = Mapping::of_stream(&relation, &config).unwrap();
+    assert!(Mapping::resolve(&relation, &config.main.columns, None).is_err());
+    let mapping = Mapping::of_stream(&relation, &Outbox::declared(&config).first()).unwrap();
     assert_eq!(mapping.lacking(), ["kind", "tenant_id"]);
     assert_eq!(mapping.message(&row(&relation, &[("id", b"1")])).unwrap().event_type, None);
-    config.columns.payload = vec!["body".into()];
-    let message = Mapping::of_stream(&relation, &config).unwrap().message(&row(&relation, &[("id", b"1")]));
+    config.main.columns.payload = vec!["body".into()];
+    let message = Mapping::of_stream(&relation, &Outbox::declared(&config).first())
+        .unwrap()
+        .message(&row(&relation, &[("id", b"1")]));
     assert_eq!(message.unwrap_err().reason, PoisonReason::NullPayload, "there would be nothing to send");
 }
 
 #[test]
 fn two_event_types_beside_a_known_layout_are_a_warning() {
-    let mut config = crate::config::Config::default();
+    let mut config = crate::config::Settings::default();
     let relation = relation(&["id", "aggregate_id", "payload", "type", "event_name"]);
-    assert!(Mapping::warnings(&relation, &config)[0].reason.contains("\"type\" and \"event_name\""));
-    config.columns.event_type = vec!["type".into()];
-    assert!(Mapping::warnings(&relation, &config).is_empty());
+    assert!(
+        Mapping::warnings(&relation, &Outbox::declared(&config).first())[0]
+            .reason
+            .contains("\"type\" and \"event_name\"")
+    );
+    config.main.columns.event_type = vec!["type".into()];
+    assert!(Mapping::warnings(&relation, &Outbox::declared(&config).first()).is_empty());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Router, TemplateError};
-use crate::config::{Config, TableList};
+use crate::config::{Outbox, TableList};
 use crate::pgoutput::Relation;
 use crate::pgoutput::logical::MESSAGES_OID;
 
@@ -17,12 +17,12 @@ pub(super) struct EntryRouters {
 }
 
 impl EntryRouters {
-    /// Returns `None` if the configuration describes only one table.
-    pub(super) fn new(config: &Config) -> Result<Option<Box<EntryRouters>>, TemplateError> {
-        if !config.shares_slot() || config.list.selected.is_some() {
+    /// Returns `None` if there is only one entry.
+    pub(super) fn new(config: &Outbox) -> Result<Option<Box<EntryRouters>>, TemplateError> {
+        if config.list.entries().len() == 1 {
             return Ok(None);
         }
-        let routers = (0..config.list.entries().len()).map(|entry| Router::new(&config.for_entry(entry)));
+        let routers = (0..config.list.entries().len()).map(|entry| Router::of_table(&config.for_entry(entry)));
         let routers = routers.collect::<Result<_, _>>()?;
         Ok(Some(Box::new(EntryRouters { list: config.list.clone(), routers, assigned: BTreeMap::new() })))
     }

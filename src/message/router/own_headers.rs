@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::intern::InternedNames;
 use super::{Header, RecordProvenance, RelationRouting, event_time, headers};
-use crate::config::Headers;
+use crate::config::Table;
 use crate::message::outbox::{OutboxMessage, PoisonError, PoisonReason};
 use crate::pgoutput::Row;
 
@@ -32,7 +32,8 @@ pub(super) struct OwnHeaders {
 }
 
 impl OwnHeaders {
-    pub(super) fn new(headers: &Headers) -> Self {
+    pub(super) fn new(table: &Table) -> Self {
+        let headers = &table.headers;
         let named = |name: &str| (!name.is_empty()).then(|| Arc::<str>::from(name));
         let id = named(&headers.id);
         let event_type = named(&headers.event_type);
@@ -40,16 +41,16 @@ impl OwnHeaders {
         let created_at = named(&headers.created_at);
         let origin = named(&headers.origin);
         let columns: Vec<(Arc<str>, String)> =
-            headers.columns.iter().map(|(header, column)| (header.as_str().into(), column.clone())).collect();
+            table.own.header_columns.iter().map(|(header, column)| (header.as_str().into(), column.clone())).collect();
         let header = |name: &str, value: &str| Header { name: name.into(), value: Some(Bytes::from(value.to_owned())) };
-        let mut fixed: Vec<Header> = headers.fixed.iter().map(|(name, value)| header(name, value)).collect();
+        let mut fixed: Vec<Header> = table.own.fixed_headers.iter().map(|(name, value)| header(name, value)).collect();
         let mut content_type = None;
         if headers.cloudevents {
             let wanted = [("ce_specversion", "1.0"), ("ce_source", "/walpost")];
-            let missing = wanted.into_iter().filter(|(name, _)| !headers.fixed.contains_key(*name));
+            let missing = wanted.into_iter().filter(|(name, _)| !table.own.fixed_headers.contains_key(*name));
             fixed.extend(missing.map(|(name, value)| header(name, value)));
             content_type =
-                (!headers.fixed.contains_key(CONTENT_TYPE)).then(|| header(CONTENT_TYPE, "application/json"));
+                (!table.own.fixed_headers.contains_key(CONTENT_TYPE)).then(|| header(CONTENT_TYPE, "application/json"));
         }
         let reserved = [&id, &event_type, &token, &created_at, &origin].into_iter().flatten().cloned();
         let reserved = reserved.chain(columns.iter().map(|(header, _)| Arc::clone(header)));

@@ -2,17 +2,18 @@
 
 use super::tests::{TOKEN, config};
 use super::*;
+use crate::config::Outbox;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::{Decoder, recorded_tests as recorded};
 
 /// Returns the records of a recorded scenario, one per line.
-fn recorded_records(server: &str, scenario: &str, config: &Config) -> Vec<String> {
+fn recorded_records(server: &str, scenario: &str, config: &Settings) -> Vec<String> {
     let mut decoder = Decoder::new();
-    let mut router = Router::new(config).unwrap();
+    let mut router = Router::new(&Outbox::declared(config)).unwrap();
     let mut lines = Vec::new();
     for bytes in &recorded::scenarios(server)[scenario] {
         if let Some(SourceEvent::Row(row)) = decoder.decode(Bytes::from(bytes.clone())).unwrap() {
-            let mapping = Mapping::resolve(&row.relation, &config.columns, config.preset).unwrap();
+            let mapping = Mapping::resolve(&row.relation, &config.main.columns, config.main.preset).unwrap();
             router.bind(&row.relation, &mapping).unwrap();
             let Ok(PublishOrSkip::Publish(record)) = router.route(&mapping.message(&row).unwrap(), &row, TOKEN) else {
                 panic!("{row:?}")
@@ -74,7 +75,7 @@ fn known_tables_need_no_changes_on_each_server_version() {
         // A domain over bytea.
         assert_eq!(records("types"), ["outbox.event.happy a \\x89PNG | id=1"]);
         let mut config = config();
-        config.on_null_key = OnNullKey::Allow;
+        config.main.on_null_key = OnNullKey::Allow;
         assert_eq!(
             recorded_records(server, "bytea", &config),
             ["outbox.event.blob \\x00\\xff \\x00\\x01\\xfe\\\\ | id=1 | a=1", "outbox.event.blob   | id=2"]
@@ -85,8 +86,8 @@ fn known_tables_need_no_changes_on_each_server_version() {
 #[test]
 fn a_column_rename_is_handled_if_both_names_are_configured() {
     let mut config = config();
-    config.route.topic = "events".to_owned();
-    config.columns.payload = vec!["payload".to_owned(), "body".to_owned()];
+    config.main.topic = "events".to_owned();
+    config.main.columns.payload = vec!["payload".to_owned(), "body".to_owned()];
     for (_, server) in recorded::SERVERS {
         assert_eq!(
             recorded_records(server, "changes_of_the_table", &config),

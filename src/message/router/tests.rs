@@ -4,15 +4,15 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Headers, Preset};
+use crate::config::{Headers, Outbox, Preset};
 use crate::message::outbox::tests::{DEBEZIUM, LARAVEL_TOPIC, WALPOST, any_relation, any_row, relation, row};
 use crate::units::Lsn;
 
 pub const TOKEN: PositionToken = PositionToken { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
 const TOKEN_TEXT: &str = "1750000000-00000016B374D848-00000002";
 
-pub fn config() -> Config {
-    Config::default()
+pub fn config() -> Settings {
+    Settings::default()
 }
 
 /// Returns the typical values of a row in walpost's own table, with `others` replacing or adding to them.
@@ -33,16 +33,16 @@ fn without<'a>(name: &str) -> Vec<(&'a str, &'a [u8])> {
     usual(&[]).into_iter().filter(|(other, _)| *other != name).collect()
 }
 
-fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result<PublishOrSkip, PoisonError> {
+fn route_in(config: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Result<PublishOrSkip, PoisonError> {
     let relation = relation(names);
-    let mapping = Mapping::resolve(&relation, &config.columns, config.preset).unwrap();
-    let mut router = Router::new(config).unwrap();
+    let mapping = Mapping::resolve(&relation, &config.main.columns, config.main.preset).unwrap();
+    let mut router = Router::new(&Outbox::declared(config)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, values);
     router.route(&mapping.message(&row)?, &row, TOKEN)
 }
 
-fn record_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Record {
+fn record_in(config: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Record {
     match route_in(config, names, values) {
         Ok(PublishOrSkip::Publish(record)) => record,
         other => panic!("expected a record: {other:?}"),
@@ -101,7 +101,7 @@ fn header_names_are_configurable_and_an_empty_name_disables_a_header() {
     config.headers.event_type = String::new();
     config.headers.token = String::new();
     config.headers.created_at = "at".to_owned();
-    config.headers.columns = BTreeMap::from([("z".into(), "topic".into()), ("a".into(), "aggregate_type".into())]);
+    config.main.header_columns = BTreeMap::from([("z".into(), "topic".into()), ("a".into(), "aggregate_type".into())]);
     let record = record_in(&config, &WALPOST, &usual(&[("created_at", b"2026"), ("headers", br#"{"id": "free"}"#)]));
     assert_eq!(
         headers(&record),
@@ -115,8 +115,8 @@ fn a_table_row_gives_the_streamed_record_with_an_origin_instead_of_a_token() {
     let values = usual(&[("headers", br#"{"traceparent": "00-ab"}"#)]);
     let streamed = record_in(&config, &WALPOST, &values);
     let relation = relation(&WALPOST);
-    let mapping = Mapping::resolve(&relation, &config.columns, None).unwrap();
-    let mut router = Router::new(&config).unwrap();
+    let mapping = Mapping::resolve(&relation, &config.main.columns, None).unwrap();
+    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, &values);
     let routed = router.route_from_table(&mapping.message(&row).unwrap(), &row, TableReadingCommand::Recover).unwrap();
@@ -155,20 +155,20 @@ fn a_topic_column_wins_unless_it_is_null_or_empty() {
 #[test]
 fn envelope_fields_override_neither_columns_nor_the_template() {
     let mut config = config();
-    config.columns.payload = vec!["payload->'data'".into()];
+    config.main.columns.payload = vec!["payload->'data'".into()];
     let values = usual(&[("topic", b"trips"), ("payload", br#"{"destination": "Berlin", "uuid": "x", "data": 1}"#)]);
     let record = record_in(&config, &WALPOST, &values);
     assert_eq!((&*record.topic, headers(&record).remove(0)), ("trips", some("id", "u-1")));
     let bare = ["id", "aggregate_id", "payload"];
     assert_eq!(&*record_in(&config, &bare, &values).topic, "Berlin");
-    config.route.topic = "orders".to_owned();
+    config.main.topic = "orders".to_owned();
     assert_eq!(&*record_in(&config, &bare, &values).topic, "orders");
 }
 
 #[test]
 fn a_template_names_fields_and_columns() {
     let mut config = config();
-    config.route.topic = "{region}.{aggregate_type}-{type}".to_owned();
+    config.main.topic = "{region}.{aggregate_type}-{type}".to_owned();
     let names = [DEBEZIUM.as_slice(), &["region"]].concat();
     let values: [(&str, &[u8]); 6] = [
         ("id", b"u"),
@@ -198,26 +198,26 @@ fn an_invalid_template_is_reported_with_the_position() {
         ("__{x}", 1, "names that begin with __ are reserved for Kafka"),
     ] {
         let mut config = config();
-        config.route.topic = template.to_owned();
-        let error = Router::new(&config).unwrap_err();
+        config.main.topic = template.to_owned();
+        let error = Router::new(&Outbox::declared(&config)).unwrap_err();
         assert_eq!((error.position, error.problem.to_string().as_str()), (position, problem), "{template:?}");
         assert!(error.to_string().contains("WALPOST_TOPIC"), "{error}");
     }
     let mut config = config();
-    config.route.topic = "x".repeat(250);
-    assert!(Router::new(&config).is_err());
+    config.main.topic = "x".repeat(250);
+    assert!(Router::new(&Outbox::declared(&config)).is_err());
 }
 
-fn bind_error(config: &Config, names: &[&str]) -> MappingError {
+fn bind_error(config: &Settings, names: &[&str]) -> MappingError {
     let relation = relation(names);
-    let mapping = Mapping::resolve(&relation, &config.columns, config.preset).unwrap();
-    Router::new(config).unwrap().bind(&relation, &mapping).unwrap_err()
+    let mapping = Mapping::resolve(&relation, &config.main.columns, config.main.preset).unwrap();
+    Router::new(&Outbox::declared(config)).unwrap().bind(&relation, &mapping).unwrap_err()
 }
 
 #[test]
 fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
     let mut config = config();
-    config.route.topic = "x.{agregate_type}".to_owned();
+    config.main.topic = "x.{agregate_type}".to_owned();
     assert_eq!(
         bind_error(&config, &["id", "aggregate_type", "aggregate_id", "payload", "topic"]).to_string(),
         "the topic template x.{agregate_type} names \"agregate_type\", but table public.outbox_messages has no such \
@@ -231,7 +231,7 @@ fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
 fn the_aggregate_type_may_be_absent_only_if_it_is_unused() {
     assert!(matches!(bind_error(&config(), &["id", "aggregate_id", "payload"]), MappingError::Template { .. }));
     let mut fixed = config();
-    fixed.route.topic = "events".to_owned();
+    fixed.main.topic = "events".to_owned();
     let values: [(&str, &[u8]); 3] = [("id", b"1"), ("aggregate_id", b"a"), ("payload", b"{}")];
     assert_eq!(&*record_in(&fixed, &["id", "aggregate_id", "payload"], &values).topic, "events");
 
@@ -246,7 +246,7 @@ fn the_aggregate_type_may_be_absent_only_if_it_is_unused() {
 #[test]
 fn a_header_of_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
     let mut config = config();
-    config.headers.columns = BTreeMap::from([("tenant".to_owned(), "tennant_id".to_owned())]);
+    config.main.header_columns = BTreeMap::from([("tenant".to_owned(), "tennant_id".to_owned())]);
     let error = bind_error(&config, &[WALPOST.as_slice(), &["tenant_id"]].concat()).to_string();
     assert!(error.starts_with("header \"tenant\" uses column \"tennant_id\""), "{error}");
     assert!(error.contains("(did you mean \"tenant_id\"?)") && error.contains("headers.columns"), "{error}");
@@ -289,7 +289,7 @@ fn null_and_empty_keys_are_poison_unless_they_are_allowed() {
         assert!(poison.sentence.starts_with(&format!("column \"aggregate_id\" is {what},")), "{poison}");
 
         let mut config = config();
-        config.on_null_key = OnNullKey::Allow;
+        config.main.on_null_key = OnNullKey::Allow;
         config.route.partitioner = Partitioner::Crc32;
         let record = record_in(&config, &WALPOST, &values);
         assert_eq!(record.key.as_deref(), (what == "empty").then_some(b"".as_slice()));
@@ -303,9 +303,9 @@ fn a_null_payload_follows_the_configured_policy() {
     assert_eq!(poison.reason, PoisonReason::NullPayload);
     assert!(poison.sentence.starts_with("column \"payload\" is NULL"), "{poison}");
     let mut config = config();
-    config.on_null_payload = OnNullPayload::Tombstone;
+    config.main.on_null_payload = OnNullPayload::Tombstone;
     assert_eq!(record_in(&config, &WALPOST, &without("payload")).value, None);
-    config.on_null_payload = OnNullPayload::Skip;
+    config.main.on_null_payload = OnNullPayload::Skip;
     let routed = route_in(&config, &WALPOST, &without("payload"));
     assert_eq!(routed, Ok(PublishOrSkip::Skip(SkipReason::NullPayload)));
     // An empty value is a value.
@@ -362,7 +362,7 @@ fn headers_may_be_an_array_of_names_and_values() {
 #[test]
 fn headers_may_be_in_base64() {
     let mut config = config();
-    config.columns.headers = vec!["headers|base64".to_owned()];
+    config.main.columns.headers = vec!["headers|base64".to_owned()];
     let record = record_in(&config, &WALPOST, &usual(&[("headers", br#"{"a": "//4="}"#)]));
     assert_eq!(record.header("a").unwrap(), &[0xff, 0xfe][..]);
     let refused = route_in(&config, &WALPOST, &usual(&[("headers", br#"{"a": "{}"}"#)])).unwrap_err();
@@ -420,7 +420,7 @@ fn names_of_walposts_own_headers_are_reserved() {
     assert_eq!(row_headers(r#"{"ID":1,"created_at":2}"#).len(), 2);
     let mut config = config();
     config.headers.created_at = "created_at".to_owned();
-    config.headers.columns = BTreeMap::from([("tenant".to_owned(), "topic".to_owned())]);
+    config.main.header_columns = BTreeMap::from([("tenant".to_owned(), "topic".to_owned())]);
     for json in [r#"{"created_at":2}"#, r#"{"tenant":2}"#] {
         let poison = route_in(&config, &WALPOST, &usual(&[("headers", json.as_bytes())])).unwrap_err();
         assert_eq!(poison.reason, PoisonReason::ReservedHeader, "{json}");
@@ -436,19 +436,19 @@ fn deeply_nested_json_is_passed_on() {
 #[test]
 fn rows_of_several_relations_are_each_routed_by_their_own_columns() {
     let config = config();
-    let mut router = Router::new(&config).unwrap();
+    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
     let one = relation(&["id", "aggregate_type", "aggregate_id", "payload"]);
     let mut other = relation(&["payload", "aggregate_id", "aggregate_type", "id"]);
     other.oid += 1;
     for _ in 0..2 {
         for relation in [&one, &other] {
-            let mapping = Mapping::resolve(relation, &config.columns, None).unwrap();
+            let mapping = Mapping::resolve(relation, &config.main.columns, None).unwrap();
             router.bind(relation, &mapping).unwrap();
         }
     }
     for relation in [&one, &other, &one] {
         let row = row(relation, &without("event_type"));
-        let mapping = Mapping::resolve(relation, &config.columns, None).unwrap();
+        let mapping = Mapping::resolve(relation, &config.main.columns, None).unwrap();
         let message = mapping.message(&row).unwrap();
         assert_eq!(&*router.topic(&message, &row).unwrap(), "outbox.event.order");
         let Ok(PublishOrSkip::Publish(record)) = router.route(&message, &row, TOKEN) else { panic!() };
@@ -460,8 +460,8 @@ fn rows_of_several_relations_are_each_routed_by_their_own_columns() {
 fn topics_and_header_names_are_shared_between_records() {
     let config = config();
     let relation = relation(&WALPOST);
-    let mapping = Mapping::resolve(&relation, &config.columns, None).unwrap();
-    let mut router = Router::new(&config).unwrap();
+    let mapping = Mapping::resolve(&relation, &config.main.columns, None).unwrap();
+    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let mut record = || {
         let row = row(&relation, &usual(&[("headers", br#"{"traceparent": "x"}"#)]));
@@ -484,14 +484,14 @@ proptest! {
         allow: bool,
     ) {
         let mut config = config();
-        config.route.topic = template.to_owned();
+        config.main.topic = template.to_owned();
         if allow {
-            config.on_null_key = OnNullKey::Allow;
-            config.on_null_payload = OnNullPayload::Tombstone;
+            config.main.on_null_key = OnNullKey::Allow;
+            config.main.on_null_payload = OnNullPayload::Tombstone;
         }
-        let mut router = Router::new(&config).unwrap();
+        let mut router = Router::new(&Outbox::declared(&config)).unwrap();
         for preset in [None, Some(Preset::Walpost), Some(Preset::Debezium)] {
-            let Ok(mapping) = Mapping::resolve(&row.relation, &config.columns, preset) else { continue };
+            let Ok(mapping) = Mapping::resolve(&row.relation, &config.main.columns, preset) else { continue };
             if router.bind(&row.relation, &mapping).is_err() {
                 continue;
             }
@@ -530,8 +530,8 @@ proptest! {
     #[test]
     fn any_template_is_parsed_or_refused(template in "[a{}._ é]{0,12}") {
         let mut config = config();
-        config.route.topic = template;
-        let _ = Router::new(&config);
+        config.main.topic = template;
+        let _ = Router::new(&Outbox::declared(&config));
     }
 }
 
@@ -552,7 +552,7 @@ fn cloudevents_have_the_attributes_that_binary_mode_requires() {
         cloudevents: true,
         ..Headers::default()
     };
-    let headers = |config: &Config, values: &[(&str, &[u8])]| {
+    let headers = |config: &Settings, values: &[(&str, &[u8])]| {
         let record = record_in(config, &WALPOST, &usual(values));
         headers(&record).into_iter().map(|(name, value)| format!("{name}={}", value.unwrap())).collect::<Vec<_>>()
     };
@@ -568,7 +568,8 @@ fn cloudevents_have_the_attributes_that_binary_mode_requires() {
             "ce_source=/walpost",
         ]
     );
-    config.headers.fixed = [("ce_source", "/shop"), ("region", "eu")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
+    config.main.fixed_headers =
+        [("ce_source", "/shop"), ("region", "eu")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
     let own = headers(&config, &[time]);
     assert!(own.contains(&"ce_source=/shop".to_owned()) && own.contains(&"region=eu".to_owned()), "{own:?}");
     assert!(!own.contains(&"ce_source=/walpost".to_owned()), "{own:?}");
@@ -577,7 +578,7 @@ fn cloudevents_have_the_attributes_that_binary_mode_requires() {
 #[test]
 fn a_value_with_a_schema_id_has_the_schema_registry_prefix() {
     let mut config = config();
-    config.columns.schema_id = vec!["schema_id".to_owned()];
+    config.main.columns.schema_id = vec!["schema_id".to_owned()];
     let names: Vec<&str> = WALPOST.into_iter().chain(["schema_id"]).collect();
     let route = |schema_id: &[u8]| route_in(&config, &names, &usual(&[("schema_id", schema_id), ("payload", b"avro")]));
     let Ok(PublishOrSkip::Publish(record)) = route(b"258") else { panic!("it is published") };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::{MismatchSeverity, TopicFinding};
-use crate::config::{Config, Converter, Partitioner};
+use crate::config::{Converter, Partitioner, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::reader::ConsumedRecord;
 use crate::kafka::sample::TopicSample;
@@ -21,7 +21,7 @@ const OVERTAKES: &str =
     "a key's new records would go to another partition, and could be consumed before its earlier ones";
 
 /// Whether walpost has written the record, as far as its headers tell.
-pub fn is_own(config: &Config, record: &ConsumedRecord) -> bool {
+pub fn is_own(config: &Settings, record: &ConsumedRecord) -> bool {
     record.header(&config.headers.token).is_some_and(|token| token.parse::<PositionToken>().is_ok())
         || record
             .header(&config.headers.origin)
@@ -34,14 +34,14 @@ pub fn is_of_debezium(header: &str) -> bool {
 }
 
 /// The distinct keys that other producers have written, each with its partition.
-fn placed_keys(config: &Config, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
+fn placed_keys(config: &Settings, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
     let foreign = sample.records.iter().filter(|record| !is_own(config, record));
     let keys =
         foreign.filter_map(|it| Some((it.partition.cast_unsigned(), it.key.clone().filter(|key| !key.is_empty())?)));
     keys.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> Vec<TopicFinding> {
+pub(super) fn findings(config: &Settings, sample: &TopicSample, own: &Record) -> Vec<TopicFinding> {
     let theirs = Vec::from_iter(sample.records.iter().filter(|record| !is_own(config, record)));
     let topic = &*own.topic;
     let keys = placed_keys(config, sample);
@@ -64,13 +64,13 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
 
 /// Returns the severity of a proven difference in keys. Keys cannot move in a topic with one partition, and they have
 /// already moved in a topic that walpost has written to.
-fn proof(config: &Config, sample: &TopicSample) -> MismatchSeverity {
+fn proof(config: &Settings, sample: &TopicSample) -> MismatchSeverity {
     let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
     if can_move { MismatchSeverity::KeysMove } else { MismatchSeverity::Differs }
 }
 
 /// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
-pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
+pub fn placement(config: &Settings, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
     let keys = placed_keys(config, sample);
     let partitions = sample.partitions;
     let own = config.route.partitioner;
@@ -279,8 +279,9 @@ mod tests {
         let key = Some(key.into());
         let value = Some("{}".into());
         let own = Record { topic: "t".into(), key, value, headers: Vec::new(), partition_hash, timestamp: None };
-        let found =
-            findings(&Config::default(), sample, &own).into_iter().filter(|it| it.severity != MismatchSeverity::Match);
+        let found = findings(&Settings::default(), sample, &own)
+            .into_iter()
+            .filter(|it| it.severity != MismatchSeverity::Match);
         found.map(|finding| (finding.severity, finding.diagnosis.remedy)).collect()
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{APPLICATION_NAME, TOPICS_MAX, check_topic, decide};
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sample::TopicSampler;
 use crate::message::router::Record;
@@ -26,7 +26,7 @@ pub struct TopicGate(Arc<Mutex<SharedTopicGateState>>);
 
 /// The state that the clones of a [`TopicGate`] share.
 struct SharedTopicGateState {
-    config: Arc<Config>,
+    config: Arc<Settings>,
     /// The database in which a failed check is stored, so that a restart does not bypass it.
     database: Option<Connector>,
     /// Whether an earlier run has stored a failed check.
@@ -49,7 +49,7 @@ pub enum TopicGateDecision {
 }
 
 impl TopicGate {
-    pub fn new(config: Arc<Config>, database: Option<Connector>, was_refused: bool) -> TopicGate {
+    pub fn new(config: Arc<Settings>, database: Option<Connector>, was_refused: bool) -> TopicGate {
         let state = SharedTopicGateState {
             config,
             database,

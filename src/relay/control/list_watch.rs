@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::catalog::{self, InspectedTable, TableFacts};
-use crate::config::{Config, ListedTable, TableState};
+use crate::config::{ListedTable, Outbox, TableState};
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::joiner::{Joiner, TableProblem};
 use crate::relay::receipts::ReceiptPolicy;
@@ -29,14 +29,14 @@ pub struct TableNews {
 /// A new list, with the tables that are new or have changed.
 #[derive(Debug)]
 pub struct ListChange {
-    pub config: Arc<Config>,
+    pub config: Arc<Outbox>,
     pub tables: Vec<TableFacts>,
     pub policies: Vec<Arc<ReceiptPolicy>>,
 }
 
 /// Keeps the list of one session up to date.
 pub struct ListWatch {
-    config: Arc<Config>,
+    config: Arc<Outbox>,
     first: TableFacts,
     joiner: Joiner,
     has_receipts: bool,
@@ -45,7 +45,7 @@ pub struct ListWatch {
 
 impl ListWatch {
     /// `first` is the [`catalog::recorded_table`] with which the session computes the fingerprint.
-    pub fn new(config: Arc<Config>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
+    pub fn new(config: Arc<Outbox>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
         joiner.set_tables(config.clone());
         ListWatch { config, first, joiner, has_receipts, stored_at: Instant::now() }
     }

@@ -3,7 +3,7 @@
 use super::table_watch::is_unchanged;
 use crate::catalog::InspectedTable;
 use crate::catalog::history::auto_recovery::RecoveryNote;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::identity::RowKey;
 use crate::postgres::{Client, QueryError};
 use crate::relay::phantoms::TopicNoteWriter;
@@ -22,7 +22,7 @@ pub struct RecoveryNoteWriter {
 
 impl RecoveryNoteWriter {
     pub fn new(
-        config: &Config,
+        config: &Outbox,
         tables: &[InspectedTable],
         address: String,
         topics: TopicNoteWriter,
@@ -35,7 +35,7 @@ impl RecoveryNoteWriter {
         }
     }
 
-    pub(super) fn update(&mut self, config: &Config, changed: &[InspectedTable]) {
+    pub(super) fn update(&mut self, config: &Outbox, changed: &[InspectedTable]) {
         self.tables.retain(|watch| is_unchanged(watch.table.oid, config, changed));
         self.tables.extend(changed.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)));
     }

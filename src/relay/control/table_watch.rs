@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::catalog::{self, InspectedTable, RelationKind};
-use crate::config::{AfterPublish, Config, TableState};
+use crate::config::{AfterPublish, Outbox, TableState};
 use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
 use crate::store::interval;
@@ -36,21 +36,21 @@ struct WatchedTable {
 }
 
 impl TableWatch {
-    pub fn new(config: &Config, tables: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
+    pub fn new(config: &Outbox, tables: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
         let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now() };
         watch.update(config, tables, policies);
         watch
     }
 
     /// Replaces the tables that have changed, and forgets those that are gone. `policies` is empty or belongs to `changed`.
-    pub(super) fn update(&mut self, config: &Config, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
+    pub(super) fn update(&mut self, config: &Outbox, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
         self.tables.retain(|table| is_unchanged(table.oid, config, changed));
         self.tables.extend(changed.iter().enumerate().map(|(index, InspectedTable { config, facts, .. })| {
             WatchedTable {
                 oid: facts.oid,
                 name: facts.sql(),
                 kind: facts.kind,
-                is_marked: config.after_publish == AfterPublish::Mark,
+                is_marked: config.own.after_publish == AfterPublish::Mark,
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
@@ -59,7 +59,7 @@ impl TableWatch {
         }));
     }
 
-    pub(super) async fn poll(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
+    pub(super) async fn poll(&mut self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
         table.check_updates(client).await?;
         if table.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
@@ -105,7 +105,7 @@ impl WatchedTable {
     }
 }
 
-pub(super) fn is_unchanged(oid: u32, config: &Config, changed: &[InspectedTable]) -> bool {
+pub(super) fn is_unchanged(oid: u32, config: &Outbox, changed: &[InspectedTable]) -> bool {
     config.list.with_oid(oid).is_some_and(|table| table.state != TableState::Gone)
         && changed.iter().all(|table| table.facts.oid != oid)
 }

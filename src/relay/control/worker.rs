@@ -14,7 +14,7 @@ use super::{
 };
 use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
@@ -34,7 +34,7 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Executes the requests of one session over an SQL connection, which it reopens whenever it is lost.
 pub(super) struct ControlWorker {
     connector: Connector,
-    config: Arc<Config>,
+    config: Arc<Outbox>,
     slot: String,
     /// The server whose WAL is streamed.
     server: DatabaseIdentity,

@@ -6,7 +6,7 @@ use regex_lite::Regex;
 
 use crate::catalog::history::timelines;
 use crate::catalog::{self, checkpoint};
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Outbox, Table};
 use crate::kafka::read_back::phantoms::PhantomQuery;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
@@ -28,7 +28,7 @@ pub enum FailoverError {
 pub async fn query(
     client: &Client,
     connector: &Connector,
-    config: &Arc<Config>,
+    config: &Arc<Outbox>,
     history: &FailoverHistory,
     Failover { old, new, count }: &Failover,
 ) -> Result<PhantomQuery, FailoverError> {
@@ -64,14 +64,14 @@ pub async fn query(
 }
 
 /// Returns patterns for the topics that the settings name.
-pub(super) fn configured_topics(config: &Config) -> Vec<Regex> {
+pub(super) fn configured_topics(config: &Outbox) -> Vec<Regex> {
     let dead_letters = (config.on_poison == OnPoison::DeadLetter).then_some(&config.dead_letter.topic);
-    let templates = config.list.entries().iter().map(|entry| &entry.settings.topic).chain([&config.route.topic]);
+    let templates = config.list.entries().iter().map(|entry| &entry.settings.topic);
     templates.chain(dead_letters).filter_map(|it| pattern(it)).collect()
 }
 
-async fn has_topic_column(client: &Client, config: &Config) -> Option<bool> {
-    let lookup = catalog::table(client, &TableName::parse(&config.postgres.table).ok()?).await.ok()?;
+async fn has_topic_column(client: &Client, config: &Table) -> Option<bool> {
+    let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
     let mapping = Mapping::of_stream(&Arc::new(lookup.found()?.relation()), config).ok()?;
     Some(mapping.found(Field::Topic).or(mapping.topic_column()).is_some())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use regex_lite::Regex;
 
 use super::query::configured_topics;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
 use crate::status::metrics::{OTHER, TOPICS_MAX};
@@ -22,7 +22,7 @@ pub struct TopicNoteWriter {
 }
 
 impl TopicNoteWriter {
-    pub fn new(config: &Config, telemetry: Arc<Telemetry>) -> TopicNoteWriter {
+    pub fn new(config: &Outbox, telemetry: Arc<Telemetry>) -> TopicNoteWriter {
         TopicNoteWriter { telemetry, configured: configured_topics(config), written: BTreeSet::new() }
     }
 

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::Publisher;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
@@ -12,7 +12,7 @@ use crate::relay::parking::ParkingBuffer;
 use crate::store::parked_queues::ParkedQueues;
 
 impl<'a, O> Publisher<'a, O> {
-    pub fn config(&self) -> &'a Config {
+    pub fn config(&self) -> &'a Outbox {
         self.config
     }
 

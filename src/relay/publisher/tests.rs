@@ -1,7 +1,7 @@
 //! The sink runs no iteration here, so it never learns its topics and holds every record, as it does after a refusal.
 
 use super::*;
-use crate::config::OnPoison;
+use crate::config::{OnPoison, Outbox, Settings};
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::relay::control::ControlConnectionRequest;
@@ -11,17 +11,18 @@ use crate::store::parked_queues::ParkedQueues;
 
 type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
-fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>)) {
+fn for_each_source(configure: fn(&mut Settings), test: fn(&mut TestPublisher<'_>)) {
     let broker = MockBroker::start().unwrap();
-    let mut config = Config { read_back: false, ..Config::default() };
+    let mut config = Settings { read_back: false, ..Settings::default() };
     config.kafka.brokers = Some(broker.brokers());
     configure(&mut config);
     for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(TableReadingCommand::Replay)] {
         let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
-        let mut router = Router::new(&config).unwrap();
+        let mut router = Router::new(&Outbox::declared(&config)).unwrap();
         let mut tally = RowCounts::default();
         let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
-        let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
+        let mut publisher =
+            Publisher::new(&Outbox::declared(&config), &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
     }

@@ -2,7 +2,7 @@
 
 use super::KnownTables;
 use crate::catalog::history::HistoryCheck;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
@@ -24,7 +24,7 @@ use crate::units::Lsn;
 
 /// The components that a session borrows from the relay, which outlives it.
 pub struct SessionContext<'a> {
-    pub config: &'a Config,
+    pub config: &'a Outbox,
     pub telemetry: &'a Telemetry,
     pub sink: &'a mut KafkaSink,
     pub router: &'a mut Router,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::config::Config;
+use crate::config::Settings;
 use crate::kafka::{KafkaSink, Ticket, TopicIndex};
 use crate::message::router::Record;
 use crate::relay::publisher::{DeliveredRecord, PublishObserver};
@@ -16,7 +16,7 @@ const FLUSH_AT: usize = 512;
 
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
 pub(super) struct PublishMetricsRecorder<'a> {
-    config: &'a Config,
+    config: &'a Settings,
     pub(super) metrics: &'a Metrics,
     /// The metrics of each topic, indexed by [`TopicIndex`].
     topics: &'a mut Vec<TopicMetrics>,
@@ -28,7 +28,7 @@ pub(super) struct PublishMetricsRecorder<'a> {
 }
 
 impl<'a> PublishMetricsRecorder<'a> {
-    pub(super) fn new(config: &'a Config, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
+    pub(super) fn new(config: &'a Settings, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
         let metrics = &telemetry.metrics;
         let traces = telemetry.traces();
         PublishMetricsRecorder { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn every_delivery_is_counted_once_however_they_are_grouped() {
-        let config = Config::default();
+        let config = Settings::default();
         let telemetry = Telemetry::new("0", &[]);
         let metrics = &telemetry.metrics;
         let topics = [metrics.topic("a"), metrics.topic("b")];

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::catalog::{TableFacts, row_moves};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -31,7 +31,7 @@ struct KnownTable {
 pub struct KnownTables {
     /// The settings with the current list of tables. Without a list, rows under any name belong to the only table. They
     /// come from its partitions, or from before it was renamed.
-    listed: Option<Arc<Config>>,
+    listed: Option<Arc<Outbox>>,
     by_oid: BTreeMap<u32, KnownTable>,
     /// The tables whose earlier rows were published before a takeover had finished, each with the position at which the
     /// relay's rows begin. The latest position comes first.
@@ -39,9 +39,11 @@ pub struct KnownTables {
 }
 
 impl KnownTables {
-    pub fn of<'a>(config: &Config, tables: impl IntoIterator<Item = &'a TableFacts>) -> KnownTables {
-        let mut known =
-            KnownTables { listed: config.shares_slot().then(|| Arc::new(config.clone())), ..KnownTables::default() };
+    pub fn of<'a>(config: &Outbox, tables: impl IntoIterator<Item = &'a TableFacts>) -> KnownTables {
+        let mut known = KnownTables {
+            listed: config.kind().tables_can_change().then(|| Arc::new(config.clone())),
+            ..KnownTables::default()
+        };
         tables.into_iter().for_each(|table| known.add(table));
         known
     }
@@ -56,7 +58,7 @@ impl KnownTables {
     }
 
     /// Returns the settings with the current list of tables, given those from the start of the session.
-    pub fn settings<'a>(&'a self, at_start: &'a Config) -> &'a Config {
+    pub fn settings<'a>(&'a self, at_start: &'a Outbox) -> &'a Outbox {
         self.listed.as_deref().unwrap_or(at_start)
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::metrics::PublishMetricsRecorder;
 use super::{KnownTables, RowMapper, StreamPublisher};
 use crate::catalog;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::router::Router;
 use crate::pgoutput::SourceEvent;
@@ -33,7 +33,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 pub struct WaitingRowsPublisher<'a> {
     /// This session must commit synchronously.
     pub client: &'a Client,
-    pub config: &'a Arc<Config>,
+    pub config: &'a Arc<Outbox>,
     pub tables: KnownTables,
     pub router: Router,
     pub sink: KafkaSink,
@@ -145,7 +145,7 @@ impl WaitingRowsPublisher<'_> {
 /// Returns policies that give every row a receipt, because the horizon never covers these rows.
 async fn receipt_policies(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     section: &SlotSection<'_>,
 ) -> Result<Vec<Arc<ReceiptPolicy>>, QueryError> {
     let mut policies = Vec::new();

@@ -44,7 +44,7 @@ impl SessionStarter {
         let slot = self.config.postgres.slot.clone();
         let publication = self.config.postgres.publication.clone();
         let TableFacts { oid, schema, name: table, .. } = recorded.clone();
-        if self.config.shares_slot() {
+        if self.config.kind().tables_can_change() {
             let waiting = self.config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
             plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         }
@@ -76,7 +76,7 @@ impl SessionStarter {
             None => self.receipts(&control, &plan.tables).await.map(|(store, policies)| (Some(store), policies))?,
             Some(_) => (None, Vec::new()),
         };
-        let list = receipts.as_ref().filter(|_| self.config.shares_slot()).map(|store| {
+        let list = receipts.as_ref().filter(|_| self.config.kind().tables_can_change()).map(|store| {
             let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.config.clone()));
             ListWatch::new(self.config.clone(), recorded, joiner.clone(), store.access == ReceiptAccess::Writable)
         });

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::blocked::{StartBlocked, misconfigured};
 use crate::catalog::{Inspection, RelationKind, columns, slot};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{QueryError, SqlSession};
 
@@ -17,8 +17,8 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Checks the settings against the table. This precedes the verdict, so that a mistake in the settings is not stored as
 /// a change of the publication.
-pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
-    if config.shares_slot() {
+pub(super) fn check_settings(inspection: &Inspection, config: &Outbox) -> Result<(), StartBlocked> {
+    if !config.kind().requires_its_table() {
         return Ok(());
     }
     let table = match inspection.table() {
@@ -28,7 +28,7 @@ pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result
     };
     // Rows in the WAL may have other columns, and are checked when they arrive.
     let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
-    columns::mapped_columns(config, table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
+    columns::mapped_columns(&config.first(), table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
 }
 
 /// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.

@@ -1,7 +1,7 @@
 //! Decides what a relay does with its slot if the outbox is sharded, or if new shards are taking over.
 
 use super::blocked::{StartBlocked, held};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
 use crate::store::closing::{self, CloseOutcome};
@@ -13,7 +13,7 @@ use crate::units::{Lsn, counted};
 /// position.
 pub(super) async fn closes_at(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     outbox: &str,
     layout: &ShardLayout,
 ) -> Result<Option<Lsn>, StartBlocked> {

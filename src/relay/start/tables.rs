@@ -30,7 +30,7 @@ impl SessionStarter {
                 tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
             }
         }
-        let tables = tables.chunk_by(|a, b| a.config.entry() == b.config.entry()).filter_map(<[_]>::first);
+        let tables = tables.chunk_by(|a, b| a.config.listed.entry == b.config.listed.entry).filter_map(<[_]>::first);
         for InspectedTable { config, facts: table, publication } in
             tables.filter(|it| self.warned.insert(StartWarning::Columns(it.facts.oid)))
         {
@@ -94,7 +94,7 @@ impl SessionStarter {
     ) -> Result<(), QueryError> {
         if let Some(table) =
             inspection.table().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused))
-            && let Some(rows) = backlog::of_slot(client, &self.config, table).await?
+            && let Some(rows) = backlog::of_slot(client, &self.config.first(), table).await?
         {
             tracing::warn!("{rows}; {}", backlog::REMEDY);
         }
@@ -112,7 +112,7 @@ impl SessionStarter {
         client: &Client,
         inspection: &Inspection,
     ) -> Result<(), QueryError> {
-        if self.until_caught_up && self.goal.until.is_none() && self.config.shares_slot() {
+        if self.until_caught_up && self.goal.until.is_none() && self.config.kind().tables_can_change() {
             if inspection.checkpoint.is_some() {
                 Watches::read(client, &self.config).await?.store(client, &self.config, false).await?;
             }
@@ -130,10 +130,11 @@ impl SessionStarter {
         inspection: &Inspection,
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
-            let was_refused = definition::topic_refusal(client, &self.config, inspection.table()).await?.is_some();
+            let was_refused =
+                definition::topic_refusal(client, &self.config.first(), inspection.table()).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
-                is_first.then(|| TopicGate::new(self.config.clone(), Some(self.connector.clone()), was_refused));
+                is_first.then(|| TopicGate::new(self.config.settings(), Some(self.connector.clone()), was_refused));
         }
         Ok(())
     }

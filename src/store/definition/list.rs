@@ -7,7 +7,7 @@ use super::settings::DefinitionRow;
 use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, apply_to_table};
 use crate::catalog::members::{self, SurveyedTable};
 use crate::catalog::{self, InspectedTable, columns};
-use crate::config::{Config, ListedTable, StoredColumnFacts, TABLES_MAX, TableList, TableOrigin, TableState};
+use crate::config::{ListedTable, Outbox, Settings, StoredColumnFacts, TABLES_MAX, TableList, TableOrigin, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::query::{self, Json, Params};
@@ -20,7 +20,7 @@ const DROPPED_MAX: i64 = 500;
 /// The stored definitions with the OIDs of their tables, by [`TableList::label`].
 type Definitions = HashMap<String, (u32, StoredTableDefinition)>;
 
-async fn read(client: &Client, config: &Config, labels: &[String], oids: &[u32]) -> Result<Definitions, QueryError> {
+async fn read(client: &Client, config: &Settings, labels: &[String], oids: &[u32]) -> Result<Definitions, QueryError> {
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(Definitions::new());
     }
@@ -31,17 +31,17 @@ async fn read(client: &Client, config: &Config, labels: &[String], oids: &[u32])
     }
 }
 
-pub(super) async fn resolve(client: &Client, config: &Config) -> Result<Config, QueryError> {
+pub(super) async fn resolve(client: &Client, config: &Outbox) -> Result<Outbox, QueryError> {
     Ok(find(client, config, &TableList::default()).await?.unwrap_or_else(|| config.clone()))
 }
 
 /// Returns the settings with the current tables, or `None` if nothing has changed. An unchanged table keeps its
 /// [`ListedTable`].
-pub async fn refresh(client: &Client, config: &Config) -> Result<Option<Config>, QueryError> {
+pub async fn refresh(client: &Client, config: &Outbox) -> Result<Option<Outbox>, QueryError> {
     find(client, config, &config.list).await
 }
 
-async fn find(client: &Client, config: &Config, known: &TableList) -> Result<Option<Config>, QueryError> {
+async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
     let Some((digest, found)) = members::survey(client, config, &known.digest).await? else { return Ok(None) };
     let watches = Watches::read(client, config).await?;
     let list = &config.list;
@@ -61,17 +61,18 @@ async fn find(client: &Client, config: &Config, known: &TableList) -> Result<Opt
             continue;
         }
         let mut table = Arc::new(table);
-        let mut own = config.for_table(&table);
+        let mut completed = config.for_table(&table);
         let definition = by_oid.get(&table.oid);
-        let has_past = !own.is_pattern_match() || stored.contains_key(&own.postgres.table);
-        if own.connect.is_used() || definition.is_none() && has_past {
-            apply_to_table(client, &mut own).await?;
+        let has_past = !completed.is_pattern_match() || stored.contains_key(&completed.own.name);
+        if completed.own.connect.is_used() || definition.is_none() && has_past {
+            completed = apply_to_table(client, &completed).await?;
         } else {
-            let facts = definition.map(|it| it.column_facts(&own, true)).unwrap_or_default();
-            own.columns.stored = StoredColumnFacts { validates_json, table: Some(table.name.clone()), ..facts };
-            own.columns.inferred = definition.filter(|_| !config.is_development).map(|it| it.mapping.clone());
+            let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
+            completed.own.columns.stored =
+                StoredColumnFacts { validates_json, table: Some(table.name.clone()), ..facts };
+            completed.own.columns.inferred = definition.filter(|_| !config.is_development).map(|it| it.mapping.clone());
         }
-        Arc::make_mut(&mut table).columns = own.columns;
+        Arc::make_mut(&mut table).columns = completed.own.columns;
         tables.push(table);
     }
     let mut list = list.with_tables(tables);
@@ -127,15 +128,14 @@ fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, wat
 /// a pattern.
 pub async fn store_all(
     client: &Client,
-    config: &Config,
+    config: &Outbox,
     tables: &[InspectedTable],
 ) -> Result<Option<Diagnosis>, QueryError> {
     let writer = DefinitionWriter::Relay;
     let oids = Vec::from_iter(tables.iter().filter(|it| it.config.is_pattern_match()).map(|it| it.facts.oid));
     let stored = if oids.is_empty() { Definitions::new() } else { read(client, config, &[], &oids).await? };
     for InspectedTable { config, facts, .. } in tables {
-        let stored =
-            stored.get(&config.postgres.table).filter(|(oid, _)| *oid == facts.oid && config.is_pattern_match());
+        let stored = stored.get(&config.own.name).filter(|(oid, _)| *oid == facts.oid && config.is_pattern_match());
         let is_unchanged = stored.zip(columns::mapping(config, facts).ok()).is_some_and(|((_, old), mapping)| {
             *old == StoredTableDefinition::new(config, facts, &mapping, writer, stored)
         });

@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use super::{DefinitionWriter, ProgressWhenCheckFailed, StoredTableDefinition, WHAT};
 use crate::catalog;
-use crate::config::{Config, RecordSettings, SettingDifference, SettingsComparison, StoredSettingsUse};
+use crate::config::{Outbox, RecordSettings, SettingDifference, Settings, SettingsComparison, StoredSettingsUse};
 use crate::message::outbox::Field;
 use crate::names::TableName;
 use crate::postgres::ErrorKind;
@@ -24,16 +24,16 @@ pub(super) struct StoredSettings {
 }
 
 /// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
-pub async fn store_settings(client: &Client, config: &Config, writer: DefinitionWriter) -> Result<(), QueryError> {
+pub async fn store_settings(client: &Client, config: &Outbox, writer: DefinitionWriter) -> Result<(), QueryError> {
     let own = &config.record_settings;
     let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
     // A relay of an earlier release may be running with settings that this process was not given.
-    if !by_relay && own.own.is_default() && !config.shares_slot()
+    if !by_relay && own.own.is_default() && !config.kind().tables_can_change()
         || receipts::access(client).await? != ReceiptAccess::Writable
     {
         return Ok(());
     }
-    let (outbox, (_, name)) = (config.postgres.outbox(), config.entry());
+    let (outbox, name) = (config.postgres.outbox(), &config.main.name);
     let stored: Option<StoredSettings> =
         query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox, &name]).await?;
     let new = StoredSettings { settings: own.own.clone(), by_relay };
@@ -48,10 +48,10 @@ pub async fn store_settings(client: &Client, config: &Config, writer: Definition
 pub(super) type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
 
 /// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
-pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryError> {
+pub async fn complete(client: &Client, config: &Settings) -> Result<Settings, QueryError> {
     let state = &config.record_settings;
     let mut config = config.clone();
-    if state.stored_use == StoredSettingsUse::Replace || state.comparison.is_some() || config.list.selected.is_some() {
+    if state.stored_use == StoredSettingsUse::Replace || state.comparison.is_some() {
         return Ok(config);
     }
     Arc::make_mut(&mut config.record_settings).comparison = Some(SettingsComparison::default());
@@ -73,7 +73,7 @@ pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryE
         // Earlier releases stored only the columns that no setting named.
         let is_unknown = |field: &Field| {
             *oid != 0
-                && field.configured(&config.columns).is_empty()
+                && field.configured(&config.main.columns).is_empty()
                 && !definition.mapping.fields.contains_key(field.name())
         };
         let unknown = Field::ALL.into_iter().filter(is_unknown).map(|field| format!("columns.{}", field.name()));
@@ -86,8 +86,8 @@ pub async fn complete(client: &Client, config: &Config) -> Result<Config, QueryE
         // `setup --adopt` gives the checkpoint the command's own name.
         settings.remove("name");
     }
-    if !state.names_table && find(client, &config.postgres.table).await?.is_none() {
-        config.postgres.table.clone_from(name);
+    if !state.names_table && find(client, &config.main.name).await?.is_none() {
+        config.main.name.clone_from(name);
     }
     let publication =
         config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?.postgres.publication;
@@ -113,12 +113,12 @@ async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts
 /// the definition of the relay's main table.
 async fn main_table<'a>(
     client: &Client,
-    config: &Config,
+    config: &Settings,
     rows: &'a [DefinitionRow],
 ) -> Result<Option<&'a DefinitionRow>, QueryError> {
-    let table = find(client, &config.postgres.table).await?;
+    let table = find(client, &config.main.name).await?;
     let by_oid = rows.iter().find(|(_, oid, _)| table.as_ref().is_some_and(|table| table.oid == *oid));
-    let by_name = || rows.iter().find(|(name, ..)| *name == config.postgres.table);
+    let by_name = || rows.iter().find(|(name, ..)| *name == config.main.name);
     let may_be_any = table.is_none() && !config.record_settings.names_table;
     let main = || rows.iter().find(|(.., Json(definition))| may_be_any && definition.settings.is_some());
     Ok(by_oid.or_else(by_name).or_else(main))

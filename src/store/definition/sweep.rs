@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use super::WHAT;
 use crate::catalog::TableFacts;
-use crate::config::{AfterPublish, Config};
+use crate::config::{AfterPublish, Table};
 use crate::postgres::query::{self, Params, QueryError};
 
 /// A sweep that has handled every covered row up to an id, with the settings that it used.
@@ -19,23 +19,23 @@ pub(super) struct FinishedSweep {
 }
 
 impl FinishedSweep {
-    fn new(config: &Config, last_id: i64) -> FinishedSweep {
-        let (id, published_at) = (config.columns.id.clone(), config.columns.published_at.clone());
-        FinishedSweep { last_id, deletes: config.after_publish == AfterPublish::Delete, id, published_at }
+    fn new(config: &Table, last_id: i64) -> FinishedSweep {
+        let (id, published_at) = (config.own.columns.id.clone(), config.own.columns.published_at.clone());
+        FinishedSweep { last_id, deletes: config.own.after_publish == AfterPublish::Delete, id, published_at }
     }
 
-    pub(super) fn is_for(&self, config: &Config) -> bool {
-        config.after_publish != AfterPublish::Keep && *self == FinishedSweep::new(config, self.last_id)
+    pub(super) fn is_for(&self, config: &Table) -> bool {
+        config.own.after_publish != AfterPublish::Keep && *self == FinishedSweep::new(config, self.last_id)
     }
 }
 
 /// Returns the id up to which the table has been swept with these settings.
-pub async fn swept_to(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<i64>, QueryError> {
+pub async fn swept_to(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<i64>, QueryError> {
     let stored = super::read(client, config, Some(table)).await?.filter(|(oid, _)| *oid == table.oid);
     Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(config)).map(|sweep| sweep.last_id))
 }
 
-pub async fn set_swept_to(client: &Client, config: &Config, table: &TableFacts, id: i64) -> Result<(), QueryError> {
+pub async fn set_swept_to(client: &Client, config: &Table, table: &TableFacts, id: i64) -> Result<(), QueryError> {
     let sweep = serde_json::json!({ "sweep": FinishedSweep::new(config, id) }).to_string();
     let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &sweep];
     query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)

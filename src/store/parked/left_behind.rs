@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use super::outbox_rows::{MappedOutbox, column_value, common_result};
 use super::{ParkedStore, read, write};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::outbox::Field;
 use crate::message::router::Router;
 use crate::names::{TableName, quote_ident};
@@ -48,7 +48,7 @@ pub async fn of_outbox(client: &Client, outbox: &str) -> Result<Vec<FormerSlot>,
 }
 
 /// Hands on the messages of all former slots of the outbox.
-pub async fn inherit(client: &Client, config: &Config, outbox: &str) -> Result<(), QueryError> {
+pub async fn inherit(client: &Client, config: &Outbox, outbox: &str) -> Result<(), QueryError> {
     for FormerSlot { slot, .. } in of_outbox(client, outbox).await? {
         hand_on(client, config, outbox, &slot).await?;
     }
@@ -57,7 +57,7 @@ pub async fn inherit(client: &Client, config: &Config, outbox: &str) -> Result<(
 
 /// Moves each message of slot `from` to the open shard of its key, or to the slot of an unsharded outbox. There it
 /// precedes all rows that the slot has yet to send.
-pub async fn hand_on(client: &Client, config: &Config, outbox: &str, from: &str) -> Result<(), QueryError> {
+pub async fn hand_on(client: &Client, config: &Outbox, outbox: &str, from: &str) -> Result<(), QueryError> {
     let layout = shard_layout::read(client, outbox).await?;
     let mut slots: Vec<&str> = layout.in_state(ShardState::Open).map(|shard| shard.slot.as_str()).collect();
     if slots.is_empty() {
@@ -101,10 +101,10 @@ pub async fn hand_on(client: &Client, config: &Config, outbox: &str, from: &str)
 }
 
 /// Returns the hash by which the row filters assign each key to a shard, if it can be determined.
-async fn key_hashes(client: &Client, config: &Config, keys: &[ParkedKey]) -> Result<Vec<Option<i32>>, QueryError> {
+async fn key_hashes(client: &Client, config: &Outbox, keys: &[ParkedKey]) -> Result<Vec<Option<i32>>, QueryError> {
     let unusable =
         || read(client).unreadable("the outbox table has no key column by which its messages can be sharded");
-    let outbox = MappedOutbox::find(client, config).await?.ok_or_else(unusable)?;
+    let outbox = MappedOutbox::find(client, &config.first()).await?.ok_or_else(unusable)?;
     let column = outbox.mapping.column_name(Field::AggregateId).and_then(|name| outbox.table.column(name));
     let column = column.ok_or_else(unusable)?;
     let value = match column.type_oid {
@@ -113,7 +113,7 @@ async fn key_hashes(client: &Client, config: &Config, keys: &[ParkedKey]) -> Res
     };
     let hash = shards::hash(&value, column.type_oid).ok_or_else(unusable)?;
     let statement = fill(statement!(parked_moves, key_hashes), &[("key_hash", &hash)]);
-    let value_of = |key: &[u8]| column_value(key, config.connect.key, column.type_oid);
+    let value_of = |key: &[u8]| column_value(key, config.first().own.connect.key, column.type_oid);
     let values: Vec<_> = keys.iter().map(|(key, ..)| value_of(key.as_deref().filter(|key| !key.is_empty())?)).collect();
     // A key that was parked under other settings may not be valid in the column's type.
     let is_invalid = |error: &QueryError| error.sqlstate().is_some_and(|code| code.starts_with("22"));

@@ -9,7 +9,7 @@ use super::misrouted::TopicCorrection;
 use super::{
     BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, in_table, position, read, scope, unsigned, write,
 };
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::Relation;
@@ -83,7 +83,7 @@ impl ParkedStore {
         &self,
         client: &Client,
         progress: &mut Rerouting,
-        config: &Config,
+        config: &Outbox,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<LoadedQueues, QueryError> {
         // The caller reports an invalid template.

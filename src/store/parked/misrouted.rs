@@ -7,7 +7,7 @@ use tokio_postgres::{Client, Row};
 
 use super::outbox_rows::{MappedOutbox, RowsByMessageId, result_for};
 use super::{BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, read, write};
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::router::{Router, check_topic_name};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
@@ -55,7 +55,7 @@ impl ParkedStore {
         client: &Client,
         topics: &[String],
         progress: &mut TopicCorrection,
-        config: &Config,
+        config: &Outbox,
         router: &mut Router,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<(), QueryError> {
@@ -108,7 +108,7 @@ impl ParkedStore {
 }
 
 impl TopicLookup {
-    async fn new(client: &Client, config: &Config, router: &mut Router) -> Result<TopicLookup, QueryError> {
+    async fn new(client: &Client, config: &Outbox, router: &mut Router) -> Result<TopicLookup, QueryError> {
         let mut constants = HashSet::new();
         let mut tables = Vec::new();
         for config in &config.tables() {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use tokio_postgres::Client;
 
 use crate::catalog::{self, TableFacts, columns};
-use crate::config::{Config, Converter};
+use crate::config::{Converter, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::plain_key;
@@ -30,8 +30,8 @@ pub(super) type RowsByMessageId = HashMap<String, Vec<EvaluatedRow>>;
 
 impl MappedOutbox {
     /// Returns `None` if the table does not exist or does not match the settings.
-    pub async fn find(client: &Client, config: &Config) -> Result<Option<MappedOutbox>, QueryError> {
-        let Ok(name) = TableName::parse(&config.postgres.table) else { return Ok(None) };
+    pub async fn find(client: &Client, config: &Table) -> Result<Option<MappedOutbox>, QueryError> {
+        let Ok(name) = TableName::parse(&config.own.name) else { return Ok(None) };
         let Some(table) = catalog::table(client, &name).await?.found().cloned() else { return Ok(None) };
         Ok(columns::mapping(config, &table).ok().map(|mapping| MappedOutbox { table, mapping }))
     }

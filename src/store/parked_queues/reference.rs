@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::outbox::{Field, Mapping};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
@@ -84,13 +84,13 @@ pub enum LargeRowReference {
 impl LargeRowReference {
     /// Returns `None` if the row is small enough to be copied, or cannot be found again.
     #[inline]
-    pub fn of(row: &Row, mapping: &Mapping, key: &[usize], config: &Config) -> Option<LargeRowReference> {
+    pub fn of(row: &Row, mapping: &Mapping, key: &[usize], config: &Outbox) -> Option<LargeRowReference> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
         let locator = IdColumnAndValue::of(row, mapping, key)?;
         // A framed or converted value differs from the contents of the column.
-        let converter = config.of_table(&row.relation.schema, &row.relation.name).connect.value;
+        let converter = config.of_table(&row.relation.schema, &row.relation.name).own.connect.value;
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {
@@ -129,6 +129,7 @@ pub fn from_json(json: &serde_json::Value) -> Option<ValueReference> {
 mod tests {
     use super::*;
     use crate::config::Columns;
+    use crate::config::Settings;
     use crate::message::outbox::tests::{relation, row};
 
     /// Returns a row with a payload of this size, and its mapping with this setting for the payload.
@@ -151,7 +152,7 @@ mod tests {
         let reference = from_json(&columns[3][2]).unwrap();
         assert_eq!((&*reference.column, &*reference.id_column, &*reference.id), ("payload", "message_id", "m"));
         assert_eq!(reference.bytes, KEPT_BYTES_MAX + 1);
-        let large = LargeRowReference::of(&row, &mapping, &[0], &Config::default());
+        let large = LargeRowReference::of(&row, &mapping, &[0], &Outbox::declared(&Settings::default()));
         assert!(matches!(large, Some(LargeRowReference::Payload(payload)) if payload == reference));
         assert!(Row::from_json(&json).is_none(), "it cannot be made again before the value is read");
     }
@@ -161,7 +162,7 @@ mod tests {
         for payload in ["*", "payload->>'v'"] {
             let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, None, payload);
             let Some(LargeRowReference::Computed(_, locator)) =
-                LargeRowReference::of(&row, &mapping, &[0], &Config::default())
+                LargeRowReference::of(&row, &mapping, &[0], &Outbox::declared(&Settings::default()))
             else {
                 panic!("{payload}")
             };

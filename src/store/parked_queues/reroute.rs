@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::OrderingScope;
-use crate::config::Config;
+use crate::config::Outbox;
 use crate::message::outbox::{Mapping, PoisonError, PoisonReason};
 use crate::message::router::Router;
 use crate::names::TableName;
@@ -14,7 +14,7 @@ use crate::pgoutput::{Relation, Row};
 /// row's table.
 pub fn read(
     columns: &str,
-    config: &Config,
+    config: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
@@ -29,7 +29,7 @@ fn unreadable(why: String) -> PoisonError {
 
 fn bind(
     row: Row,
-    config: &Config,
+    config: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
@@ -48,7 +48,8 @@ fn bind(
     // The binding for the table's own OID serves the rows of the stream, which may have other columns.
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
-    let mapping = Mapping::of_stream(&row.relation, config).map_err(|error| {
+    let table = config.of_table(&row.relation.schema, &row.relation.name);
+    let mapping = Mapping::of_stream(&row.relation, &table).map_err(|error| {
         unreadable(format!("the parked row cannot be read as an outbox row: {}", error.on_one_line()))
     })?;
     let bound = router.bind(&row.relation, &mapping);
@@ -59,7 +60,7 @@ fn bind(
 /// Returns the row's topic and key under the current settings, if both can be determined.
 pub fn ordering_scope(
     columns: &str,
-    config: &Config,
+    config: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Option<OrderingScope> {
@@ -75,7 +76,7 @@ pub fn ordering_scope(
 /// Returns the topic that the current settings give the row of a parked record.
 pub fn topic(
     row: Row,
-    config: &Config,
+    config: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Option<Arc<str>> {

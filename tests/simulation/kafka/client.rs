@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::config::Config;
+use walpost::config::Settings;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
@@ -26,7 +26,7 @@ use crate::world::{SharedWorld, WorldState};
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CREATED_WITHIN: Duration = Duration::from_secs(3);
 
-static NAMES: LazyLock<Option<IdentityHeaders>> = LazyLock::new(|| IdentityHeaders::of(&Config::default().headers));
+static NAMES: LazyLock<Option<IdentityHeaders>> = LazyLock::new(|| IdentityHeaders::of(&Settings::default().headers));
 
 /// The simulated Kafka client of one relay process. It replaces librdkafka behind the sink's [`Client`] trait.
 pub struct SimulatedKafkaClient {

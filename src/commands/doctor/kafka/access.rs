@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, CheckSeverity};
-use crate::config::{Config, TopicsCreate};
+use crate::config::{Settings, TopicsCreate};
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::refusal::{TopicProblem, is_denied};
 use crate::kafka::rights::{TopicAccess, TopicPermissions};
@@ -52,7 +52,7 @@ pub struct TopicPattern<'a> {
 }
 
 /// Checks the ACLs on existing topics.
-pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<CheckResult> {
+pub fn of_topics(config: &Settings, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<CheckResult> {
     let commands = AdminCommands::new(config);
     let lacks = |right: &RequiredAcl| {
         let lacking =
@@ -72,8 +72,8 @@ pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>,
 
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
 /// access to a topic that does not exist.
-pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
-    let template = &config.route.topic;
+pub fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
+    let template = &config.main.topic;
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         CheckResult::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },
@@ -88,7 +88,7 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
 }
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
-pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
+pub fn to_create(config: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
     let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
         later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });

@@ -3,13 +3,13 @@ use super::*;
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::server::ServerSetting;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::units::Lsn;
 
 const HISTORY: &str = "7300000000000000001";
 
 struct SlotCheckFixture {
-    config: Config,
+    config: Settings,
     server: ServerFacts,
     slot: Option<SlotFacts>,
     checkpoint: Option<Checkpoint>,
@@ -67,7 +67,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
         synchronous: Default::default(),
     };
     let mut case = SlotCheckFixture {
-        config: Config::default(),
+        config: Settings::default(),
         server,
         slot: Some(slot()),
         checkpoint: Some(checkpoint()),

@@ -2,7 +2,7 @@
 //! names.
 
 use super::Mapping;
-use crate::config::{Columns, Config, InferredColumn, InferredMapping, Preset};
+use crate::config::{Columns, InferredColumn, InferredMapping, Preset, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::field::{TOPIC_NAMES, plain};
 use crate::message::outbox::{Field, FieldReader, table_name};
@@ -133,9 +133,10 @@ impl Mapping {
     }
 
     /// Describes each column that would be chosen for a field today, but that the stored mapping does not use for it.
-    pub fn unused_columns(table: &Relation, config: &Config) -> Vec<String> {
-        let unstored = Columns { inferred: None, ..config.columns.clone() };
-        let [Ok(mapping), Ok(new)] = [&config.columns, &unstored].map(|it| Mapping::resolve(table, it, config.preset))
+    pub fn unused_columns(table: &Relation, config: &Table) -> Vec<String> {
+        let unstored = Columns { inferred: None, ..config.own.columns.clone() };
+        let [Ok(mapping), Ok(new)] =
+            [&config.own.columns, &unstored].map(|it| Mapping::resolve(table, it, config.own.preset))
         else {
             return Vec::new();
         };
@@ -153,11 +154,12 @@ impl Mapping {
 
     /// Returns warnings about what the mapping of `table` omits or can only guess. They are not errors, because an
     /// upgrade must not stop a relay that already reads the table.
-    pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
-        let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
+    pub fn warnings(table: &Relation, config: &Table) -> Vec<Diagnosis> {
+        let Ok(mapping) = Mapping::resolve(table, &config.own.columns, config.own.preset) else { return Vec::new() };
         // The stored mapping hides the candidates.
-        let unstored = Columns { inferred: None, ..config.columns.clone() };
-        let mut ambiguous = Mapping::resolve(table, &unstored, config.preset).map_or(Vec::new(), |new| new.ambiguous);
+        let unstored = Columns { inferred: None, ..config.own.columns.clone() };
+        let mut ambiguous =
+            Mapping::resolve(table, &unstored, config.own.preset).map_or(Vec::new(), |new| new.ambiguous);
         ambiguous.retain(|(field, _)| mapping.found(*field).is_none());
         let warning = |(field, columns): &(Field, Vec<String>)| {
             let table = table_name(table);
@@ -175,7 +177,7 @@ impl Mapping {
         let mut warnings = ambiguous.iter().map(warning).collect::<Vec<_>>();
         if mapping.is_by_name(Field::Topic)
             && mapping.found(Field::AggregateType).is_none()
-            && config.route.topic == Config::default().route.topic
+            && config.own.topic == Settings::default().main.topic
         {
             let reason = format!("a row of {name} cannot be sent unless its JSON has a topic next to the payload");
             warnings.push(Diagnosis::new(reason, "set route.topic, or set columns.topic to that field"));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::KnownTables;
 use crate::catalog::{TableFacts, row_moves};
-use crate::config::{Config, OnPoison, TABLES_MAX};
+use crate::config::{OnPoison, Outbox, TABLES_MAX};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes};
 use crate::message::router::Router;
@@ -56,7 +56,7 @@ impl StreamMappings {
     }
 
     /// Replaces the list of tables. `changed` are those that are new or have changed.
-    pub fn update(&mut self, config: Arc<Config>, changed: &[TableFacts]) {
+    pub fn update(&mut self, config: Arc<Outbox>, changed: &[TableFacts]) {
         self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
         for table in changed {
             self.known.add(table);
@@ -73,7 +73,7 @@ impl StreamMappings {
         &mut self,
         row: &Row,
         commit_lsn: Lsn,
-        config: &Config,
+        config: &Outbox,
         router: &mut Router,
     ) -> Result<Option<&Mapping>, Diagnosis> {
         if !self.is_current(row) {
@@ -118,9 +118,9 @@ impl StreamMappings {
     }
 
     /// Returns the policy for a row for which [`StreamMappings::of`] has failed, given the effective `on_poison`.
-    pub fn bad_table_policy(&self, row: &Row, config: &Config, on_poison: OnPoison) -> OnPoison {
+    pub fn bad_table_policy(&self, row: &Row, config: &Outbox, on_poison: OnPoison) -> OnPoison {
         match (self.known.contains(&row.relation), on_poison) {
-            (true, OnPoison::Park) if config.shares_slot() => OnPoison::Park,
+            (true, OnPoison::Park) if config.kind().separates_tables() => OnPoison::Park,
             (false, OnPoison::Skip) => OnPoison::Skip,
             _ => OnPoison::Stop,
         }
@@ -160,7 +160,7 @@ impl StreamMappings {
         &mut self,
         to: &Arc<Relation>,
         commit_lsn: Lsn,
-        config: &Config,
+        config: &Outbox,
         router: &mut Router,
     ) -> Result<(), Diagnosis> {
         self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
@@ -179,7 +179,7 @@ impl StreamMappings {
         &self,
         relation: &Arc<Relation>,
         commit_lsn: Lsn,
-        config: &Config,
+        config: &Outbox,
         router: &mut Router,
     ) -> Result<MappedTable, Diagnosis> {
         let name = format!("{}.{}", relation.schema, relation.name);
@@ -204,6 +204,7 @@ impl StreamMappings {
                      and restart walpost; a setting may list several names"
                     .to_owned(),
         };
+        let config = &config.of_table(&relation.schema, &relation.name);
         let mapping = Mapping::of_stream(relation, config).map_err(unreadable)?;
         router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::info!(table = name, "rows of {name} are read with its current columns");
@@ -215,7 +216,6 @@ impl StreamMappings {
                  (docs/tables.md)"
             );
         }
-        let config = &*config.of_table(&relation.schema, &relation.name);
         let known = self.known.oid_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
         let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
@@ -228,7 +228,7 @@ impl StreamMappings {
                  remedy"
             );
         }
-        let loaded_mark = PublishedMark::find(relation, &config.columns.published_at)
+        let loaded_mark = PublishedMark::find(relation, &config.own.columns.published_at)
             .unwrap_or_default()
             .filter(|it| it.column != MARK || !known.is_some_and(|table| table.new_rows_are_marked))
             .and_then(|it| Some((relation.columns.iter().position(|column| column.name == it.column)?, it)));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{KnownTables, StreamMappings};
-use crate::config::{Config, OnPoison};
+use crate::config::{OnPoison, Outbox};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{PoisonReason, is_ahead, row_id, row_json};
 use crate::pgoutput::{IgnoredChange, Row};
@@ -99,6 +99,6 @@ impl RowMapper {
     }
 }
 
-fn id_of(row: &Row, config: &Config) -> Option<Bytes> {
-    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).columns)
+fn id_of(row: &Row, config: &Outbox) -> Option<Bytes> {
+    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).own.columns)
 }
