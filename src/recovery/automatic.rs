@@ -134,13 +134,24 @@ async fn find_cause(
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
-pub(super) async fn missing_rows(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
+async fn missing_rows(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
+    missing_rows_where(client, config, |_| true).await
+}
+
+/// Like [`missing_rows`], but checks only some of the tables.
+pub(super) async fn missing_rows_where(
+    client: &Client,
+    config: &Outbox,
+    is_checked: fn(&LastRowWatch) -> bool,
+) -> Fallible<Option<String>> {
     if config.messages.prefix.is_some() {
         return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
     }
     for config in &config.tables() {
         let watch = LastRowWatch::new(config, &find_table(client, config).await?);
-        if let Some(reason) = watch.missing_rows(client).await? {
+        if is_checked(&watch)
+            && let Some(reason) = watch.missing_rows(client).await?
+        {
             return Ok(Some(reason));
         }
     }

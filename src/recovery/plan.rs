@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::automatic::missing_rows;
+use super::automatic::missing_rows_where;
 use super::decision::{SlotContents, SlotSituation};
 use super::rows::TableRowSelection;
 use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
@@ -18,6 +18,7 @@ use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
 use crate::table::joining;
+use crate::table::last_row::LastRowWatch;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
@@ -190,7 +191,7 @@ impl Recovery<'_> {
         let lost_tables = former_tables::lost(&self.control, config, &inspected).await?;
         let slot = situation.handling(self.kind);
         if situation.drops_readable_events(self.kind)
-            && let Some(doubt) = missing_rows(&self.control, config).await?
+            && let Some(doubt) = missing_rows_where(&self.control, config, LastRowWatch::recognizes_own_cleanup).await?
         {
             return Err(slot_has_only_copies(&checkpoint.slot_name, &reason, &doubt));
         }
@@ -255,8 +256,12 @@ fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> Failure {
     Failure::new(
         FailureKind::Decision,
         format!("{reason}. A recovery would drop slot {slot}, which may hold the only copy of some events: {doubt}"),
-        "run `walpost setup --accept-gap`, which keeps the slot, so that the relay publishes those events. It also \
-         prints which rows the slot may have omitted, and `walpost replay` can publish them",
+        format!(
+            "run `walpost setup --accept-gap`, which keeps the slot, so that the relay publishes those events. It also \
+             prints which rows the slot may have omitted, and `walpost replay` can publish them. If you are certain \
+             that the tables have every unpublished event, run `SELECT pg_drop_replication_slot('{slot}')` instead, \
+             and then this command again"
+        ),
     )
 }
 

@@ -65,6 +65,11 @@ impl LastRowWatch {
         }
     }
 
+    /// Returns false if walpost's own cleanup makes [`LastRowWatch::missing_rows`] report a doubt.
+    pub fn recognizes_own_cleanup(&self) -> bool {
+        self.deletes_after.is_none() || self.table.has_primary_key
+    }
+
     fn sql(&self, statement: &str, row: &LastRow) -> String {
         let key = hex::decode(&row.key).unwrap_or_default();
         let columns = self.identity.columns.iter().filter_map(|column| self.table.column(&column.name));

@@ -43,6 +43,25 @@ fn recover_refuses_to_drop_events_that_no_table_has_and_its_remedy_publishes_the
 }
 
 #[test]
+fn the_deletion_of_published_rows_does_not_prevent_a_recovery() {
+    let postgres = Postgres::start_major(MAJOR);
+    for after_publish in ["delete", "keep"] {
+        let mut outbox = ShortPayloadOutbox::with(&postgres, &TABLE.replace(" primary key", ""));
+        outbox.set("AFTER_PUBLISH", after_publish).run("setup");
+        outbox.add("1");
+        outbox.catch_up();
+        outbox.sql.execute("delete from outbox_messages; alter publication walpost set (publish = 'insert')");
+        outbox.add("2");
+        if after_publish == "keep" {
+            let error = outbox.refuses("recover --yes", 100);
+            outbox.sql.execute(error.split('`').find(|part| part.starts_with("SELECT")).expect("a statement"));
+        }
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 2");
+    }
+}
+
+#[test]
 fn the_first_rows_precede_everything_that_the_slot_holds() {
     let postgres = Postgres::start_major(MAJOR);
     for setup in ["setup", "setup --shards 2"] {

@@ -1,7 +1,7 @@
 //! The steps of the application, and the faults of the relay's process.
 
 use super::ledger::{Duty, Payloads};
-use super::plan::{Cleanup, Shell};
+use super::plan::{Cleanup, Key, Shell};
 use super::trial::Trial;
 
 const ROWS: usize = 6;
@@ -103,6 +103,10 @@ impl Trial {
         let filter = if self.features.has_filter { "where (status = 'READY')" } else { "" };
         let publication = self.outbox().slot.clone();
         self.sql.execute(&format!("alter publication {publication} add table {relative} {filter}"));
+        if self.features.key == Key::None && self.outbox().cleanup == Cleanup::Prune {
+            // Without a primary key, `recover` takes pruned rows for another program's deletions, and keeps the slot.
+            self.lose_slots();
+        }
         self.recover(Shell::OfRelay);
         if self.outbox().cleanup == Cleanup::Prune {
             let tables = self.outbox().tables;
