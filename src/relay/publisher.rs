@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use crate::config::{OnRouteError, Outbox, Table};
+use crate::config::{OnRouteError, Outbox};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};

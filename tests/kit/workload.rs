@@ -321,7 +321,8 @@ impl WorkloadWriter {
         let written = format!("{{\"text\":{text},   \"n\":{sequence}, \"tx\":{transaction}}}");
         let printed = format!("{{\"n\": {sequence}, \"tx\": {transaction}, \"text\": {text}}}");
         let with_headers = table.has_headers() && self.random.below(4) == 0;
-        let trace = format!("00-{:016x}{:016x}-{:016x}-01", self.random.next(), self.random.next(), self.random.next());
+        let trace =
+            format!("00-{:016x}{:016x}-{:016x}-01", self.random.number(), self.random.number(), self.random.number());
         let message = OutboxRow {
             id: self.random.uuid(),
             aggregate_type,
@@ -371,10 +372,10 @@ pub struct Random(u64);
 impl Random {
     pub fn new(seed: u64) -> Random {
         // The seed is mixed once, so that adjacent seeds do not give shifted copies of one sequence.
-        Random(Random(seed).next())
+        Random(Random(seed).number())
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -382,12 +383,12 @@ impl Random {
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.number() % bound
     }
 
     /// A version 4 UUID.
     pub fn uuid(&mut self) -> String {
-        let (high, low) = (self.next(), self.next());
+        let (high, low) = (self.number(), self.number());
         format!(
             "{:08x}-{:04x}-4{:03x}-{:04x}-{:012x}",
             high >> 32,
@@ -401,5 +402,5 @@ impl Random {
 
 /// Returns incompressible text of about `bytes` bytes.
 pub fn noise(random: &mut Random, bytes: usize) -> String {
-    (0..bytes / 16).map(|_| format!("{:016x}", random.next())).collect()
+    (0..bytes / 16).map(|_| format!("{:016x}", random.number())).collect()
 }

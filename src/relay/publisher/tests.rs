@@ -16,13 +16,13 @@ fn for_each_source(configure: fn(&mut Settings), test: fn(&mut TestPublisher<'_>
     let mut config = Settings { read_back: false, ..Settings::default() };
     config.kafka.brokers = Some(broker.brokers());
     configure(&mut config);
+    let config = Outbox::declared(&config);
     for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(TableReadingCommand::Replay)] {
-        let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
-        let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+        let mut sink = KafkaSink::start(config.settings()).unwrap();
+        let mut router = Router::new(&config).unwrap();
         let mut tally = RowCounts::default();
         let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
-        let mut publisher =
-            Publisher::new(&Outbox::declared(&config), &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
+        let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
     }

@@ -70,7 +70,7 @@ fn an_oversize_record_stops_the_relay_or_is_skipped() {
     kafka.create_topic(&topic, 1, &[("max.message.bytes", "100000")]);
     // The payload is random, so that compression cannot make it fit.
     let mut random = Random::new(1);
-    let filler: String = (0..10_000).map(|_| format!("{:016x}", random.next())).collect();
+    let filler: String = (0..10_000).map(|_| format!("{:016x}", random.number())).collect();
     let large = OutboxRow { payload: format!("{{\"filler\": \"{filler}\"}}"), ..poison(&topic) };
     stops_and_can_be_skipped(kafka, &large, &topic);
 }
