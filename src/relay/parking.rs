@@ -3,6 +3,21 @@
 //!
 //! A message stays in flight until it is committed to the table. Its row is confirmed to Postgres only after the stream
 //! has passed that commit, so a promoted standby has either the parked copy or the row.
+//!
+//! A parked message *blocks* its key: later rows with the same topic and key are parked too, and form a queue behind
+//! it. Only rows that follow the parked message in the WAL are blocked. If Postgres resends a row that precedes it,
+//! that row does not join the queue. A message without a key or a valid topic name blocks nothing. If the relay serves
+//! several tables and the columns of one table do not match the settings, walpost parks every row of that table. These
+//! rows form a single queue, regardless of their keys.
+//!
+//! The relay retries parked messages only between two transactions of the stream, never in the middle of one. When
+//! Kafka has acknowledged the retried messages, the relay deletes them from `walpost.parked_messages`. The transaction
+//! that deletes them also checks which queues are now empty. After the deletion has committed, the relay unblocks the
+//! keys of the empty queues.
+//!
+//! Parked messages belong to a slot. When a slot is replaced or torn down, `src/store/parked/left_behind.rs` moves them
+//! to the slot that now serves their keys, before a relay streams from it. At the start of each session, the relay
+//! moves its messages to the current epoch, and to the topics that the current settings give them.
 
 use std::collections::VecDeque;
 

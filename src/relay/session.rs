@@ -3,6 +3,25 @@
 //!
 //! One task owns the stream and the tracker, so there is no lock. Nothing in the loop waits for Kafka or for SQL: both
 //! answer through channels.
+//!
+//! In each iteration, the task first does the work that needs no waiting. It processes delivery reports, decodes up to
+//! 512 buffered frames, and requests a checkpoint if one is due. The task then waits for the next event in a `select!`.
+//! The order of priority is fixed: shutdown, status updates to Postgres, delivery reports, events from the
+//! `ControlConnection`, timers, buffered frames, and finally the socket.
+//!
+//! The loop keeps sending status updates even while it does not read from the stream. It pauses reading mainly in these
+//! situations:
+//!
+//! - The window is full, the producers are being replaced, or the relay is in the state `stopped`.
+//! - The relay is retrying many parked messages. New rows with the same keys are parked behind them, so the retries
+//!   might never catch up unless reading pauses at intervals.
+//! - The previous relay did not shut down cleanly. The new relay then waits for 5 seconds, so that the previous relay's
+//!   last requests can reach the brokers first.
+//! - Postgres has sent a Relation message, so the relay is checking whether the publication has changed. A changed
+//!   publication may have left rows out of the stream, and later rows must not overtake them. The pause lasts at most 5
+//!   seconds.
+//! - The next transaction is not visible yet, and `postgres.wait_until_visible` applies.
+//! - The relay is about to change the protocol version, and waits for the delivery reports of the records in flight.
 
 use std::time::{Duration, SystemTime};
 

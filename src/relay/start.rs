@@ -1,5 +1,16 @@
 //! Starts a session. It inspects the database, decides whether and from where this relay may stream, acquires the slot,
 //! and only then changes the checkpoint. Anything that prevents this is a [`StartBlocked`].
+//!
+//! At the start of a session, the relay inspects the database. From the result, `src/catalog/history.rs` decides
+//! whether to resume, to begin a new epoch, or to recover. Its comment also orders all positions. The relay then
+//! acquires the slot and inspects the database again, because another relay may have used the slot in between. Only
+//! after that second inspection does the relay register itself in the checkpoint as the slot's holder.
+//!
+//! A process remembers the rows that it has delivered since the last checkpoint, and normally skips them if the next
+//! session reads them again. After a restore of Postgres, however, new rows can appear at the same WAL positions. To
+//! detect this, `HistoryCheck` remembers the latest commit time that the process has seen. A transaction that Postgres
+//! sends again cannot be newer than that time. If a newer transaction arrives at a position that the process has
+//! already read, Postgres must have been restored, so the relay ends the session and begins a new epoch.
 
 use std::collections::HashSet;
 use std::ffi::CStr;

@@ -1,4 +1,4 @@
-//! docs/architecture.md gives the reason for each direct dependency. `make deny` checks their sources and licenses.
+//! The manual gives the reason for each direct dependency. `make deny` checks their sources and licenses.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{RepositoryFile, assert_no_violations, root};
 
-const DOCUMENT: &str = "docs/architecture.md";
+const DOCUMENT: &str = "docs/development/dependencies.md";
 
 fn toml(path: &str) -> toml::Table {
     RepositoryFile::read(path).text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -27,11 +27,10 @@ fn packages() -> Vec<Value> {
     metadata["packages"].as_array().expect("packages").clone()
 }
 
-/// Returns the names in the first column of the tables in the section "Dependencies".
+/// Returns the names in the first column of the document's tables.
 fn described() -> BTreeSet<String> {
     let text = RepositoryFile::read(DOCUMENT).text;
-    let section = text.split("\n## ").find(|section| section.starts_with("Dependencies\n")).expect("the section");
-    let firsts = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let firsts = text.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let names = firsts.flat_map(|cell| cell.split(", ")).filter_map(|name| name.strip_prefix('`')?.strip_suffix('`'));
     names.map(str::to_owned).collect()
 }

@@ -1,5 +1,25 @@
 //! Recovers from failed and missing delivery reports: it drains the producers, classifies the failures, and restarts
 //! with one producer. The status page shows this module's info lines, which it selects by the module path.
+//!
+//! When a delivery report indicates a failure, the sink stops producing. It purges the queues of all producers, which
+//! makes each producer return its unsent records. The sink then replaces all producers with a single new producer, so
+//! that no later record can overtake the failed record. The new producer sends both the failed and the unsent records,
+//! in ticket order. The session continues, unless the sink cannot tell which records Kafka has stored, or cannot resend
+//! a failed record in order. If only an additional producer of the pool has failed, the first producer delivers its
+//! queue and takes the place of the new one.
+//!
+//! A broker rejects a whole batch if one of its records is invalid, so a rejected record is not necessarily poison. The
+//! sink treats a rejected record as poison only if it was alone in its batch, or if the broker's error identifies it.
+//! Otherwise, the sink temporarily sends records one at a time, starting with those that were rejected. The invalid
+//! record is then rejected alone, which identifies it. This search ends after 1,000 records. During the search, only
+//! one record is in flight, so a rejection normally does not require a new producer.
+//!
+//! A record that appears to exceed its topic's size limit is also sent alone, by a separate producer, so that the
+//! broker can decide whether it is too large. If the broker rejects it, the sink does not need to replace its other
+//! producers.
+//!
+//! `src/relay/publisher/failures.rs` applies `on_poison`, and `src/relay/dead_letter.rs` builds the records for the
+//! dead letter topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
