@@ -24,8 +24,13 @@ pub struct SynchronousStandbys {
 }
 
 /// Reads the state of synchronous replication.
-pub async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError> {
-    query::read(client, "the synchronous standbys").json(statement!(server, synchronous_standbys), &[]).await
+pub(crate) async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError> {
+    let server = query::read(client, "the synchronous standbys");
+    // A relay asks every second, and planning a query on the views takes milliseconds.
+    if server.one("SELECT current_setting('synchronous_standby_names') = ''", &[]).await? {
+        return Ok(SynchronousStandbys::default());
+    }
+    server.json(statement!(server, synchronous_standbys), &[]).await
 }
 
 impl SynchronousStandbys {

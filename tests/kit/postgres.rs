@@ -381,6 +381,8 @@ pub(super) fn as_server_user(program: &Path) -> Command {
     }
     // Tests match the server's English messages, and the server's user may have no access to the tests' directory.
     command.env_clear().env("LC_ALL", "C").env("PATH", std::env::var_os("PATH").unwrap_or_default()).current_dir("/");
+    // Otherwise, glibc returns the planner's memory to the kernel after each statement.
+    command.env("MALLOC_TOP_PAD_", "8388608");
     command
 }
 
