@@ -42,7 +42,7 @@ const START_WITHIN: Duration = Duration::from_secs(10);
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
 
 /// The thread that cleans up all tables.
-pub struct CleanupThread {
+pub(crate) struct CleanupThread {
     last_pass: watch::Sender<bool>,
     /// This channel closes when the tables that have `after_publish` have made their last passes.
     end: mpsc::Receiver<()>,
@@ -51,7 +51,7 @@ pub struct CleanupThread {
 impl CleanupThread {
     /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
     /// could end before its partitions are created, so its cleanup does not wait for the relay.
-    pub fn start(
+    pub(crate) fn start(
         config: &Outbox,
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
@@ -77,7 +77,7 @@ impl CleanupThread {
     }
 
     /// Waits while `after_publish` handles the last published rows. It is used by `run --until-caught-up`.
-    pub async fn finish(mut self) {
+    pub(crate) async fn finish(mut self) {
         let _ = self.last_pass.send(true);
         self.end.recv().await;
     }

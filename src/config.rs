@@ -31,7 +31,7 @@ mod file;
 pub(crate) mod import;
 mod inferred;
 pub(crate) mod kafka;
-pub mod load;
+pub(crate) mod load;
 pub(crate) mod login;
 mod normalize;
 mod outbox;

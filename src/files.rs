@@ -7,16 +7,16 @@ use std::path::Path;
 use crate::units::human_bytes;
 
 /// The size limit for a configuration file, and for a file with several credentials, such as `.pgpass`.
-pub const SETTINGS_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const SETTINGS_BYTES_MAX: u64 = 1 << 20;
 /// The size limit for one password, key or token.
-pub const SECRET_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const SECRET_BYTES_MAX: u64 = 64 << 10;
 /// The size limit for certificates, keys, key stores and revocation lists.
-pub const TLS_BYTES_MAX: u64 = 16 << 20;
+pub(crate) const TLS_BYTES_MAX: u64 = 16 << 20;
 /// The size limit for `/etc/passwd`.
-pub const PASSWD_BYTES_MAX: u64 = 16 << 20;
+pub(crate) const PASSWD_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a file of at most `limit` bytes. A larger file fails with [`io::ErrorKind::FileTooLarge`].
-pub fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let mut bytes = Vec::new();
     // A pipe or a device reports no length, so the read has its own limit.

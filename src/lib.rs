@@ -10,6 +10,9 @@
 //! ```
 //!
 //! A module imports only the modules that are declared before it. `docs/architecture.md` describes each of them.
+//! A module is private unless another folder needs it, and public only if a test or a benchmark does.
+
+#![warn(unreachable_pub)]
 
 /// Returns whether the named [`injected_bug::Bug`] is enabled, which is possible only in the simulation.
 #[cfg(feature = "simulation")]
@@ -29,13 +32,13 @@ macro_rules! injected_bug {
 pub mod injected_bug;
 pub mod diagnosis;
 pub mod units;
-pub mod files;
-pub mod subprocess;
+mod files;
+mod subprocess;
 #[macro_use]
-pub mod sql;
+mod sql;
 pub mod names;
 pub mod config;
-pub mod token;
+mod token;
 pub mod pgoutput;
 pub mod message;
 pub mod postgres;

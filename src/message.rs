@@ -1,7 +1,7 @@
 //! Converts a row to an [`outbox::OutboxMessage`], and then to a Kafka [`router::Record`]. This module does no I/O, and
 //! no input makes it panic.
 
-pub mod identity;
+pub(crate) mod identity;
 pub mod outbox;
-pub mod receipt;
+pub(crate) mod receipt;
 pub mod router;

@@ -1,8 +1,8 @@
 //! Provides the operations on the servers that the commands share with recovery and cleanup. Each combines several
 //! lower modules, and reports a [`Failure`](crate::failure::Failure) with its remedy. None of them prints or prompts.
 
-pub mod background;
-pub mod connect;
-pub mod outbox;
-pub mod shards;
+pub(crate) mod background;
+pub(crate) mod connect;
+pub(crate) mod outbox;
+pub(crate) mod shards;
 pub mod slot_admin;

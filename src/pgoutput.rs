@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::units::Lsn;
 
 pub mod decoder;
-pub mod logical;
-pub mod oid;
+pub(crate) mod logical;
+pub(crate) mod oid;
 pub mod parser;
 mod relations;
 pub mod streamed;

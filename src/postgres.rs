@@ -16,21 +16,21 @@ use tokio_postgres::config::{SslMode, SslNegotiation};
 
 use crate::config::{self, Secret, SecretSource};
 
-pub mod address;
+pub(crate) mod address;
 mod connection_string_error;
-pub mod connect_error;
+pub(crate) mod connect_error;
 pub(crate) mod dial;
 mod dsn;
-pub mod error;
+pub(crate) mod error;
 mod keys;
 mod passfile;
 mod primary;
-pub mod query;
+pub(crate) mod query;
 mod remedy;
 pub mod replication;
 mod settings;
 pub(crate) mod socket;
-pub mod tls;
+mod tls;
 mod token;
 mod transaction;
 

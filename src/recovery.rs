@@ -30,20 +30,20 @@ use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
-pub mod automatic;
+pub(crate) mod automatic;
 mod decision;
 mod execute;
-pub mod first_rows;
+pub(crate) mod first_rows;
 mod former_tables;
 mod kind;
 mod plan;
 mod replaced;
 mod rows;
 
-pub use decision::{SlotHandling, Work};
-pub use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
-pub use plan::RecoveryPlan;
-pub use replaced::ReplacedTables;
+pub(crate) use decision::{SlotHandling, Work};
+pub(crate) use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
+pub(crate) use plan::RecoveryPlan;
+pub(crate) use replaced::ReplacedTables;
 
 /// The name of the connection that reads the tables, in `pg_stat_activity`.
 const RECOVER: &str = HoldingCommand::Recover.as_str();
@@ -52,7 +52,7 @@ const RECOVER: &str = HoldingCommand::Recover.as_str();
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The recovery or backfill of one slot.
-pub struct Recovery<'a> {
+pub(crate) struct Recovery<'a> {
     pub config: &'a Outbox,
     kind: RecoveryKind<'a>,
     connector: Connector,
@@ -63,34 +63,34 @@ pub struct Recovery<'a> {
 }
 
 /// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
-pub fn start_sink(config: &Settings) -> Fallible<KafkaSink> {
+pub(crate) fn start_sink(config: &Settings) -> Fallible<KafkaSink> {
     Ok(KafkaSink::start(Arc::new(Settings { read_back: false, ..config.clone() }))?)
 }
 
 impl<'a> Recovery<'a> {
-    pub async fn connect(config: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
+    pub(crate) async fn connect(config: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(config, kind.application_name()).await?;
         Ok(Recovery { config, kind, connector, control, cluster_id: None, is_unfinished: Cell::new(false) })
     }
 
     /// Waits for Kafka. From then on, a checkpoint that belongs to another cluster is refused.
-    pub async fn identify_cluster(&mut self, sink: &mut KafkaSink, within: Duration) -> Fallible {
+    pub(crate) async fn identify_cluster(&mut self, sink: &mut KafkaSink, within: Duration) -> Fallible {
         self.cluster_id = Some(connect::kafka_cluster_id(sink, within).await?).filter(|id| !id.is_empty());
         Ok(())
     }
 
     /// Returns whether an error or a cancellation has left the checkpoint in the state `recovering`.
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         self.is_unfinished.get()
     }
 
     /// Fails if these would be walpost's first records, and the existing topics partition their keys differently.
-    pub async fn check_topics(&self, plan: &RecoveryPlan) -> Fallible {
+    pub(crate) async fn check_topics(&self, plan: &RecoveryPlan) -> Fallible {
         if self.is_first_backfill(plan) { slot_admin::check_topics(&self.control, self.config).await } else { Ok(()) }
     }
 
     /// Counts the rows of a plan without publishing them. No transaction stays open afterwards.
-    pub async fn count(&self, plan: &RecoveryPlan) -> Fallible<RowCounts> {
+    pub(crate) async fn count(&self, plan: &RecoveryPlan) -> Fallible<RowCounts> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
         for rows in plan.tables() {
             rows.open(&mut reader).await?;

@@ -33,29 +33,29 @@ use crate::units::{Lsn, counted};
 
 pub mod ack;
 pub mod resume_state;
-pub mod continuity;
+pub(crate) mod continuity;
 pub mod control;
-pub mod copied_slot;
+pub(crate) mod copied_slot;
 mod condition;
 mod dead_letter;
-pub mod ending;
+mod ending;
 mod repeated_failure;
 mod checkpoint_tracker;
-pub mod joiner;
+pub(crate) mod joiner;
 mod parking;
-pub mod phantoms;
+pub(crate) mod phantoms;
 pub mod protocol;
 mod publisher;
 pub mod read_coalescer;
 mod read_state;
-pub mod receipts;
-pub mod recovery;
+pub(crate) mod receipts;
+pub(crate) mod recovery;
 mod server_watch;
 mod slot_watch;
-pub mod table_publisher;
+pub(crate) mod table_publisher;
 pub mod session;
 pub mod shutdown;
-pub mod start;
+pub(crate) mod start;
 pub mod visibility;
 
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.

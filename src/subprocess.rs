@@ -18,7 +18,7 @@ const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// Runs the program and blocks until it has exited. If it exceeds a limit, it is killed together with the processes
 /// that it started.
-pub fn output_limited(command: &mut Command) -> io::Result<Output> {
+pub(crate) fn output_limited(command: &mut Command) -> io::Result<Output> {
     output_within(command, TIMEOUT)
 }
 

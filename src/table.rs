@@ -1,18 +1,18 @@
 //! Operations on the user's outbox table: cleanup, daily partitions, marks, recovery and replay. Streaming needs none
 //! of them.
 
-pub mod cleanup;
-pub mod days;
-pub mod evidence;
-pub mod find;
-pub mod joining;
-pub mod last_row;
-pub mod lookup;
-pub mod marks;
-pub mod order;
+pub(crate) mod cleanup;
+pub(crate) mod days;
+pub(crate) mod evidence;
+pub(crate) mod find;
+pub(crate) mod joining;
+pub(crate) mod last_row;
+mod lookup;
+pub(crate) mod marks;
+pub(crate) mod order;
 pub mod reader;
-pub mod receipts;
+pub(crate) mod receipts;
 pub mod recovery;
-pub mod replay;
-pub mod sweep;
-pub mod unsent;
+pub(crate) mod replay;
+pub(crate) mod sweep;
+pub(crate) mod unsent;

@@ -15,7 +15,7 @@ mod external;
 mod format;
 
 /// The shortest time between two requests, and the interval at which a token file is read.
-pub const RENEWAL_MIN: Duration = Duration::from_secs(1);
+pub(crate) const RENEWAL_MIN: Duration = Duration::from_secs(1);
 /// The renewal interval of a token whose expiry is unknown.
 const RENEWAL_DEFAULT: Duration = Duration::from_secs(60);
 /// The longest renewal interval. A token may be revoked before it expires.
@@ -27,7 +27,7 @@ const REFUSED_RENEWAL_MIN: Duration = Duration::from_secs(5);
 
 /// An access token and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccessToken {
+pub(crate) struct AccessToken {
     pub value: Secret,
     /// `None` if the expiry is unknown.
     pub expires_at: Option<SystemTime>,
@@ -42,13 +42,13 @@ impl AccessToken {
 
 /// The server that a token is for. An AWS token includes it in its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Audience {
+pub(crate) enum Audience {
     Postgres { host: String, port: u16, user: String },
     Kafka { brokers: String },
 }
 
 /// Provides the token for one server, and caches it until it is due for renewal.
-pub struct TokenProvider {
+pub(crate) struct TokenProvider {
     method: TokenMethod,
     audience: Audience,
     /// The lock is held during a request, so that concurrent callers share its result.
@@ -68,7 +68,7 @@ struct TokenCache {
 
 impl TokenProvider {
     /// Returns the source that the process uses for this server. It does not yet request a token.
-    pub fn shared(method: TokenMethod, audience: Audience) -> Arc<TokenProvider> {
+    pub(crate) fn shared(method: TokenMethod, audience: Audience) -> Arc<TokenProvider> {
         static SOURCES: Mutex<Vec<Arc<TokenProvider>>> = Mutex::new(Vec::new());
         let mut sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(source) = sources.iter().find(|source| source.method == method && source.audience == audience) {
@@ -80,19 +80,19 @@ impl TokenProvider {
     }
 
     /// Returns the name of the setting that configures this source.
-    pub fn setting(&self) -> String {
+    pub(crate) fn setting(&self) -> String {
         let section = if matches!(self.audience, Audience::Kafka { .. }) { "kafka" } else { "postgres" };
         format!("{section}.{}", self.method.key())
     }
 
     /// Returns an unexpired token, and blocks if it must be renewed. If the renewal fails, the previous token is used
     /// for as long as it is valid.
-    pub fn token(&self) -> Result<AccessToken, Diagnosis> {
+    pub(crate) fn token(&self) -> Result<AccessToken, Diagnosis> {
         self.token_after(Duration::MAX)
     }
 
     /// Like [`TokenProvider::token`], but renews the token early because the server has rejected it.
-    pub fn token_after_refusal(&self) -> Result<AccessToken, Diagnosis> {
+    pub(crate) fn token_after_refusal(&self) -> Result<AccessToken, Diagnosis> {
         self.token_after(REFUSED_RENEWAL_MIN)
     }
 

@@ -37,12 +37,12 @@ impl From<MappingError> for ColumnsError {
 }
 
 /// Resolves which column holds each field of a message.
-pub fn mapping(config: &Table, table: &TableFacts) -> Result<Mapping, ColumnsError> {
+pub(crate) fn mapping(config: &Table, table: &TableFacts) -> Result<Mapping, ColumnsError> {
     Ok(Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset)?)
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, in the table's order.
-pub fn mapped_columns(config: &Table, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
+pub(crate) fn mapped_columns(config: &Table, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
     let relation = table.relation();
     let mapping = mapping(config, table)?;
     let read = Router::of_table(config)?.columns_read(&relation, &mapping)?;
@@ -74,14 +74,14 @@ pub fn mapped_columns(config: &Table, table: &TableFacts) -> Result<Vec<String>,
 /// Returns whether the publication should list the mapped columns. A column list makes Postgres refuse migrations of
 /// these columns, so it is used only to keep a column of a large type out of the stream, or to publish a generated
 /// column.
-pub fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
+pub(crate) fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
     let is_large = |column: &ColumnFacts| matches!(column.value_type_oid, JSON | JSONB | BYTEA_OID | XML);
     table.columns.iter().any(|column| !mapped.contains(&column.name) && is_large(column))
         || has_generated(table, mapped)
 }
 
 /// Returns whether a mapped column is generated. Postgres sends such a column only if the publication lists it.
-pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
+pub(crate) fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
     table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedKind::No)
 }
 
@@ -95,7 +95,7 @@ fn changing_columns(config: &Table, table: &TableFacts, mapping: &Mapping) -> Ve
 
 /// Returns the columns that identify the table's rows: its primary key, or else the column that was chosen when the
 /// definition was first stored. They are known even if the settings do not match the table.
-pub fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
+pub(crate) fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
     let mapping = mapping(config, table).ok();
     let changing = mapping.as_ref().map(|mapping| changing_columns(config, table, mapping));
     let changing = changing.as_ref().unwrap_or(&table.moving_columns);
@@ -120,14 +120,14 @@ pub fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
 }
 
 /// Returns those columns of the [`identity`] that every Postgres version can publish.
-pub fn key_columns(config: &Table, table: &TableFacts) -> Vec<String> {
+pub(crate) fn key_columns(config: &Table, table: &TableFacts) -> Vec<String> {
     let mut names = identity(config, table).names();
     names.retain(|name| table.column(name).is_some_and(|column| column.generated == GeneratedKind::No));
     names
 }
 
 /// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
-pub fn receipt_plan(config: &Table, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
+pub(crate) fn receipt_plan(config: &Table, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
     let name = |field| mapping.column_name(field).map(ToString::to_string);
     let changing = changing_columns(config, table, mapping);
     let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
@@ -145,7 +145,7 @@ pub fn receipt_plan(config: &Table, table: &TableFacts, mapping: &Mapping, mappe
 }
 
 /// Returns the mapped generated columns that this Postgres version cannot publish.
-pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
+pub(crate) fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
     let is_sent = |generated| match generated {
         GeneratedKind::No => true,
         GeneratedKind::Stored => version >= GENERATED_COLUMNS,
@@ -156,11 +156,11 @@ pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<Stri
 }
 
 /// The remedy for the columns that [`not_sent`] returns.
-pub const PLAIN_COLUMN: &str = "map a column that is not generated, and set its value in the INSERT";
+pub(crate) const PLAIN_COLUMN: &str = "map a column that is not generated, and set its value in the INSERT";
 
 /// Returns a diagnosis if the table lacks globally unique message ids. With several tables, consumers need them to
 /// recognize duplicates.
-pub fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
+pub(crate) fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
     let mapping = mapping(config, table).ok()?;
     let column = mapping.column(Field::MessageId).and_then(|index| table.columns.get(index));
     if column.is_some_and(|column| column.type_name == "uuid" && column.not_null) {
@@ -182,7 +182,7 @@ pub fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diagnosis> 
 
 /// Returns a diagnosis if the publication's column list lacks a column that the settings name. Columns that are found
 /// only by default are ignored, because an earlier release may not have published them.
-pub fn unpublished(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+pub(crate) fn unpublished(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let mut relation = table.relation();
     let mapped = mapped_columns(config, table).ok()?;
     let missing = publication.without(&mapped);
@@ -193,7 +193,7 @@ pub fn unpublished(config: &Table, table: &TableFacts, publication: &Publication
 }
 
 /// Returns the doubts about the mapping, and warns if `route.topic` can never apply.
-pub fn warnings(config: &Table, table: &TableFacts) -> Vec<Diagnosis> {
+pub(crate) fn warnings(config: &Table, table: &TableFacts) -> Vec<Diagnosis> {
     let relation = table.relation();
     let unused_template = || {
         let mapping = mapping(config, table).ok()?;

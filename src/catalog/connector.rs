@@ -10,7 +10,7 @@ use crate::units::Lsn;
 
 /// What one publication sends of one table.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct PublicationOfTable {
+pub(crate) struct PublicationOfTable {
     pub name: String,
     /// Whether it sends inserts into the table or into one of its partitions.
     pub has_some: bool,
@@ -24,7 +24,7 @@ pub struct PublicationOfTable {
 }
 
 /// Describes every publication of the database as it relates to a table. `own` is walpost's publication.
-pub async fn publications(
+pub(crate) async fn publications(
     client: &Client,
     table_oid: u32,
     own: &str,
@@ -38,21 +38,21 @@ pub async fn publications(
 }
 
 /// Returns the publications that the slot's reader uses. The list is empty if that is not visible.
-pub async fn publications_in_use(client: &Client, slot: &str) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn publications_in_use(client: &Client, slot: &str) -> Result<Vec<String>, QueryError> {
     query::read(client, "the slot's reader").all(statement!(connector, publications_in_use), &[&slot]).await
 }
 
 /// Returns the logical slots of other programs in this database and their positions, in ascending order of position.
-pub async fn other_slots(client: &Client) -> Result<Vec<(String, Lsn)>, QueryError> {
+pub(crate) async fn other_slots(client: &Client) -> Result<Vec<(String, Lsn)>, QueryError> {
     query::read(client, "the replication slots").all(statement!(connector, other_slots), &[]).await
 }
 
 /// Returns the OIDs of a table's partitions and child tables.
-pub async fn descendants(client: &Client, table_oid: u32) -> Result<Vec<u32>, QueryError> {
+pub(crate) async fn descendants(client: &Client, table_oid: u32) -> Result<Vec<u32>, QueryError> {
     query::read(client, "the partitions").all(statement!(connector, descendants), &[&table_oid]).await
 }
 
 /// Returns whether a table is a partition, or `None` if it was dropped.
-pub async fn is_partition(client: &Client, table_oid: u32) -> Result<Option<bool>, QueryError> {
+pub(crate) async fn is_partition(client: &Client, table_oid: u32) -> Result<Option<bool>, QueryError> {
     query::read(client, "the table").first(statement!(connector, is_partition), &[&table_oid]).await
 }

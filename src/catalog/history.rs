@@ -48,7 +48,7 @@ use crate::units::Lsn;
 pub mod auto_recovery;
 mod memory;
 mod stream_check;
-pub mod timelines;
+pub(crate) mod timelines;
 
 pub use memory::HistoryMemory;
 pub use stream_check::HistoryCheck;

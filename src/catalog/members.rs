@@ -13,7 +13,7 @@ use crate::postgres::{Client, QueryError, query};
 
 /// A table that is in the publication, or that the settings select.
 #[derive(Clone, Debug, Deserialize)]
-pub struct SurveyedTable {
+pub(crate) struct SurveyedTable {
     pub oid: u32,
     pub schema: String,
     pub name: String,
@@ -28,7 +28,7 @@ pub struct SurveyedTable {
 }
 
 impl SurveyedTable {
-    pub fn table_name(&self) -> TableName {
+    pub(crate) fn table_name(&self) -> TableName {
         TableName::qualified(&self.schema, &self.name)
     }
 }
@@ -39,7 +39,7 @@ fn entry_of(list: &TableList, recorded: &TableFacts, oid: u32, schema: &str, nam
 
 /// Returns the tables with their digest, or `None` if the digest is still `known`. The list is cut off shortly after
 /// [`TABLES_MAX`], and prefers published tables.
-pub async fn survey(
+pub(crate) async fn survey(
     client: &Client,
     config: &Outbox,
     known: &str,
@@ -64,7 +64,7 @@ pub async fn survey(
 
 /// A table's entry in the publication.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Member {
+pub(crate) struct Member {
     pub oid: u32,
     schema: String,
     name: String,
@@ -76,13 +76,13 @@ pub struct Member {
 }
 
 impl Member {
-    pub fn table_name(&self) -> TableName {
+    pub(crate) fn table_name(&self) -> TableName {
         TableName::qualified(&self.schema, &self.name)
     }
 }
 
 /// Returns the members that the publication of a shared slot had when they were last stored.
-pub async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
+pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
     if !super::has_current_format(client).await? {
         return Ok(Vec::new());
     }
@@ -93,7 +93,7 @@ pub async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryErr
 
 /// The publication as the checkpoint has recorded it, and as it is now.
 #[derive(Debug, Deserialize)]
-pub struct MemberChange {
+pub(crate) struct MemberChange {
     pub recorded: StoredFingerprint,
     pub current: String,
     /// The members that belong to `recorded`, unless an earlier release or a recovery has written it.
@@ -107,7 +107,7 @@ pub struct MemberChange {
 ///
 /// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings no
 /// longer select were removed. `joining` is a table that the current transaction has added.
-pub async fn harmless_change(
+pub(crate) async fn harmless_change(
     client: &Client,
     version: u32,
     config: &Outbox,

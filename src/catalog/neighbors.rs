@@ -8,7 +8,7 @@ use crate::postgres::{Client, QueryError, query};
 const WHAT: &str = "the other users of the database";
 
 /// Something that may stop working because of walpost.
-pub struct SideEffect {
+pub(crate) struct SideEffect {
     /// The name of the check in `walpost doctor`.
     pub check: &'static str,
     pub consequence: &'static str,
@@ -16,14 +16,14 @@ pub struct SideEffect {
 }
 
 /// The publications that include walpost's tables, and the slots that may feed their subscribers.
-pub struct LogicalReplicas {
+pub(crate) struct LogicalReplicas {
     publications: Vec<String>,
     slots: Vec<String>,
     are_connected: bool,
 }
 
 impl LogicalReplicas {
-    pub async fn read(client: &Client, config: &Settings) -> Result<LogicalReplicas, QueryError> {
+    pub(crate) async fn read(client: &Client, config: &Settings) -> Result<LogicalReplicas, QueryError> {
         let params: query::Params<'_> = &[&config.postgres.outbox(), &config.postgres.publication];
         let (publications, slots, are_connected) =
             query::read(client, WHAT).one(statement!(neighbors, replicas), params).await?;
@@ -31,7 +31,7 @@ impl LogicalReplicas {
     }
 
     /// Returns whether a new table or column in the schema `walpost` could stop a subscriber.
-    pub fn may_exist(&self) -> bool {
+    pub(crate) fn may_exist(&self) -> bool {
         !self.publications.is_empty() && !self.slots.is_empty()
     }
 
@@ -59,7 +59,7 @@ impl LogicalReplicas {
 }
 
 /// Returns what an installation with these settings affects. `relay_role` is about to get a relay's privileges.
-pub async fn side_effects(
+pub(crate) async fn side_effects(
     client: &Client,
     config: &Outbox,
     database: &Inspection,

@@ -183,7 +183,7 @@ impl Provider {
 
 /// Returns the statements that change and reload a setting on a self-hosted server. They must be sent separately,
 /// because `ALTER SYSTEM` cannot run in a transaction, even an implicit one.
-pub fn set_and_reload(name: &str, value: &str) -> [String; 2] {
+pub(crate) fn set_and_reload(name: &str, value: &str) -> [String; 2] {
     [format!("ALTER SYSTEM SET {name} = {}", crate::names::quote_literal(value)), "SELECT pg_reload_conf()".to_owned()]
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::checkpoint::{Checkpoint, LastHolderState};
-pub use super::fingerprint::ObjectNewerThanSlot;
+pub(crate) use super::fingerprint::ObjectNewerThanSlot;
 use super::fingerprint::StoredFingerprint;
 use super::{COLUMN_LISTS, Inspection};
 use crate::config::{Outbox, Settings};
@@ -37,7 +37,7 @@ enum SlotCoverage {
 /// checkpoint identifies those rows, and is evaluated like a stored one.
 ///
 /// If the catalogs are inconclusive and `ask_stream` is set, this reads from an idle slot without confirming anything.
-pub async fn implied_checkpoint(
+pub(crate) async fn implied_checkpoint(
     client: &Client,
     config: &Outbox,
     inspection: &Inspection,

@@ -11,7 +11,7 @@ use crate::postgres::{Client, ErrorKind, QueryError, query};
 
 /// Returns a diagnosis unless the filters agree or the settings specify none. `setup` never replaces a filter, because
 /// the horizon would then cover the rows that the old filter omitted.
-pub async fn mismatch(
+pub(crate) async fn mismatch(
     client: &Client,
     config: &Table,
     table: &TableFacts,
@@ -55,7 +55,7 @@ pub async fn mismatch(
 
 /// A publication's row filter as Postgres prints it, split into its two parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RowFilter {
+pub(crate) struct RowFilter {
     /// The user's condition.
     pub own: Option<String>,
     /// The term that selects a shard, which is the last one.
@@ -63,7 +63,7 @@ pub struct RowFilter {
 }
 
 impl RowFilter {
-    pub fn parse(filter: Option<&str>) -> RowFilter {
+    pub(crate) fn parse(filter: Option<&str>) -> RowFilter {
         let Some(filter) = filter else { return RowFilter::default() };
         let start = filter.rfind("(((COALESCE(").filter(|start| filter[*start..].contains("& 2147483647) %"));
         let Some((own, shard)) = start.map(|start| filter.split_at(start)) else {
@@ -77,7 +77,7 @@ impl RowFilter {
     }
 
     /// Returns the columns of the table that a condition names.
-    pub fn columns_in<'a>(condition: &str, table: &'a TableFacts) -> Vec<&'a str> {
+    pub(crate) fn columns_in<'a>(condition: &str, table: &'a TableFacts) -> Vec<&'a str> {
         // Every second part is a string literal. A quote within a column name would shift the parts, so quoted names
         // are searched for in the whole condition.
         let code: Vec<&str> = condition.split('\'').step_by(2).collect();

@@ -12,23 +12,23 @@ use crate::names::quote_ident;
 
 /// Returns whether new rows have a value in [`MARK`], for example because it is the time of the event. The column then
 /// cannot identify a moved row, and every INSERT is published.
-pub fn new_rows_are_marked(table: &TableFacts) -> bool {
+pub(crate) fn new_rows_are_marked(table: &TableFacts) -> bool {
     table.columns.iter().any(|column| column.name == MARK && (column.not_null || column.has_default))
 }
 
 /// Returns those of a table's [`TableFacts::moving_columns`] that may be updated. The columns that make up an event are
 /// assumed never to change.
-pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
+pub(crate) fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
     columns.iter().map(String::as_str).filter(|column| *column == MARK || !used.contains(column)).collect()
 }
 
 /// Like [`moving_columns`], but takes the used columns from the settings and the mapping.
-pub fn moving_columns_of<'a>(columns: &'a [String], config: &Table, mapping: &Mapping) -> Vec<&'a str> {
+pub(crate) fn moving_columns_of<'a>(columns: &'a [String], config: &Table, mapping: &Mapping) -> Vec<&'a str> {
     if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(config, mapping)) }
 }
 
 /// Returns a diagnosis if an update could cause a row of this table to be published again.
-pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis> {
+pub(crate) fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis> {
     let used = mapped.iter().map(String::as_str).collect();
     let always_set = new_rows_are_marked(table);
     let moving =
@@ -65,7 +65,7 @@ pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis
 }
 
 /// Warns about a default partition, whose rows maintenance usually moves with DELETE and INSERT.
-pub fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
+pub(crate) fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
     let partitions = Some(table.default_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
     Some(Diagnosis::new(
         format!(
@@ -79,7 +79,7 @@ pub fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, as far as they can be partition keys.
-pub fn used_columns<'a>(config: &'a Table, mapping: &'a Mapping) -> BTreeSet<&'a str> {
+pub(crate) fn used_columns<'a>(config: &'a Table, mapping: &'a Mapping) -> BTreeSet<&'a str> {
     let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
     // This strips filters. JSON paths need no handling, because no table is partitioned by a JSON column.
     let in_template = config.own.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());

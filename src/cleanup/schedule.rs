@@ -63,48 +63,48 @@ pub(super) struct SweepTracker {
 
 impl SweepTracker {
     /// Returns the tracker for a table whose progress can be stored as an id.
-    pub fn with_ids(stored_id: Option<i64>, last_id: i64) -> SweepTracker {
+    pub(crate) fn with_ids(stored_id: Option<i64>, last_id: i64) -> SweepTracker {
         SweepTracker { stored_id, last_id: Some(last_id), ..SweepTracker::default() }
     }
 
-    pub fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.sweeps_until.is_some()
     }
 
-    pub fn begin(&mut self, next_transaction: u64, parked: ParkedAtStart) {
+    pub(crate) fn begin(&mut self, next_transaction: u64, parked: ParkedAtStart) {
         self.sweeps_until = Some(next_transaction);
         self.parked = parked;
     }
 
     /// Returns the id up to which parked messages must be counted, if any of them is still awaited.
-    pub fn last_parked_id(&self) -> Option<i64> {
+    pub(crate) fn last_parked_id(&self) -> Option<i64> {
         (self.parked.count > 0).then_some(self.parked.last_id)
     }
 
-    pub fn on_parked_counted(&mut self, left: i64) {
+    pub(crate) fn on_parked_counted(&mut self, left: i64) {
         if left < self.parked.count {
             self.parked.count = left;
             self.swept_to = 0;
         }
     }
 
-    pub fn is_due(&self, horizon: u64, gets_receipts: bool, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, horizon: u64, gets_receipts: bool, now: Instant) -> bool {
         let is_owed = self.sweeps_until.is_some_and(|until| self.swept_to < until) && horizon > self.swept_to;
         // Without receipts, only a sweep finds a new row, or the row of a resolved message.
         (is_owed || !gets_receipts) && self.sweep_at.is_none_or(|at| at <= now)
     }
 
     /// Returns whether the next process would have to repeat these sweeps.
-    pub fn owes_id(&self) -> bool {
+    pub(crate) fn owes_id(&self) -> bool {
         self.last_id.is_some()
     }
 
-    pub fn begins_after(&self) -> i64 {
+    pub(crate) fn begins_after(&self) -> i64 {
         self.stored_id.unwrap_or(i64::MIN)
     }
 
     /// Records a sweep up to `horizon`, and returns the id to store if no earlier row needs another one.
-    pub fn on_swept(&mut self, sweep: &CleanupScan, horizon: u64, time: Range<Instant>) -> Option<i64> {
+    pub(crate) fn on_swept(&mut self, sweep: &CleanupScan, horizon: u64, time: Range<Instant>) -> Option<i64> {
         self.swept_to = if sweep.has_skipped { 0 } else { horizon };
         self.sweep_at = Some(time.end + pause_after_sweep(time.end - time.start));
         let has_confirmed_all = sweep.done_to == sweep.at && !sweep.has_skipped;
@@ -116,20 +116,20 @@ impl SweepTracker {
         self.last_id.take_if(|_| is_complete && self.parked.count == 0)
     }
 
-    pub fn on_first_id_stored(&mut self, now: Instant) {
+    pub(crate) fn on_first_id_stored(&mut self, now: Instant) {
         self.stored_at = Some(now);
     }
 
-    pub fn on_rows_marked(&mut self) {
+    pub(crate) fn on_rows_marked(&mut self) {
         self.has_marked_rows = true;
     }
 
     /// Returns whether the stored id should move to the end of the table, past rows that were marked by their receipts.
-    pub fn should_advance_id(&self, is_last_pass: bool, now: Instant) -> bool {
+    pub(crate) fn should_advance_id(&self, is_last_pass: bool, now: Instant) -> bool {
         self.has_marked_rows && self.stored_at.is_some_and(|at| is_last_pass || now - at >= ADVANCE_ID_EVERY)
     }
 
-    pub fn on_id_advanced(&mut self, now: Instant) {
+    pub(crate) fn on_id_advanced(&mut self, now: Instant) {
         self.stored_at = Some(now);
         self.has_marked_rows = false;
     }

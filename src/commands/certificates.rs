@@ -7,13 +7,13 @@ use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, PemSource};
 
 /// Returns the certificates that the settings and their files currently describe.
-pub fn configured(config: &Settings, connector: &Connector) -> Vec<Certificate> {
+pub(crate) fn configured(config: &Settings, connector: &Connector) -> Vec<Certificate> {
     let files = CredentialFiles::read(&config.kafka).unwrap_or_default();
     with_kafka(config, connector, files.certificate(&config.kafka).map(PemSource::Text))
 }
 
 /// Returns the certificates of a running relay. Its Kafka certificate changes when a renewed one is put into use.
-pub fn in_use(config: &Settings, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
+pub(crate) fn in_use(config: &Settings, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
     with_kafka(config, connector, Some(PemSource::InUse(kafka.certificate())))
 }
 

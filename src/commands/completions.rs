@@ -13,7 +13,7 @@ pub struct CompletionsArgs {
 }
 
 /// Prints the script for one shell.
-pub fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {
     // The generator panics if a write fails, for example on a closed pipe, so it writes to a buffer.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut ParsedArguments::command(), env!("CARGO_PKG_NAME"), &mut script);

@@ -51,7 +51,7 @@ pub enum ConfigCommand {
 }
 
 /// Runs one subcommand. `check` writes problems to `out`, because they are its result, and `show` writes them to `err`.
-pub fn run(
+pub(crate) fn run(
     cli: &ParsedArguments,
     command: &ConfigCommand,
     environment: &Environment,
@@ -105,7 +105,7 @@ fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut
 }
 
 /// Loads the configuration, and rejects invalid librdkafka properties before any client is created.
-pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
+pub(crate) fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let loaded = cli::load(cli, environment)?;
     match properties::parse(&loaded.config) {
         Ok(()) => Ok(loaded),

@@ -53,7 +53,7 @@ const MEANWHILE_EVERY: Duration = Duration::from_secs(2);
 const ITERATION_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs the demo. It exits with code 69 if the servers cannot be started, and with code 1 after any other failure.
-pub async fn run() -> Fallible {
+pub(crate) async fn run() -> Fallible {
     let signal = background::first_signal(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = Screen::new();
     // A signal drops the demo's future, which stops every process that the demo started.

@@ -20,7 +20,7 @@ pub struct ManArgs {
 }
 
 /// Prints the requested page, or writes all pages to a directory.
-pub fn run(args: &ManArgs, out: &mut dyn Write) -> Fallible {
+pub(crate) fn run(args: &ManArgs, out: &mut dyn Write) -> Fallible {
     let mut manual = ParsedArguments::manual().disable_help_subcommand(true);
     // Building the definition gives each command its full name.
     manual.build();

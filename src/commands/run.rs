@@ -23,7 +23,7 @@ use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 mod fleet;
 mod preparation;
 mod systemd;
-pub mod to_stdout;
+mod to_stdout;
 
 use preparation::Preparation;
 
@@ -69,7 +69,7 @@ impl RunArgs {
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
-pub async fn run(mut config: Settings, options: RunOptions, events: Events) -> Fallible {
+pub(crate) async fn run(mut config: Settings, options: RunOptions, events: Events) -> Fallible {
     let limit = config.shutdown.timeout;
     let until_caught_up = options.until_caught_up;
     let forced_exit = if until_caught_up { exit::code(FailureKind::Temporary) } else { exit::DONE };

@@ -26,7 +26,7 @@ mod lines;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
-pub async fn run(config: &Settings) -> Fallible {
+pub(crate) async fn run(config: &Settings) -> Fallible {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::new(
             FailureKind::Usage,

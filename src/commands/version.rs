@@ -15,7 +15,7 @@ pub struct VersionArgs {
 const COMMIT: Option<&str> = option_env!("BUILT_FROM_COMMIT");
 
 /// Prints the version and the commit. Later versions may add fields to the JSON object.
-pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {
     let name = env!("CARGO_PKG_NAME");
     let version = env!("CARGO_PKG_VERSION");
     if args.json {

@@ -39,20 +39,20 @@ const RELATED: &[(&str, &str)] = &[
 ];
 
 /// Returns the setting whose key, flag, variable or alias matches `name`, in any spelling.
-pub fn setting(name: &str) -> Option<&'static Setting> {
+pub(crate) fn setting(name: &str) -> Option<&'static Setting> {
     let name = fold(name).trim_start_matches("walpost").to_owned();
     let own = SETTINGS.iter().find(|setting| names(setting).any(|own| own == name));
     own.or_else(|| listed(ALIASES, &name))
 }
 
 /// Returns the secret setting to which a name such as `password_file` refers.
-pub fn of_secret_file(name: &str) -> Option<&'static Setting> {
+pub(crate) fn of_secret_file(name: &str) -> Option<&'static Setting> {
     let (base, end) = name.split_at_checked(name.len().checked_sub("_file".len())?)?;
     setting(base).filter(|setting| fold(end) == "file" && setting.is_secret())
 }
 
 /// Returns the setting that was most likely meant by an unknown name.
-pub fn suggestion(name: &str) -> Option<&'static Setting> {
+pub(crate) fn suggestion(name: &str) -> Option<&'static Setting> {
     let folded = fold(name);
     let leaf = fold(name.rsplit('.').next().unwrap_or(name));
     let by_leaf = || {

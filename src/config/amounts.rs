@@ -6,7 +6,7 @@ use super::redact;
 
 /// The kind of an amount. Times are in milliseconds, and sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AmountKind {
+pub(crate) enum AmountKind {
     Time,
     Size,
     Count,
@@ -35,7 +35,7 @@ const COUNTS: &[(&str, u64)] = &[("k", 1_000), ("m", 1_000_000)];
 
 impl AmountKind {
     /// Parses an amount, and also returns whether it had a unit.
-    pub fn read(self, text: &str) -> Result<(u64, bool), String> {
+    pub(crate) fn read(self, text: &str) -> Result<(u64, bool), String> {
         let (units, form) = match self {
             AmountKind::Time => (TIMES, "a duration such as 500ms, 25s, 1m, 1h or 7d"),
             AmountKind::Size => (SIZES, "a size such as 32MiB, 64MB or a number of bytes"),
@@ -110,7 +110,7 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
 
 /// Parses a duration such as `500ms`, `1m30s` or `7d`. A number without a unit is rejected, because it could mean
 /// seconds or milliseconds.
-pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
     let value = match AmountKind::Time.read(text)? {
         (number @ 1.., false) => return Err(format!("{number} has no unit; write {number}s or {number}ms")),
         (milliseconds, _) => Duration::from_millis(milliseconds),
@@ -119,11 +119,11 @@ pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, St
 }
 
 /// Parses a size such as `32MiB` or `64MB`, or a number of bytes.
-pub fn size(text: &str, min: u64, max: u64) -> Result<u64, String> {
+pub(crate) fn size(text: &str, min: u64, max: u64) -> Result<u64, String> {
     within(AmountKind::Size.read(text)?.0, min, max, size_text)
 }
 
-pub fn integer(text: &str, min: u64, max: u64) -> Result<u64, String> {
+pub(crate) fn integer(text: &str, min: u64, max: u64) -> Result<u64, String> {
     let (value, _) = AmountKind::Count.read(text).map_err(|wrong| format!("{wrong} from {min} to {max}"))?;
     within(value, min, max, |value| value.to_string())
 }
@@ -136,7 +136,7 @@ fn within<T: PartialOrd + Copy>(value: T, min: T, max: T, text: fn(T) -> String)
 }
 
 /// Formats a duration in the syntax that [`duration`] accepts.
-pub fn duration_text(value: Duration) -> String {
+pub(crate) fn duration_text(value: Duration) -> String {
     let milliseconds = u64::try_from(value.as_millis()).unwrap_or(u64::MAX);
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     in_units(milliseconds, &units)
@@ -144,7 +144,7 @@ pub fn duration_text(value: Duration) -> String {
 }
 
 /// Formats a size in the syntax that [`size`] accepts.
-pub fn size_text(value: u64) -> String {
+pub(crate) fn size_text(value: u64) -> String {
     let units =
         [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("GB", 1_000_000_000), ("MB", 1_000_000), ("KB", 1_000)];
     in_units(value, &units).unwrap_or_else(|| value.to_string())

@@ -4,14 +4,14 @@ use super::normalize::{self, fold};
 
 /// A comma-separated list of `host:port`, and the `security.protocol` that its prefixes implied.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Brokers {
+pub(crate) struct Brokers {
     pub list: String,
     pub protocol: Option<&'static str>,
 }
 
 /// Parses `a:9092,b:9092`, `["a:9092"]` or `SASL_SSL://a:9092`. Errors never quote the input, which may contain a
 /// password.
-pub fn brokers(text: &str) -> Result<Brokers, String> {
+pub(crate) fn brokers(text: &str) -> Result<Brokers, String> {
     if fold(text).starts_with("endpointsb") {
         return Err(
             "is an Azure Event Hubs connection string; use its host instead, as in name.servicebus.windows.net:9093, \

@@ -13,7 +13,7 @@ use super::settings::SETTINGS;
 use super::{aliases, kafka, normalize};
 
 /// The variable that names the configuration file. It is not a setting, because the file cannot name itself.
-pub const FILE_VARIABLE: &str = "WALPOST_CONFIG";
+pub(crate) const FILE_VARIABLE: &str = "WALPOST_CONFIG";
 const PREFIX: &str = "WALPOST_";
 
 /// These variables belong to walpost's scripts and tests, and are ignored.
@@ -170,7 +170,7 @@ fn unknown(name: &str) -> String {
 }
 
 /// Returns whether libpq's variables specify a database.
-pub fn names_a_database(environment: &Environment) -> bool {
+pub(crate) fn names_a_database(environment: &Environment) -> bool {
     const LIBPQ: [&str; 6] = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE"];
     LIBPQ.iter().any(|name| environment.get_foreign(name).is_some())
 }

@@ -28,18 +28,18 @@ mod tests;
 use options::ConnectorOptions;
 use output::ImportOutput;
 
-pub use file::FileError;
-pub use tables::{CatalogTable, TableNameSource};
+pub(crate) use file::FileError;
+pub(crate) use tables::{CatalogTable, TableNameSource};
 
 /// The configuration of a connector, and that of its worker if it is known.
-pub struct ConnectorAndWorkerOptions {
+pub(crate) struct ConnectorAndWorkerOptions {
     connector: ConnectorOptions,
     worker: Option<ConnectorOptions>,
 }
 
 /// Why a connector cannot be imported.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ImportError {
+pub(crate) enum ImportError {
     /// The connector selects its tables with a pattern, so the import needs the list of tables in the database.
     NeedsCatalog,
     /// Each entry names an option and says why walpost cannot do the same.
@@ -48,7 +48,7 @@ pub enum ImportError {
 
 impl ConnectorAndWorkerOptions {
     /// Reads the files, and detects their formats from their contents.
-    pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorAndWorkerOptions, FileError> {
+    pub(crate) fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorAndWorkerOptions, FileError> {
         let worker = worker.map(|path| file::read(path, file::worker).map(ConnectorOptions::of_worker)).transpose()?;
         Ok(ConnectorAndWorkerOptions {
             connector: ConnectorOptions::of_connector(file::read(connector, file::connector)?),
@@ -57,7 +57,11 @@ impl ConnectorAndWorkerOptions {
     }
 
     /// Returns the text of a `walpost.toml`.
-    pub fn translate(&self, tables: TableNameSource<'_>, environment: &Environment) -> Result<String, ImportError> {
+    pub(crate) fn translate(
+        &self,
+        tables: TableNameSource<'_>,
+        environment: &Environment,
+    ) -> Result<String, ImportError> {
         let options = self.connector.clone();
         let worker = self.worker.clone();
         let mut import = ConnectorTranslator { options, worker, environment, out: ImportOutput::default() };

@@ -11,16 +11,16 @@ mod java;
 mod names;
 mod values;
 
-pub use values::{is_path, is_probe, plain};
+pub(crate) use values::{is_path, is_probe, plain};
 
 /// The section of the configuration file that contains the properties.
-pub const PROPERTIES: &str = "kafka.properties";
+pub(crate) const PROPERTIES: &str = "kafka.properties";
 
 /// The property that selects encryption and authentication.
-pub const PROTOCOL: &str = "security.protocol";
+pub(crate) const PROTOCOL: &str = "security.protocol";
 
 /// The property that names the endpoint for OIDC tokens.
-pub const TOKEN_ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
+pub(crate) const TOKEN_ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
 
 /// Pairs of an alias and its canonical name. Properties are stored only under the canonical name, so that one of
 /// walpost's defaults cannot conflict with a user's value under the alias.
@@ -122,7 +122,7 @@ const SHORT: &[(&str, &str)] = &[
 
 /// Returns the canonical name for any spelling, such as `linger.ms`, `LINGER_MS` or `kafka.linger.ms`. Returns `None`
 /// if librdkafka has no such property.
-pub fn canonical(name: &str) -> Option<&'static str> {
+pub(crate) fn canonical(name: &str) -> Option<&'static str> {
     let folded = fold(name);
     let folded = ["kafka", "properties", "producer"]
         .into_iter()
@@ -134,24 +134,24 @@ pub fn canonical(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the secret property to which a name such as `sasl.password_file` refers.
-pub fn of_secret_file(name: &str) -> Option<&'static str> {
+pub(crate) fn of_secret_file(name: &str) -> Option<&'static str> {
     let lower = name.to_ascii_lowercase();
     let end = ["_file", ".file", "-file"].into_iter().find(|end| lower.ends_with(end))?;
     canonical(&name[..name.len() - end.len()]).filter(|property| is_secret(property))
 }
 
 /// Returns whether the property with this canonical name is a secret.
-pub fn is_secret(canonical: &str) -> bool {
+pub(crate) fn is_secret(canonical: &str) -> bool {
     SECRETS.contains(&canonical)
 }
 
 /// Returns the environment variable for a property.
-pub fn variable(name: &str) -> String {
+pub(crate) fn variable(name: &str) -> String {
     format!("WALPOST_KAFKA_{}", name.to_ascii_uppercase().replace('.', "_"))
 }
 
 /// Returns the reason why a property cannot have this value, or `None` if it can. The reason never includes a secret.
-pub fn refusal(canonical: &str, value: &str) -> Option<String> {
+pub(crate) fn refusal(canonical: &str, value: &str) -> Option<String> {
     if let Some((_, reason)) = OWNED.iter().find(|(name, _)| *name == canonical) {
         return Some(format!("{canonical} cannot be set: {reason}"));
     }
@@ -177,7 +177,10 @@ pub fn refusal(canonical: &str, value: &str) -> Option<String> {
 
 /// Reports queue limits that are smaller than the window. With such a limit, the relay would wait for the queue
 /// forever.
-pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &WindowLimits) -> Vec<(&'static str, String)> {
+pub(crate) fn queue_below_window(
+    properties: &BTreeMap<String, Secret>,
+    window: &WindowLimits,
+) -> Vec<(&'static str, String)> {
     let number = |name: &str| properties.get(name).and_then(|value| value.expose().trim().parse::<u64>().ok());
     let mut problems = Vec::new();
     // The value 0 means that the number of messages is unlimited.
@@ -203,12 +206,12 @@ pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window
 }
 
 /// Returns whether a name is so close to a property's name that it cannot be a secret.
-pub fn is_like_one(name: &str) -> bool {
+pub(crate) fn is_like_one(name: &str) -> bool {
     nearest(name, passed_on().chain(java::names())).is_some()
 }
 
 /// Returns the error message for an unknown property.
-pub fn unknown(name: &str) -> String {
+pub(crate) fn unknown(name: &str) -> String {
     let wrong = format!("{} is not a librdkafka property", redact::name(name, passed_on().chain(java::names())));
     if let Some(instead) = java::instead(name) {
         return format!("{wrong}: {instead}");
@@ -221,7 +224,7 @@ pub fn unknown(name: &str) -> String {
 
 /// Returns a warning if credentials are set but not used. This is not an error, because the broker may not require
 /// them.
-pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
+pub(crate) fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
     let set =
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
     match properties.get(PROTOCOL).map(Secret::expose) {
@@ -236,7 +239,7 @@ pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
 
 /// Returns the missing property and its error message if librdkafka would accept the properties, but could never log in
 /// with them.
-pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, String)> {
+pub(crate) fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, String)> {
     let get = |name: &str| properties.get(name).map(Secret::expose);
     let mechanisms = "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
     let protocol = get(PROTOCOL)?;
@@ -272,7 +275,7 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
 }
 
 /// Returns whether the brokers are Azure Event Hubs, in the public cloud or in a national one.
-pub fn is_event_hubs(brokers: &str) -> bool {
+pub(crate) fn is_event_hubs(brokers: &str) -> bool {
     const DOMAINS: [&str; 3] =
         [".servicebus.windows.net", ".servicebus.usgovcloudapi.net", ".servicebus.chinacloudapi.cn"];
     let brokers = brokers.to_ascii_lowercase();
@@ -281,12 +284,12 @@ pub fn is_event_hubs(brokers: &str) -> bool {
 }
 
 /// Returns the properties that can be set.
-pub fn passed_on() -> impl Iterator<Item = &'static str> {
+pub(crate) fn passed_on() -> impl Iterator<Item = &'static str> {
     words(names::PRODUCER).filter(|name| !OWNED.iter().any(|(owned, _)| owned == name))
 }
 
 /// Removes the secrets that librdkafka quotes in its messages.
-pub fn without_secrets(text: &str) -> String {
+pub(crate) fn without_secrets(text: &str) -> String {
     const REPEATS: &str = "sasl.oauthbearer.config beginning at: ";
     match text.split_once(REPEATS) {
         Some((before, _)) => format!("{before}{REPEATS}***"),
@@ -295,7 +298,7 @@ pub fn without_secrets(text: &str) -> String {
 }
 
 /// Returns each restricted property with its allowed values and the reason for the restriction.
-pub fn fixed() -> impl Iterator<Item = (&'static str, &'static [&'static str], &'static str)> {
+pub(crate) fn fixed() -> impl Iterator<Item = (&'static str, &'static [&'static str], &'static str)> {
     FIXED.iter().copied()
 }
 

@@ -13,12 +13,12 @@ fn is_blank(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\0' | '\u{1a}' | '\u{200b}' | '\u{feff}')
 }
 
-pub fn trim(text: &str) -> &str {
+pub(crate) fn trim(text: &str) -> &str {
     text.trim_matches(is_blank)
 }
 
 /// Removes whitespace and one pair of surrounding quotes, which `docker --env-file` and many templates keep.
-pub fn clean(text: &str) -> &str {
+pub(crate) fn clean(text: &str) -> &str {
     let text = trim(text);
     quoted(text).map_or(text, trim)
 }
@@ -31,7 +31,7 @@ fn quoted(text: &str) -> Option<&str> {
 
 /// Removes a trailing comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted value is left intact,
 /// and so are SQL's operators `#>`, `#>>` and `#-` and its string constants.
-pub fn without_comment(text: &str) -> &str {
+pub(crate) fn without_comment(text: &str) -> &str {
     let text = trim(text);
     if quoted(text).is_some() {
         return text;
@@ -46,7 +46,7 @@ pub fn without_comment(text: &str) -> &str {
 
 /// Extracts a secret, or returns the reason why the input is ambiguous. A quoted secret keeps the whitespace at its
 /// ends.
-pub fn secret(text: &str) -> Result<&str, &'static str> {
+pub(crate) fn secret(text: &str) -> Result<&str, &'static str> {
     let text = trim(text);
     if text.contains("-----BEGIN ") {
         return Ok(text);
@@ -81,7 +81,7 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
 }
 
 /// Returns whether the scheme of a URL denotes Postgres, as do `postgresql+psycopg`, `pdo_pgsql` and `ecto`.
-pub fn names_postgres(scheme: &str) -> bool {
+pub(crate) fn names_postgres(scheme: &str) -> bool {
     const PARTS: [&str; 7] = ["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
     const NAMES: [&str; 5] = ["pg", "pgx", "pgx4", "pgx5", "ecto"];
     let name = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
@@ -99,13 +99,13 @@ fn of_env_file(text: &str) -> Option<&str> {
 }
 
 /// Removes case and punctuation from a name, so that `on-poison`, `onPoison` and `ON_POISON` are equal.
-pub fn fold(name: &str) -> String {
+pub(crate) fn fold(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
 /// Splits a list such as `a,b` or `["a", "b"]`. `separators` are accepted in addition to commas, and empty items are
 /// ignored. A separator inside a string constant, as in `status = 'a,b'` or `body->>'a,b'`, belongs to its item.
-pub fn items(text: &str, separators: &[char]) -> Vec<String> {
+pub(crate) fn items(text: &str, separators: &[char]) -> Vec<String> {
     if let Ok(items) = serde_json::from_str::<Vec<String>>(text) {
         return items;
     }
@@ -132,7 +132,7 @@ fn ends_inside_constant(text: &str) -> bool {
 }
 
 /// Splits a map such as `a=b,c=d` or `{"a": "b"}`.
-pub fn members(text: &str) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn members(text: &str) -> Result<Vec<(String, String)>, String> {
     if let Ok(members) = serde_json::from_str::<BTreeMap<String, String>>(text) {
         return Ok(members.into_iter().collect());
     }
@@ -145,7 +145,7 @@ pub fn members(text: &str) -> Result<Vec<(String, String)>, String> {
 }
 
 /// Converts a setting's value to a path, and resolves a relative path against `base`.
-pub fn path(text: &str, base: &Path) -> PathBuf {
+pub(crate) fn path(text: &str, base: &Path) -> PathBuf {
     let text = clean(text);
     let text = text.strip_prefix("file://").unwrap_or(text);
     match (text.strip_prefix("~/"), std::env::home_dir()) {
@@ -155,12 +155,12 @@ pub fn path(text: &str, base: &Path) -> PathBuf {
 }
 
 /// Reads a text file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell and Notepad save it.
-pub fn file(path: &Path, limit: u64) -> io::Result<String> {
+pub(crate) fn file(path: &Path, limit: u64) -> io::Result<String> {
     decode(crate::files::read_limited(path, limit)?)
 }
 
 /// Decodes the bytes of a text file in the same way as [`file()`].
-pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
+pub(crate) fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes[2..].as_chunks::<2>();
         let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());

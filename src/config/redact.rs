@@ -14,12 +14,12 @@ const EXTENSIONS: [&str; 16] = [
 ];
 
 /// Describes an invalid value as the subject of a sentence: `the value (6 characters, not shown)`.
-pub fn value(text: &str) -> String {
+pub(crate) fn value(text: &str) -> String {
     format!("the value ({}, not shown)", length(text))
 }
 
 /// Describes the length of a value, as in `6 characters`.
-pub fn length(text: &str) -> String {
+pub(crate) fn length(text: &str) -> String {
     match text.chars().count() {
         1 => "1 character".to_owned(),
         count => format!("{count} characters"),
@@ -28,7 +28,7 @@ pub fn length(text: &str) -> String {
 
 /// Quotes an unknown name if it resembles one in `known`. Otherwise, it only describes the name, which may be a
 /// misplaced secret.
-pub fn name<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn name<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     match nearest(text, known) {
         Some(_) => format!("{text:?}"),
         None => format!("a name ({}, not shown)", length(text)),
@@ -37,13 +37,13 @@ pub fn name<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> String 
 
 /// Describes the first invalid character and its position, as in `a space as character 7 of 12`. Letters and digits are
 /// not quoted, because they may be part of a secret.
-pub fn first(text: &str, wrong: impl Fn(char) -> bool) -> Option<String> {
+pub(crate) fn first(text: &str, wrong: impl Fn(char) -> bool) -> Option<String> {
     let (position, found) = text.chars().enumerate().find(|(_, character)| wrong(*character))?;
     Some(format!("{} as character {} of {}", character(found), position + 1, text.chars().count()))
 }
 
 /// Describes a character, even an invisible one.
-pub fn character(character: char) -> String {
+pub(crate) fn character(character: char) -> String {
     let name = match character {
         ' ' => "a space",
         '\t' => "a tab",
@@ -65,7 +65,7 @@ pub fn character(character: char) -> String {
 
 /// Formats an unusable path. It shows the part that exists on this machine, or the whole path if it has a known
 /// extension. The rest is hidden, because it may be the secret itself instead of its path.
-pub fn path(path: &Path) -> String {
+pub(crate) fn path(path: &Path) -> String {
     let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-~ ".contains(c));
     let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
     let text = path.to_string_lossy();
@@ -80,7 +80,7 @@ pub fn path(path: &Path) -> String {
 }
 
 /// Removes the credentials from the URLs in a valid value or a library's message, as in `https://***@host`.
-pub fn addresses(text: &str) -> String {
+pub(crate) fn addresses(text: &str) -> String {
     let mut parts = text.split("://");
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {

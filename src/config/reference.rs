@@ -82,7 +82,7 @@ linger.ms = 5
 ";
 
 /// Returns the whole page.
-pub fn markdown() -> String {
+pub(crate) fn markdown() -> String {
     let mut text = INTRODUCTION.to_owned();
     for (title, keys) in GROUPS {
         // Writing to a `String` cannot fail.

@@ -15,7 +15,7 @@ const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
 const PROPERTIES_HELP: &str = "The properties of librdkafka. walpost rejects values that would break its guarantees.";
 
 /// Returns the whole schema.
-pub fn schema() -> Value {
+pub(crate) fn schema() -> Value {
     let mut top = sections(SETTINGS.iter());
     members(&mut top, "kafka").insert("properties".to_owned(), librdkafka());
     let per_table = sections(SETTINGS.iter().filter(|setting| tables::is_per_table(setting)));
@@ -127,6 +127,7 @@ fn librdkafka() -> Value {
 
 #[cfg(test)]
 #[path = "../../tests/kit/skip.rs"]
+#[expect(unreachable_pub, reason = "the test kit exports this file")]
 mod skip;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::kafka::PROPERTIES;
 use super::{EffectiveSetting, LoadedConfig};
 
 /// Formats the settings as TOML, with the source of each value in a comment.
-pub fn toml(loaded: &LoadedConfig) -> String {
+pub(crate) fn toml(loaded: &LoadedConfig) -> String {
     let mut lines: Vec<(String, String)> = Vec::new();
     let mut section = "";
     for effective in &loaded.sources {
@@ -38,7 +38,7 @@ pub fn toml(loaded: &LoadedConfig) -> String {
 }
 
 /// Formats the settings as a JSON object, as in `{"window.bytes": {"value": "32MiB", "source": "default"}}`.
-pub fn json(loaded: &LoadedConfig) -> serde_json::Value {
+pub(crate) fn json(loaded: &LoadedConfig) -> serde_json::Value {
     let member = |effective: &EffectiveSetting| {
         let value = serde_json::to_value(&effective.value).unwrap_or(serde_json::Value::Null);
         let source = effective.source.to_string();

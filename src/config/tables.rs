@@ -10,7 +10,7 @@ use super::{ConnectFormat, Environment, Settings, TABLES_MAX, TableSettings};
 use crate::names::TablePattern;
 
 /// The section of the file that holds one section for each table.
-pub const TABLES: &str = "tables";
+pub(crate) const TABLES: &str = "tables";
 
 /// The settings that can differ between tables, as keys or prefixes of keys.
 const PER_TABLE: [&str; 10] = [
@@ -157,7 +157,7 @@ pub(super) mod tests {
     use crate::config::Outbox;
     use crate::config::{AfterPublish, CommandLineSettings, RequiredServers, load};
 
-    pub fn loaded(text: &str) -> Result<Settings, String> {
+    pub(crate) fn loaded(text: &str) -> Result<Settings, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), text).unwrap();
         let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };

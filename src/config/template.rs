@@ -28,7 +28,7 @@ const TABLES_HELP: &str = "To relay additional outbox tables of the same databas
     on_null_key, after_publish and prune.older_than. All other settings apply to every table.";
 
 /// Returns the whole file.
-pub fn template() -> String {
+pub(crate) fn template() -> String {
     let mut text = String::new();
     comment(&mut text, HEAD);
     let mut section = "";

@@ -8,7 +8,7 @@ use super::{TopicsCreate, amounts, redact};
 use crate::names::{TableName, TablePattern};
 
 /// Returns the entry of `names` that matches `text`, or an error that lists them.
-pub fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> Result<&'a str, String> {
+pub(crate) fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> Result<&'a str, String> {
     let exact = names.clone().find(|name| *name == text);
     if let Some(name) = exact.or_else(|| names.clone().find(|name| fold(name) == fold(text))) {
         return Ok(name);
@@ -25,7 +25,7 @@ fn none_of<'a>(text: &str, expected: &str, names: impl Iterator<Item = &'a str>)
 }
 
 /// Parses a boolean, and also accepts words such as `yes` and `off`.
-pub fn switch(text: &str) -> Result<bool, String> {
+pub(crate) fn switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "y" | "t" | "1" | "enabled" | "enable" => Ok(true),
         "false" | "no" | "off" | "n" | "f" | "0" | "disabled" | "disable" => Ok(false),
@@ -34,7 +34,7 @@ pub fn switch(text: &str) -> Result<bool, String> {
 }
 
 /// Parses `off`, an IP address with a port, `localhost:9464`, or `:9464` for all IPv4 interfaces.
-pub fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
+pub(crate) fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
     if matches!(switch(text), Ok(false)) && text != "0" || fold(text) == "none" {
         return Ok(None);
     }
@@ -56,7 +56,7 @@ pub fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
 }
 
 /// Parses `broker`, `never`, or a value such as `partitions=6,replication=3`.
-pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
+pub(crate) fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     const FORM: &str = "broker, never or partitions=6,replication=3";
     match fold(text).as_str() {
         "broker" => return Ok(TopicsCreate::Broker),
@@ -90,7 +90,7 @@ pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
 }
 
 /// Validates a slot name by the rules of Postgres.
-pub fn slot_name(text: &str) -> Result<(), String> {
+pub(crate) fn slot_name(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
     if !(1..=63).contains(&text.len()) || !text.bytes().all(legal) {
         let wrong = redact::first(text, |c| !c.is_ascii() || !legal(c as u8));
@@ -104,7 +104,7 @@ pub fn slot_name(text: &str) -> Result<(), String> {
 }
 
 /// Validates an unquoted SQL name. Postgres would silently truncate a name that is longer than 63 bytes.
-pub fn sql_name(text: &str) -> Result<(), String> {
+pub(crate) fn sql_name(text: &str) -> Result<(), String> {
     if !(1..=63).contains(&text.len()) || text.contains('\0') {
         return Err(format!("{} is not a valid Postgres name: it must have 1 to 63 bytes", redact::value(text)));
     }
@@ -113,7 +113,7 @@ pub fn sql_name(text: &str) -> Result<(), String> {
 
 /// Normalizes a table name in SQL syntax. Double quotes are part of that syntax, and other surrounding quotes are
 /// removed.
-pub fn table_name(text: &str) -> Result<String, String> {
+pub(crate) fn table_name(text: &str) -> Result<String, String> {
     let text = if text.starts_with('"') { text } else { normalize::clean(text) };
     if TablePattern::parse(text).map_err(|error| error.to_string())?.exact().is_none() {
         return Ok(text.to_owned());
@@ -130,7 +130,7 @@ pub fn table_name(text: &str) -> Result<String, String> {
 }
 
 /// Validates a URL such as `http://collector:4318`.
-pub fn web_address(text: &str) -> Result<(), String> {
+pub(crate) fn web_address(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest {
         Some(rest) if !rest.starts_with(['/', ':']) && !rest.is_empty() => printable(text),
@@ -138,7 +138,7 @@ pub fn web_address(text: &str) -> Result<(), String> {
     }
 }
 
-pub fn printable(text: &str) -> Result<(), String> {
+pub(crate) fn printable(text: &str) -> Result<(), String> {
     if text.trim().is_empty() {
         return Err("is empty".to_owned());
     }
@@ -149,7 +149,7 @@ pub fn printable(text: &str) -> Result<(), String> {
 }
 
 /// Validates a header name. An empty name disables the header.
-pub fn header_name(text: &str) -> Result<(), String> {
+pub(crate) fn header_name(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { printable(text) }
 }
 
@@ -157,7 +157,7 @@ pub fn header_name(text: &str) -> Result<(), String> {
 ///
 /// The logger would treat any other word as a target, and silence all other targets. Such a word is probably a
 /// misspelled level, so it is rejected unless it names one of walpost's modules.
-pub fn log_filter(text: &str) -> Result<String, String> {
+pub(crate) fn log_filter(text: &str) -> Result<String, String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let mut directives = Vec::new();
     for directive in normalize::items(text, &[';']) {
@@ -186,7 +186,7 @@ pub fn log_filter(text: &str) -> Result<String, String> {
 }
 
 /// Returns whether a Postgres connection string contains a password.
-pub fn holds_password(address: &str) -> bool {
+pub(crate) fn holds_password(address: &str) -> bool {
     if let Some((_, rest)) = address.split_once("://") {
         let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
         let authority = before_query.split('/').next().unwrap_or_default();

@@ -42,7 +42,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBED_TOPICS_MAX: usize = 5;
 
 /// What `doctor` and `setup` report about a cluster.
-pub struct ClusterOverview {
+pub(crate) struct ClusterOverview {
     pub identity: ClusterIdentity,
     pub topics: Vec<Arc<str>>,
     /// Advertised addresses that accept no connection, each with the reason.
@@ -50,7 +50,7 @@ pub struct ClusterOverview {
 }
 
 /// A librdkafka admin client whose methods block.
-pub struct AdminClient {
+pub(crate) struct AdminClient {
     client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
     config: Settings,
     /// Once this is known, a request to another cluster fails.
@@ -67,7 +67,7 @@ impl AdminClient {
     }
 
     /// Creates a client for a command. This does not wait for a broker.
-    pub fn alone(config: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
+    pub(crate) fn alone(config: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
         Ok(AdminClient::open(config, Arc::default())?)
     }
 
@@ -79,7 +79,7 @@ impl AdminClient {
     }
 
     /// Closes the client on another thread, because that takes up to half a minute while it waits for a token endpoint.
-    pub fn close_in_background(self) {
+    pub(crate) fn close_in_background(self) {
         worker::close_in_background(move || drop(self));
     }
 
@@ -102,7 +102,7 @@ impl AdminClient {
     }
 
     /// Returns the cluster's identity. After the first response, this client accepts no other cluster.
-    pub fn cluster(&self) -> Result<ClusterIdentity, String> {
+    pub(crate) fn cluster(&self) -> Result<ClusterIdentity, String> {
         let metadata = self.metadata(None).map_err(|problem| problem.text)?;
         let identity = ClusterIdentity::of(self.client.inner(), &metadata);
         self.cluster.learn(&identity.id, &metadata);
@@ -111,7 +111,7 @@ impl AdminClient {
 
     /// Describes the cluster. Fails with the latest connection error, if there is one. The error has a remedy only if
     /// its cause is known.
-    pub fn overview(config: &Settings) -> Result<ClusterOverview, Diagnosis> {
+    pub(crate) fn overview(config: &Settings) -> Result<ClusterOverview, Diagnosis> {
         let (identity, metadata) = contact::cluster(config)?;
         Ok(ClusterOverview {
             identity,
@@ -121,7 +121,7 @@ impl AdminClient {
     }
 
     /// With `topics.create = "broker"`, this makes the broker create a missing topic.
-    pub fn describe(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
+    pub(crate) fn describe(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let metadata = self.metadata(Some(name))?;
         let info = TopicInfo::of(topics_by_name(&metadata).get(name).ok_or(Code::UnknownTopic)?)?;
         let mut topics = BTreeMap::from([(name.into(), info)]);
@@ -129,7 +129,7 @@ impl AdminClient {
         Ok(topics[name])
     }
 
-    pub fn access(&self, topic: &str) -> TopicAccess {
+    pub(crate) fn access(&self, topic: &str) -> TopicAccess {
         rights::describe(self.client.inner(), topic, REQUEST_TIMEOUT).unwrap_or(TopicAccess::Unknown)
     }
 
@@ -171,7 +171,7 @@ impl AdminClient {
     }
 
     /// Returns whether [`UNCLEAN_ELECTION`] is known to be on for topics that do not set it.
-    pub fn defaults_to_unclean_election(&self) -> bool {
+    pub(crate) fn defaults_to_unclean_election(&self) -> bool {
         let broker = self.metadata(None).ok().and_then(|metadata| Some(metadata.brokers().first()?.id()));
         let described = self.describe_settings(broker.map(ResourceSpecifier::Broker).as_slice());
         described.iter().any(|settings| setting(settings, UNCLEAN_ELECTION) == Some(true))
@@ -226,7 +226,7 @@ impl AdminClient {
     }
 
     /// Checks whether the brokers would create such a topic.
-    pub fn validate_creation(&self, name: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
+    pub(crate) fn validate_creation(&self, name: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
         self.create(&[name.into()], shape, true)
     }
 
@@ -256,7 +256,7 @@ impl AdminClient {
     }
 
     /// Succeeds if the topic does not exist.
-    pub fn delete(&self, name: &str) -> Result<(), String> {
+    pub(crate) fn delete(&self, name: &str) -> Result<(), String> {
         let deleted = self.client.delete_topics(&[name], &options(REQUEST_TIMEOUT));
         match self.runtime.block_on(deleted).map_err(|error| error.to_string())?.pop() {
             Some(Err((_, code))) if !is_missing(code) => Err(code.to_string()),

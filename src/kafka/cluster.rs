@@ -15,7 +15,7 @@ use crate::kafka::ffi;
 /// A client that has no response after this time also tries the addresses that the brokers have advertised.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(2);
 
-pub const OTHER_CLUSTER_REMEDY: &str = "make kafka.brokers (--brokers) lead to the original cluster; if that cluster \
+pub(crate) const OTHER_CLUSTER_REMEDY: &str = "make kafka.brokers (--brokers) lead to the original cluster; if that cluster \
                                         is retired, stop walpost, run `walpost setup --adopt`, and start walpost again";
 
 /// The first cluster that has responded to a sink. All clients of the sink share this.

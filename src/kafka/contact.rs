@@ -29,13 +29,17 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Returns the cluster's identity and metadata, and blocks until then. The remedy of an error is empty if the brokers
 /// are merely unreachable.
-pub fn cluster(config: &Settings) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
+pub(crate) fn cluster(config: &Settings) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
     let credentials = Credentials::of(config).map_err(not_created)?;
     attempt(config, &credentials, &credentials.files(), false)
 }
 
 /// Checks whether a broker accepts a login with these files. It blocks, and the caller logs the outcome.
-pub fn try_login(config: &Settings, credentials: &Arc<Credentials>, files: &CredentialFiles) -> Result<(), Diagnosis> {
+pub(crate) fn try_login(
+    config: &Settings,
+    credentials: &Arc<Credentials>,
+    files: &CredentialFiles,
+) -> Result<(), Diagnosis> {
     attempt(config, credentials, files, true).map(drop)
 }
 

@@ -26,7 +26,7 @@ use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
 
 /// The callbacks of a producer. They log warnings, and put errors and reports into the mailbox.
-pub struct ReportingContext {
+pub(crate) struct ReportingContext {
     mailbox: Arc<Mailbox>,
     generation: u32,
     advice: ConnectionDiagnoser,
@@ -47,7 +47,12 @@ pub struct ReportingContext {
 }
 
 impl ReportingContext {
-    pub fn new(config: &Settings, credentials: &Arc<Credentials>, mailbox: Arc<Mailbox>, generation: u32) -> Self {
+    pub(crate) fn new(
+        config: &Settings,
+        credentials: &Arc<Credentials>,
+        mailbox: Arc<Mailbox>,
+        generation: u32,
+    ) -> Self {
         ReportingContext {
             mailbox,
             generation,
@@ -67,7 +72,7 @@ impl ReportingContext {
     ///
     /// The crate offers no way to set this callback before it creates the client. The alternative, statistics, costs a
     /// JSON document with every partition in each interval.
-    pub fn report_throttling(producer: &BaseProducer<ReportingContext>) {
+    pub(crate) fn report_throttling(producer: &BaseProducer<ReportingContext>) {
         unsafe extern "C" fn throttled(
             _: *mut native::rd_kafka_t,
             _: *const c_char,
@@ -218,15 +223,15 @@ impl ProducerContext for ReportingContext {
 /// The callbacks of all other clients. They keep the latest connection error, and log at debug level, because the
 /// producer already warns about the same brokers.
 #[derive(Default)]
-pub struct LastErrorContext(Mutex<Option<String>>);
+pub(crate) struct LastErrorContext(Mutex<Option<String>>);
 
 impl LastErrorContext {
     /// Creates a client with this context.
-    pub fn create<T: FromClientConfigAndContext<LastErrorContext>>(settings: &ClientConfig) -> KafkaResult<T> {
+    pub(crate) fn create<T: FromClientConfigAndContext<LastErrorContext>>(settings: &ClientConfig) -> KafkaResult<T> {
         settings.create_with_context(LastErrorContext::default())
     }
 
-    pub fn last_error(&self) -> Option<String> {
+    pub(crate) fn last_error(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

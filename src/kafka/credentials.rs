@@ -24,7 +24,7 @@ use bearer::{BearerTokens, Subscription};
 pub(crate) use files::CredentialFiles;
 
 /// The current passwords, certificates and tokens for one set of Kafka settings.
-pub struct Credentials {
+pub(crate) struct Credentials {
     /// The settings that these credentials belong to.
     settings: config::Kafka,
     /// The contents of the files that new clients use.
@@ -39,7 +39,7 @@ pub struct Credentials {
 }
 
 /// A client that receives renewed tokens.
-pub struct AuthenticatedClient<T> {
+pub(crate) struct AuthenticatedClient<T> {
     /// This is declared first, so that it is dropped before the client.
     _subscription: Option<Subscription>,
     client: T,
@@ -49,7 +49,7 @@ pub struct AuthenticatedClient<T> {
 
 impl<T> AuthenticatedClient<T> {
     /// Whether a new client would use other credentials.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.version != self.credentials.version()
     }
 }
@@ -64,7 +64,7 @@ impl<T> Deref for AuthenticatedClient<T> {
 
 impl Credentials {
     /// Returns the credentials that all clients with these settings share. They are renewed while one of them exists.
-    pub fn of(config: &Settings) -> KafkaResult<Arc<Credentials>> {
+    pub(crate) fn of(config: &Settings) -> KafkaResult<Arc<Credentials>> {
         static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|credentials| credentials.strong_count() > 0);
@@ -132,7 +132,7 @@ impl Credentials {
     }
 
     /// The client certificate that new clients present, as PEM. It changes when a renewed one is put into use.
-    pub fn certificate(&self) -> Arc<Mutex<String>> {
+    pub(crate) fn certificate(&self) -> Arc<Mutex<String>> {
         self.certificate.clone()
     }
 

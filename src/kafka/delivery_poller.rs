@@ -25,7 +25,7 @@ const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A producer, and the threads that serve its callbacks and flush it.
-pub struct PolledProducer<C: ProducerContext + 'static> {
+pub(crate) struct PolledProducer<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
     stop_by: Arc<OnceLock<Instant>>,
     flusher: Option<Flusher>,
@@ -33,7 +33,7 @@ pub struct PolledProducer<C: ProducerContext + 'static> {
 }
 
 impl<C: ProducerContext + 'static> PolledProducer<C> {
-    pub fn start(producer: BaseProducer<C>) -> KafkaResult<PolledProducer<C>> {
+    pub(crate) fn start(producer: BaseProducer<C>) -> KafkaResult<PolledProducer<C>> {
         let producer = Arc::new(producer);
         let flusher = Flusher::start(producer.clone())?;
         let stop_by = Arc::new(OnceLock::new());
@@ -43,7 +43,7 @@ impl<C: ProducerContext + 'static> PolledProducer<C> {
     }
 
     /// Ends the wait of the queued records for `linger.ms`. This does not block.
-    pub fn request_flush(&self) {
+    pub(crate) fn request_flush(&self) {
         if let Some(flusher) = &self.flusher {
             flusher.request();
         }
@@ -53,7 +53,7 @@ impl<C: ProducerContext + 'static> PolledProducer<C> {
     ///
     /// After a purge alone, librdkafka would retry a batch that is now in flight, although the earlier batches of its
     /// partition are gone. Only a fatal error prevents every retry.
-    pub fn halt_and_purge(&self) {
+    pub(crate) fn halt_and_purge(&self) {
         let code = native::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR__PURGE_QUEUE;
         // SAFETY: the client is alive, and it copies the text. An earlier fatal error is kept.
         unsafe { native::rd_kafka_test_fatal_error(self.producer().client().native_ptr(), code, c"halted".as_ptr()) };
@@ -61,7 +61,7 @@ impl<C: ProducerContext + 'static> PolledProducer<C> {
         self.producer().purge(PurgeConfig::default().queue().non_blocking());
     }
 
-    pub fn producer(&self) -> &BaseProducer<C> {
+    pub(crate) fn producer(&self) -> &BaseProducer<C> {
         &self.producer
     }
 }

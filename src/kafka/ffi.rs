@@ -11,7 +11,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::producer::{Producer as _, ProducerContext, ThreadedProducer};
 
 /// A type that owns a librdkafka client.
-pub trait AsNativeClient {
+pub(crate) trait AsNativeClient {
     /// Returns a pointer that is valid until `self` is dropped, even if it is moved.
     fn native(&self) -> *mut native::rd_kafka_t;
 }
@@ -35,7 +35,7 @@ impl<C: ProducerContext + 'static> AsNativeClient for ThreadedProducer<C> {
 }
 
 /// A librdkafka object that is destroyed on drop.
-pub struct OwnedPointer<T> {
+pub(crate) struct OwnedPointer<T> {
     pointer: *mut T,
     destroy: unsafe extern "C" fn(*mut T),
 }
@@ -46,11 +46,11 @@ impl<T> OwnedPointer<T> {
     /// # Safety
     ///
     /// The caller must own the object, pass its destructor, and drop it before the client that it belongs to.
-    pub unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> Option<OwnedPointer<T>> {
+    pub(crate) unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> Option<OwnedPointer<T>> {
         if pointer.is_null() { None } else { Some(OwnedPointer { pointer, destroy }) }
     }
 
-    pub fn ptr(&self) -> *mut T {
+    pub(crate) fn ptr(&self) -> *mut T {
         self.pointer
     }
 }
@@ -66,40 +66,42 @@ impl OwnedPointer<native::rd_kafka_queue_t> {
     /// # Safety
     ///
     /// The event must be dropped before the queue's client.
-    pub unsafe fn poll(&self, timeout: Duration) -> Option<OwnedPointer<native::rd_kafka_event_t>> {
+    pub(crate) unsafe fn poll(&self, timeout: Duration) -> Option<OwnedPointer<native::rd_kafka_event_t>> {
         unsafe {
             OwnedPointer::new(native::rd_kafka_queue_poll(self.ptr(), millis(timeout)), native::rd_kafka_event_destroy)
         }
     }
 }
 
-pub fn millis(duration: Duration) -> i32 {
+pub(crate) fn millis(duration: Duration) -> i32 {
     i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }
 
 /// # Safety
 ///
 /// `text` must be null or null-terminated.
-pub unsafe fn string(text: *const c_char) -> Option<String> {
+pub(crate) unsafe fn string(text: *const c_char) -> Option<String> {
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
 }
 
 /// # Safety
 ///
 /// `data` must be null, or have `size` bytes that are alive for 'm.
-pub unsafe fn bytes<'m>(data: *const c_void, size: usize) -> Option<&'m [u8]> {
+pub(crate) unsafe fn bytes<'m>(data: *const c_void, size: usize) -> Option<&'m [u8]> {
     (!data.is_null()).then(|| unsafe { std::slice::from_raw_parts(data.cast(), size) })
 }
 
 /// A header's name and value.
-pub type RawHeader<'m> = (&'m [u8], Option<&'m [u8]>);
+pub(crate) type RawHeader<'m> = (&'m [u8], Option<&'m [u8]>);
 
 /// Iterates over the headers. The crate's iterator panics on a name that is not UTF-8, which other producers may write.
 ///
 /// # Safety
 ///
 /// The message must be alive for 'm.
-pub unsafe fn headers<'m>(message: *const native::rd_kafka_message_t) -> impl Iterator<Item = RawHeader<'m>> + Clone {
+pub(crate) unsafe fn headers<'m>(
+    message: *const native::rd_kafka_message_t,
+) -> impl Iterator<Item = RawHeader<'m>> + Clone {
     let mut list = ptr::null_mut();
     // SAFETY: the list belongs to the message. It stays null if there are no readable headers.
     let _ = unsafe { native::rd_kafka_message_headers(message, &mut list) };

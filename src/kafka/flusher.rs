@@ -18,13 +18,13 @@ use crate::kafka::worker;
 const FLUSH_MILLIS: i32 = 1;
 
 /// A handle to the thread that flushes one producer.
-pub struct Flusher {
+pub(crate) struct Flusher {
     requests: SyncSender<()>,
     thread: JoinHandle<()>,
 }
 
 impl Flusher {
-    pub fn start<C: ProducerContext + 'static>(producer: Arc<BaseProducer<C>>) -> KafkaResult<Flusher> {
+    pub(crate) fn start<C: ProducerContext + 'static>(producer: Arc<BaseProducer<C>>) -> KafkaResult<Flusher> {
         let (requests, received) = mpsc::sync_channel(1);
         let thread = worker::spawn("kafka-flush", move || {
             while received.recv().is_ok() {
@@ -38,12 +38,12 @@ impl Flusher {
     }
 
     /// Requests a flush, unless one is already pending. This does not block.
-    pub fn request(&self) {
+    pub(crate) fn request(&self) {
         let _ = self.requests.try_send(());
     }
 
     /// Waits for the thread to end. Another thread must serve the producer's reports meanwhile.
-    pub fn stop(self) {
+    pub(crate) fn stop(self) {
         drop(self.requests);
         // After a panic the process is about to end.
         let _ = self.thread.join();

@@ -29,15 +29,15 @@ const TEMPORARY_REFUSALS: [(&str, &str); 3] = [
 
 /// Turns connection errors into diagnoses, using the Kafka settings.
 #[derive(Clone, Debug)]
-pub struct ConnectionDiagnoser(config::Kafka);
+pub(crate) struct ConnectionDiagnoser(config::Kafka);
 
 impl ConnectionDiagnoser {
-    pub fn new(config: &Settings) -> ConnectionDiagnoser {
+    pub(crate) fn new(config: &Settings) -> ConnectionDiagnoser {
         ConnectionDiagnoser(config.kafka.clone())
     }
 
     /// The remedy is empty unless the login needs a correction. `error` must not contain secrets.
-    pub fn of_error(&self, code: Code, error: String) -> Diagnosis {
+    pub(crate) fn of_error(&self, code: Code, error: String) -> Diagnosis {
         let (what, remedy) = match code {
             _ if CERTIFICATE_ALERTS.iter().any(|alert| error.contains(alert)) => self.client_certificate(),
             _ if error.contains("certificate verify failed") || error.contains("verify broker certificate") => (
@@ -75,13 +75,13 @@ impl ConnectionDiagnoser {
     }
 
     /// Whether credentials are configured that the security protocol does not send.
-    pub fn lacks_protocol(&self) -> bool {
+    pub(crate) fn lacks_protocol(&self) -> bool {
         kafka::unused_login(&self.0.properties).is_some()
     }
 
     /// Explains a connection that a broker closed before it had answered any request. That is its response to the wrong
     /// protocol.
-    pub fn of_early_disconnect(&self, error: &str) -> Diagnosis {
+    pub(crate) fn of_early_disconnect(&self, error: &str) -> Diagnosis {
         let reason = format!("the broker closed the connection without answering ({error})");
         let protocol = self.get(kafka::PROTOCOL).unwrap_or("plaintext");
         let check =
@@ -91,7 +91,7 @@ impl ConnectionDiagnoser {
 
     /// Explains why no broker answers although there is no error. librdkafka does not connect without a token, and
     /// retries its endpoint for more than half a minute before it reports anything.
-    pub fn of_silence(&self) -> Option<Diagnosis> {
+    pub(crate) fn of_silence(&self) -> Option<Diagnosis> {
         let source = match self.0.token.method() {
             Some(method) => format!("kafka.{}", method.key()),
             None if self.get("sasl.oauthbearer.method") == Some("oidc") => self.token_endpoint(),

@@ -31,7 +31,7 @@ struct MetadataWorker {
     creates_topics: bool,
 }
 
-pub fn start(
+pub(crate) fn start(
     config: &Settings,
     cluster: Arc<KnownCluster>,
     mailbox: Arc<Mailbox>,

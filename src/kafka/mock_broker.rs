@@ -6,29 +6,29 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
 /// One broker in this process, on a loopback port. Its records are lost when it is dropped.
-pub struct MockBroker {
+pub(crate) struct MockBroker {
     cluster: MockCluster<'static, DefaultProducerContext>,
 }
 
 /// The mock broker could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("could not start the mock broker")]
-pub struct MockBrokerStartError(#[from] KafkaError);
+pub(crate) struct MockBrokerStartError(#[from] KafkaError);
 
 impl MockBroker {
     /// Topics are created on first use, as with a broker's default settings.
-    pub fn start() -> Result<MockBroker, MockBrokerStartError> {
+    pub(crate) fn start() -> Result<MockBroker, MockBrokerStartError> {
         Ok(MockBroker { cluster: MockCluster::new(1)? })
     }
 
     /// Returns the bootstrap address.
-    pub fn brokers(&self) -> String {
+    pub(crate) fn brokers(&self) -> String {
         self.cluster.bootstrap_servers()
     }
 
     /// A broker that accepts no connections.
     #[cfg(test)]
-    pub fn unreachable() -> MockBroker {
+    pub(crate) fn unreachable() -> MockBroker {
         let broker = MockBroker::start().expect("a mock cluster");
         broker.cluster.broker_down(1).expect("its only broker");
         broker
@@ -36,7 +36,7 @@ impl MockBroker {
 
     /// The next requests of this type fail with these errors, and have no effect.
     #[cfg(test)]
-    pub fn refuse(&self, request: rdkafka::types::RDKafkaApiKey, errors: &[rdkafka::types::RDKafkaRespErr]) {
+    pub(crate) fn refuse(&self, request: rdkafka::types::RDKafkaApiKey, errors: &[rdkafka::types::RDKafkaRespErr]) {
         self.cluster.request_errors(request, errors);
     }
 }

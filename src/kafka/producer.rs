@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
 
 /// A librdkafka producer, which may still be starting on another thread.
-pub struct Producer {
+pub(crate) struct Producer {
     generation: u32,
     mailbox: Arc<Mailbox>,
     credentials: Arc<Credentials>,
@@ -78,7 +78,7 @@ impl RunningProducer {
 }
 
 impl Producer {
-    pub fn start(
+    pub(crate) fn start(
         config: &Settings,
         kind: ProducerFailureMode,
         generation: u32,

@@ -25,10 +25,10 @@ mod backwards;
 mod events;
 mod identity;
 mod offsets;
-pub mod phantoms;
+pub(crate) mod phantoms;
 pub(super) mod range_reader;
 mod scan;
-pub mod search;
+pub(crate) mod search;
 #[cfg(test)]
 mod scripted_tests;
 mod tail;

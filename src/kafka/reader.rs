@@ -44,7 +44,7 @@ pub enum ReadError {
 
 /// A consumed record.
 #[derive(Clone, Debug)]
-pub struct ConsumedRecord {
+pub(crate) struct ConsumedRecord {
     pub topic: String,
     pub partition: i32,
     pub offset: i64,
@@ -81,7 +81,7 @@ impl ConsumedRecord {
     }
 
     /// Returns the first header with this name, if its value is text.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = self.headers.iter().find(|(header, _)| header == name)?;
         std::str::from_utf8(value.as_deref()?).ok()
     }
@@ -89,14 +89,14 @@ impl ConsumedRecord {
 
 /// Follows topics from their beginning, on its own thread. Dropping it waits for the thread, which takes two seconds if
 /// no broker responds.
-pub struct TopicReader {
+pub(crate) struct TopicReader {
     records: mpsc::Receiver<KafkaResult<ConsumedRecord>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl TopicReader {
     /// Neither the brokers nor the topics need to exist yet.
-    pub fn start(brokers: &str, topics: &[&str]) -> Result<TopicReader, ReadError> {
+    pub(crate) fn start(brokers: &str, topics: &[&str]) -> Result<TopicReader, ReadError> {
         let consumer = consumer(brokers)?;
         let (sender, records) = mpsc::channel(QUEUE_RECORDS);
         let mut missing = Vec::from_iter(topics.iter().map(|topic| (*topic).to_owned()));
@@ -118,7 +118,7 @@ impl TopicReader {
     }
 
     /// Returns the next record. This is cancel-safe.
-    pub async fn next(&mut self) -> Result<ConsumedRecord, ReadError> {
+    pub(crate) async fn next(&mut self) -> Result<ConsumedRecord, ReadError> {
         Ok(self.records.recv().await.ok_or(ReadError::Ended)??)
     }
 }
@@ -132,7 +132,7 @@ impl Drop for TopicReader {
 }
 
 /// Reads all records of all topics, ordered by topic, partition and offset. This blocks.
-pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
+pub(crate) fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
     let consumer = consumer(brokers)?;
     let mut records = Vec::new();
     for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
@@ -155,7 +155,7 @@ pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
 }
 
 /// Returns whether a cluster responds at `brokers`. This blocks for a few seconds if none does.
-pub fn answers(brokers: &str) -> bool {
+pub(crate) fn answers(brokers: &str) -> bool {
     let metadata = consumer(brokers).and_then(|consumer| consumer.fetch_metadata(None, REQUEST_TIMEOUT));
     metadata.is_ok_and(|metadata| !metadata.brokers().is_empty())
 }

@@ -12,11 +12,11 @@ const REMEMBERED_MAX: usize = 100;
 
 /// The texts that were first seen within the last 30 seconds.
 #[derive(Default)]
-pub struct RepeatFilter(VecDeque<(Instant, String)>);
+pub(crate) struct RepeatFilter(VecDeque<(Instant, String)>);
 
 impl RepeatFilter {
     /// Returns whether the text is new, and remembers it if so.
-    pub fn admit(&mut self, text: &str, now: Instant) -> bool {
+    pub(crate) fn admit(&mut self, text: &str, now: Instant) -> bool {
         self.0.retain(|(seen_at, _)| now < *seen_at + REMEMBERED_FOR);
         let is_new = self.0.iter().all(|(_, seen)| seen != text);
         if is_new {

@@ -13,7 +13,7 @@ use crate::kafka::ffi::{OwnedPointer, millis};
 
 /// Whether a topic exists, and what walpost's principal may do with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TopicAccess {
+pub(crate) enum TopicAccess {
     Exists(TopicPermissions),
     /// The principal could see it if it existed.
     Missing,
@@ -25,7 +25,7 @@ pub enum TopicAccess {
 
 /// The operations on a topic that the ACLs allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TopicPermissions {
+pub(crate) struct TopicPermissions {
     pub write: bool,
     pub read: bool,
     pub describe_configs: bool,

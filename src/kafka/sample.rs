@@ -21,7 +21,7 @@ const OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How much of a topic is read.
 #[derive(Clone, Copy)]
-pub struct SampleSize {
+pub(crate) struct SampleSize {
     pub partitions: u32,
     pub records_per_partition: i64,
     /// Each value is cut to this length.
@@ -32,7 +32,7 @@ pub struct SampleSize {
 
 impl SampleSize {
     /// A sample that is large enough to recognize how another producer writes keys and chooses partitions.
-    pub const SMALL: SampleSize = SampleSize {
+    pub(crate) const SMALL: SampleSize = SampleSize {
         partitions: 32,
         records_per_partition: 20,
         value_bytes: 64,
@@ -43,7 +43,7 @@ impl SampleSize {
 
 /// The last records of a topic.
 #[derive(Debug, Default)]
-pub struct TopicSample {
+pub(crate) struct TopicSample {
     /// This is zero if the topic does not exist.
     pub partitions: u32,
     /// The records of each partition are in order.
@@ -52,7 +52,7 @@ pub struct TopicSample {
 
 /// Why a topic could not be read.
 #[derive(Debug, thiserror::Error)]
-pub enum SampleError {
+pub(crate) enum SampleError {
     #[error("walpost's principal lacks the Read privilege on it")]
     Denied,
     #[error("{0}")]
@@ -79,7 +79,7 @@ fn metadata_client(config: &Settings) -> KafkaResult<AuthenticatedClient<Consume
 }
 
 /// Returns the number of partitions of each topic that the principal can see.
-pub fn partition_counts(config: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
+pub(crate) fn partition_counts(config: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
     let metadata = metadata_client(config)?.fetch_metadata(None, timeout)?;
     let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
     Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
@@ -101,10 +101,10 @@ fn are_all_empty(client: &Consumer, topic: &str, partitions: &HashSet<i32>) -> b
 
 /// Samples topics one after another over the same connections. Dropping it blocks while they are closed.
 #[derive(Default)]
-pub struct TopicSampler(Mutex<Option<AuthenticatedClient<Consumer>>>);
+pub(crate) struct TopicSampler(Mutex<Option<AuthenticatedClient<Consumer>>>);
 
 impl TopicSampler {
-    pub fn read(&self, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+    pub(crate) fn read(&self, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let client = kept.take().filter(|client| !client.is_outdated()).map_or_else(|| metadata_client(config), Ok)?;
         // A client is not used again after an error, because it may hang.

@@ -14,7 +14,7 @@ use crate::kafka::ffi::OwnedPointer;
 use crate::message::router::{Header, Record};
 
 /// The topic handles of one producer. They must be dropped before the client. Queued records keep their topics alive.
-pub struct TopicHandles {
+pub(crate) struct TopicHandles {
     client: *mut RDKafka,
     /// The most recently used handle, because most records have the same topic as the previous one.
     last: Option<(Arc<str>, *mut native::rd_kafka_topic_t)>,
@@ -28,12 +28,12 @@ impl TopicHandles {
     /// # Safety
     ///
     /// `client` must be a producer, and must outlive the handles.
-    pub unsafe fn of(client: *mut RDKafka) -> TopicHandles {
+    pub(crate) unsafe fn of(client: *mut RDKafka) -> TopicHandles {
         TopicHandles { client, last: None, by_name: HashMap::new() }
     }
 
     /// Puts a copy of the record on the producer's queue for the partition. Its report carries `ticket`.
-    pub fn produce(&mut self, ticket: usize, record: &Record, partition: i32) -> Result<(), Code> {
+    pub(crate) fn produce(&mut self, ticket: usize, record: &Record, partition: i32) -> Result<(), Code> {
         let topic = self.topic(&record.topic)?;
         let headers = headers_of(&record.headers);
         let value = memory(record.value.as_deref());

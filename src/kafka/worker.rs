@@ -18,7 +18,7 @@ pub struct WorkerHandle<R> {
 }
 
 /// The worker thread's side of the channel.
-pub struct RequestReceiver<R> {
+pub(crate) struct RequestReceiver<R> {
     receiver: mpsc::Receiver<R>,
     /// A request that did not fit into the previous batch.
     next: Option<R>,
@@ -46,7 +46,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
 impl<R> RequestReceiver<R> {
     /// Returns the next request, and those queued behind it as long as each `fits` the batch. The batch is empty after
     /// a timeout, and `None` means that the worker has been dropped.
-    pub fn next_batch(&mut self, timeout: Duration, fits: impl Fn(&[R], &R) -> bool) -> Option<Vec<R>> {
+    pub(crate) fn next_batch(&mut self, timeout: Duration, fits: impl Fn(&[R], &R) -> bool) -> Option<Vec<R>> {
         let mut batch = match self.next.take().map_or_else(|| self.receiver.recv_timeout(timeout), Ok) {
             Ok(first) if !self.is_cancelled() => vec![first],
             Err(RecvTimeoutError::Timeout) => return Some(Vec::new()),
@@ -62,19 +62,19 @@ impl<R> RequestReceiver<R> {
         Some(batch)
     }
 
-    pub fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.worker.strong_count() == 0
     }
 }
 
-pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> KafkaResult<JoinHandle<()>> {
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> KafkaResult<JoinHandle<()>> {
     let spawned = thread::Builder::new().name(name.into()).spawn(work);
     spawned.map_err(|error| KafkaError::ClientCreation(format!("could not start a thread: {error}")))
 }
 
 /// Runs `close` on a new thread, because dropping a client takes up to half a second. If no thread can be started, the
 /// caller waits for the client to close.
-pub fn close_in_background(close: impl FnOnce() + Send + 'static) {
+pub(crate) fn close_in_background(close: impl FnOnce() + Send + 'static) {
     if let Err(error) = spawn("kafka-drop", close) {
         tracing::warn!(%error, "could not close a Kafka client in the background: the process is out of threads");
     }

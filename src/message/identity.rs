@@ -72,24 +72,24 @@ impl IdentityColumns {
 
 /// Reads the identities of the rows of one relation.
 #[derive(Clone, Debug)]
-pub struct IdentityReader {
+pub(crate) struct IdentityReader {
     columns: Arc<IdentityColumns>,
     positions: Vec<usize>,
 }
 
 impl IdentityReader {
     /// Returns `None` if the relation's rows cannot be identified.
-    pub fn new(columns: &Arc<IdentityColumns>, relation: &Relation) -> Option<IdentityReader> {
+    pub(crate) fn new(columns: &Arc<IdentityColumns>, relation: &Relation) -> Option<IdentityReader> {
         Some(IdentityReader { positions: columns.positions(relation)?, columns: columns.clone() })
     }
 
     /// Returns the positions of the key's columns in the relation.
-    pub fn positions(&self) -> &[usize] {
+    pub(crate) fn positions(&self) -> &[usize] {
         &self.positions
     }
 
     /// Returns `None` if a column of the key is NULL.
-    pub fn read(&self, row: &Row) -> Option<RowKey> {
+    pub(crate) fn read(&self, row: &Row) -> Option<RowKey> {
         Some(RowKey { values: key_values(row, &self.positions)?, columns: self.columns.clone() })
     }
 }
@@ -131,7 +131,7 @@ impl RowIdentity {
 
 /// The texts of a key's columns, each followed by a zero byte, which Postgres text cannot contain. A usual integer key
 /// needs no allocation.
-pub type KeyValues = SmallVec<[u8; 16]>;
+pub(crate) type KeyValues = SmallVec<[u8; 16]>;
 
 /// Returns `None` if one of the columns is NULL, because such a row cannot be found again.
 pub(super) fn key_values(row: &Row, positions: &[usize]) -> Option<KeyValues> {
@@ -150,7 +150,7 @@ pub(super) mod tests {
     use super::*;
     use crate::message::outbox::tests::{relation, row};
 
-    pub fn identified_by(names: &[&str]) -> Arc<IdentityColumns> {
+    pub(crate) fn identified_by(names: &[&str]) -> Arc<IdentityColumns> {
         let column = |(name, number): (&&str, i16)| IdentityColumn { name: (*name).to_owned(), number, type_oid: 25 };
         let columns = names.iter().zip(1..).map(column).collect();
         Arc::new(IdentityColumns { outbox: "walpost".to_owned(), table_oid: 1, columns, is_unique: true })

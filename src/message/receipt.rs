@@ -16,7 +16,7 @@ const WITNESS_COLUMNS_MAX: usize = 99;
 const SEPARATOR: u8 = 31;
 
 /// The first half of a SHA-256 digest. `statement!(receipts, witness)` computes the same value.
-pub type Witness = [u8; 16];
+pub(crate) type Witness = [u8; 16];
 
 /// Computes the digest of some values, which must not include those that are NULL.
 pub(super) fn digest<'a>(values: impl Iterator<Item = &'a [u8]>) -> Witness {
@@ -32,7 +32,7 @@ pub(super) fn digest<'a>(values: impl Iterator<Item = &'a [u8]>) -> Witness {
 
 /// The columns from which a table's receipts should be built.
 #[derive(Clone, Debug, Default)]
-pub struct ReceiptPlan {
+pub(crate) struct ReceiptPlan {
     pub table_oid: u32,
     /// The column by which a row is found if the publication omits its primary key.
     pub lookup_column: Option<String>,
@@ -60,7 +60,7 @@ pub struct Receipt {
 
 /// Builds receipts for the rows of one relation.
 #[derive(Clone, Debug)]
-pub struct ReceiptReader {
+pub(crate) struct ReceiptReader {
     columns: Arc<ReceiptColumns>,
     key: Vec<usize>,
     witness: Vec<usize>,
@@ -68,7 +68,7 @@ pub struct ReceiptReader {
 
 impl ReceiptReader {
     /// If the relation lacks a column of the planned witness, all of its constant columns form the witness.
-    pub fn new(plan: &ReceiptPlan, identity: Option<&IdentityReader>, relation: &Relation) -> ReceiptReader {
+    pub(crate) fn new(plan: &ReceiptPlan, identity: Option<&IdentityReader>, relation: &Relation) -> ReceiptReader {
         let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let positions = |names: &Vec<String>| names.iter().map(position).collect::<Option<Vec<usize>>>();
         let key = identity.map(|identity| identity.positions().to_vec());
@@ -84,7 +84,7 @@ impl ReceiptReader {
     }
 
     /// Builds a row's receipt. Returns `None` if a key column is NULL, because such a row cannot be found again.
-    pub fn read(&self, row: &Row) -> Option<Receipt> {
+    pub(crate) fn read(&self, row: &Row) -> Option<Receipt> {
         let key = key_values(row, &self.key)?;
         let witness = digest(self.witness.iter().filter_map(|index| column_bytes(row, *index)));
         (!self.witness.is_empty()).then(|| Receipt { columns: self.columns.clone(), key, witness })

@@ -24,7 +24,7 @@ pub(crate) mod intern;
 mod entries;
 mod ordering_scope;
 mod own_headers;
-pub mod partition;
+pub(crate) mod partition;
 #[cfg(test)]
 mod recorded_tests;
 mod record;

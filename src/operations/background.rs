@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 
 use crate::failure::{Failure, Fallible};
 
-pub const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT");
-pub const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
-pub const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
+pub(crate) const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT");
+pub(crate) const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
+pub(crate) const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
 
 /// Runs a task on a new thread with its own runtime. Dropping the receiver does not stop the task.
-pub fn spawn<F: Future<Output: Send + 'static>>(
+pub(crate) fn spawn<F: Future<Output: Send + 'static>>(
     name: &str,
     task: impl FnOnce() -> F + Send + 'static,
 ) -> Fallible<oneshot::Receiver<F::Output>> {
@@ -29,7 +29,7 @@ pub fn spawn<F: Future<Output: Send + 'static>>(
 }
 
 /// Installs handlers for the signals, and returns a future that yields the name of the first signal that arrives.
-pub fn first_signal(signals: &'static [(SignalKind, &str)]) -> Fallible<impl Future<Output = &'static str>> {
+pub(crate) fn first_signal(signals: &'static [(SignalKind, &str)]) -> Fallible<impl Future<Output = &'static str>> {
     let handlers: Result<Vec<_>, _> = signals.iter().map(|(kind, _)| signal(*kind)).collect();
     let mut handlers = handlers.map_err(Failure::signals)?;
     Ok(async move {

@@ -11,14 +11,14 @@ use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, SqlSession};
 
 /// Opens a SQL session, and also returns the connector for opening more.
-pub async fn postgres(config: &Settings, application_name: &str) -> Fallible<(Connector, SqlSession)> {
+pub(crate) async fn postgres(config: &Settings, application_name: &str) -> Fallible<(Connector, SqlSession)> {
     let connector = Connector::new(&config.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))
 }
 
 /// Waits until a broker responds, and returns the id of its cluster.
-pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Fallible<String> {
+pub(crate) async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Fallible<String> {
     let until = Instant::now() + within;
     loop {
         sink.run_iteration(Instant::now(), &mut Vec::new());

@@ -11,13 +11,13 @@ use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
-pub async fn find_table(session: &Client, config: &Table) -> Fallible<TableFacts> {
+pub(crate) async fn find_table(session: &Client, config: &Table) -> Fallible<TableFacts> {
     let name = TablePattern::parse(&config.own.name)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
+pub(crate) async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
@@ -31,7 +31,7 @@ pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) ->
 }
 
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub async fn usable_cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
+pub(crate) async fn usable_cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
     let InspectedOutbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
@@ -48,7 +48,7 @@ pub async fn usable_cleaner(session: &SqlSession, config: &Table, mode: CleanupM
     Ok(cleaner)
 }
 
-pub fn require_id_header(config: &Settings) -> Fallible {
+pub(crate) fn require_id_header(config: &Settings) -> Fallible {
     if config.headers.id.is_empty() {
         let reason = "headers.id is empty, so a parked row could be mistaken for a published row";
         return Err(Failure::new(FailureKind::Configuration, reason, "set headers.id to a header name"));
@@ -63,12 +63,12 @@ async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowA
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
-pub async fn find(session: &SqlSession, config: &Table) -> Fallible<InspectedOutbox> {
+pub(crate) async fn find(session: &SqlSession, config: &Table) -> Fallible<InspectedOutbox> {
     inspect(session, config, find_table(session, config).await?).await
 }
 
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
-pub async fn inspect(session: &SqlSession, config: &Table, table: TableFacts) -> Fallible<InspectedOutbox> {
+pub(crate) async fn inspect(session: &SqlSession, config: &Table, table: TableFacts) -> Fallible<InspectedOutbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
     let mapping = columns::mapping(config, &table)?;
@@ -114,7 +114,7 @@ pub async fn inspect(session: &SqlSession, config: &Table, table: TableFacts) ->
 }
 
 /// Adds the remedy for a missing privilege to mark or delete rows.
-pub fn with_grant_hint(error: impl Into<Failure>) -> Failure {
+pub(crate) fn with_grant_hint(error: impl Into<Failure>) -> Failure {
     let error = error.into();
     let remedy = "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that \
         prune.older_than and after_publish need";

@@ -13,7 +13,7 @@ use crate::store::shards::Shard;
 
 /// Returns the settings of each open or closing shard. It returns the outbox's own settings if the outbox is not
 /// sharded, or if Postgres is unavailable, in which case the command reports the error later.
-pub async fn each(config: &Outbox) -> Vec<Outbox> {
+pub(crate) async fn each(config: &Outbox) -> Vec<Outbox> {
     let shards = async {
         let session = Connector::new(&config.postgres).ok()?.sql("walpost").await.ok()?;
         of(&session, config).await.ok()
@@ -22,7 +22,7 @@ pub async fn each(config: &Outbox) -> Vec<Outbox> {
 }
 
 /// Does the same as [`each`] over an open session.
-pub async fn of(client: &Client, config: &Outbox) -> Result<Vec<Outbox>, QueryError> {
+pub(crate) async fn of(client: &Client, config: &Outbox) -> Result<Vec<Outbox>, QueryError> {
     let layout = shard_layout::read(client, &config.postgres.slot).await?;
     if !layout.is_divided() {
         return Ok(vec![config.clone()]);
@@ -33,7 +33,7 @@ pub async fn of(client: &Client, config: &Outbox) -> Result<Vec<Outbox>, QueryEr
 }
 
 /// Returns the slots in which the outbox may have parked messages, including former ones.
-pub async fn with_parked_messages(client: &Client, config: &Outbox) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn with_parked_messages(client: &Client, config: &Outbox) -> Result<Vec<String>, QueryError> {
     let mut slots: Vec<String> =
         of(client, config).await?.into_iter().map(|shard| shard.postgres.slot.clone()).collect();
     for former in left_behind::of_outbox(client, config.postgres.outbox()).await? {
@@ -45,7 +45,7 @@ pub async fn with_parked_messages(client: &Client, config: &Outbox) -> Result<Ve
 }
 
 /// Counts the messages of [`with_parked_messages`].
-pub async fn count_parked(client: &Client, config: &Outbox) -> Result<u64, QueryError> {
+pub(crate) async fn count_parked(client: &Client, config: &Outbox) -> Result<u64, QueryError> {
     let mut messages = 0;
     for slot in with_parked_messages(client, config).await? {
         messages += parked::size(client, &slot).await?.messages;
@@ -55,7 +55,7 @@ pub async fn count_parked(client: &Client, config: &Outbox) -> Result<u64, Query
 
 /// Prepares the slot of `config` for publishing rows from the table, which must not overtake the rows of earlier slots.
 /// It closes those slots, and takes over their parked messages.
-pub async fn follow_earlier_slots(client: &Client, config: &Outbox) -> Fallible {
+pub(crate) async fn follow_earlier_slots(client: &Client, config: &Outbox) -> Fallible {
     let outbox = config.postgres.outbox();
     let layout = shard_layout::read(client, outbox).await?;
     if let shard_layout::ShardRelayNextStep::Wait { former } = layout.next_step(&config.postgres.slot) {
@@ -71,7 +71,7 @@ pub async fn follow_earlier_slots(client: &Client, config: &Outbox) -> Fallible 
 }
 
 /// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
-pub fn row_filter(config: &Table, table: &TableFacts, shard: &ShardSlot) -> Fallible<Option<String>> {
+pub(crate) fn row_filter(config: &Table, table: &TableFacts, shard: &ShardSlot) -> Fallible<Option<String>> {
     let configured = Some(&config.own.row_filter).filter(|filter| !filter.is_empty());
     if shard.count == 1 {
         return Ok(configured.cloned());

@@ -14,7 +14,7 @@ use super::oid::{JSON, TEXT, UUID};
 use super::{Column, Relation, Row, Value};
 
 /// The OID of the synthetic relation. Postgres would have to assign four billion OIDs before it reached this one.
-pub const MESSAGES_OID: u32 = u32::MAX;
+pub(crate) const MESSAGES_OID: u32 = u32::MAX;
 
 /// The JSON fields of a message, which are the columns of the relation.
 const MEMBERS: [(&str, u32); 8] = [
@@ -30,14 +30,14 @@ const MEMBERS: [(&str, u32); 8] = [
 
 /// Recognizes the logical messages that are meant for this relay, and converts them to rows.
 #[derive(Clone, Debug)]
-pub struct LogicalMessages {
+pub(crate) struct LogicalMessages {
     prefix: String,
     relation: Arc<Relation>,
 }
 
 impl LogicalMessages {
     /// Accepts the messages with this prefix.
-    pub fn of(prefix: &str) -> LogicalMessages {
+    pub(crate) fn of(prefix: &str) -> LogicalMessages {
         let column = |(name, type_oid): (&str, u32)| Column { name: name.to_owned(), type_oid, key: false };
         let relation = Relation {
             oid: MESSAGES_OID,
@@ -48,13 +48,13 @@ impl LogicalMessages {
         LogicalMessages { prefix: prefix.to_owned(), relation: Arc::new(relation) }
     }
 
-    pub fn has_prefix(&self, prefix: &str) -> bool {
+    pub(crate) fn has_prefix(&self, prefix: &str) -> bool {
         self.prefix == prefix
     }
 
     /// Converts the content of a message to a row. Strings are unquoted, and the payload and the headers are kept
     /// verbatim.
-    pub fn row(&self, content: &[u8]) -> Row {
+    pub(crate) fn row(&self, content: &[u8]) -> Row {
         let mut frame = Vec::with_capacity(content.len());
         let mut put = |text: &[u8]| {
             let start = frame.len();

@@ -17,7 +17,7 @@ use crate::postgres::tls::TlsSettings;
 
 /// One of the servers that a connection string lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Server {
+pub(crate) struct Server {
     pub host: Host,
     /// The IP address to connect to without a DNS lookup. The certificate must still match the host.
     pub hostaddr: Option<IpAddr>,
@@ -26,7 +26,7 @@ pub struct Server {
 
 /// The `host` setting of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Host {
+pub(crate) enum Host {
     /// A host name or an IP address.
     Tcp(String),
     /// The directory of a Unix socket.
@@ -49,7 +49,7 @@ impl fmt::Display for Server {
 
 /// The kind of server that `target_session_attrs` requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionAttrs {
+pub(crate) enum SessionAttrs {
     Any,
     ReadWrite,
     ReadOnly,
@@ -60,7 +60,7 @@ pub enum SessionAttrs {
 
 /// The setting `channel_binding`, which ties SCRAM authentication to the TLS connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChannelBinding {
+pub(crate) enum ChannelBinding {
     Disable,
     Prefer,
     Require,
@@ -68,7 +68,7 @@ pub enum ChannelBinding {
 
 /// The TCP settings that detect a dead peer on an idle or blocked connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keepalive {
+pub(crate) struct Keepalive {
     pub enabled: bool,
     pub idle: Duration,
     pub interval: Duration,
@@ -134,7 +134,7 @@ impl PasswordSource {
 
 /// A parsed connection string, with everything that a connection needs. Its `Debug` output contains no secret.
 #[derive(Clone, Debug)]
-pub struct ConnectionConfig {
+pub(crate) struct ConnectionConfig {
     pub servers: Vec<Server>,
     pub user: String,
     pub database: String,
@@ -156,11 +156,11 @@ pub struct ConnectionConfig {
 }
 
 /// Looks up `PG*` variables and `HOME`, either in the process environment or in a test's table.
-pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl ConnectionConfig {
     /// Parses `text`. Settings that it omits come from `environment`, and then from libpq's defaults.
-    pub fn parse(text: &str, environment: Environment) -> Result<ConnectionConfig, ConnectionStringError> {
+    pub(crate) fn parse(text: &str, environment: Environment) -> Result<ConnectionConfig, ConnectionStringError> {
         let mut settings = ConnectionSettings::default();
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
             settings.set(&name, value)?;
@@ -176,12 +176,12 @@ impl ConnectionConfig {
     }
 
     /// Returns `host:port/database as user`, which contains no secret.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("{} as {}", self.place(), self.user)
     }
 
     /// Returns `host:port/database`.
-    pub fn place(&self) -> String {
+    pub(crate) fn place(&self) -> String {
         let servers: Vec<String> = self.servers.iter().map(Server::to_string).collect();
         format!("{}/{}", servers.join(","), self.database)
     }

@@ -88,7 +88,7 @@ impl ErrorKind {
 
 /// Returns whether a statement that failed with this SQLSTATE may succeed if it is retried unchanged. A missing
 /// SQLSTATE means that the connection broke.
-pub fn may_pass(sqlstate: Option<&str>) -> bool {
+pub(crate) fn may_pass(sqlstate: Option<&str>) -> bool {
     sqlstate.is_none_or(|code| {
         // These are transaction conflicts, exhausted resources, operator interventions, a lock timeout, and a standby
         // that is being promoted.

@@ -79,79 +79,84 @@ impl QueryError {
 
 /// Waits at most ten seconds for a statement. After a timeout it may still be running, so the connection must be
 /// dropped.
-pub async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
+pub(crate) async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
     tokio::time::timeout(TIMEOUT, statement).await.unwrap_or(Err(QueryError::TimedOut))
 }
 
 /// Runs statements on a client, and reports a failure as "could not `operation` `what`".
 #[derive(Clone, Copy)]
-pub struct ErrorLabelingClient<'c, 'a> {
+pub(crate) struct ErrorLabelingClient<'c, 'a> {
     client: &'c Client,
     operation: &'static str,
     what: &'a str,
     on_checkpoint: bool,
 }
 
-pub fn to<'c, 'a>(client: &'c Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
+pub(crate) fn to<'c, 'a>(client: &'c Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     ErrorLabelingClient { client, operation, what, on_checkpoint: false }
 }
 
-pub fn read<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
+pub(crate) fn read<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     to(client, "read", what)
 }
 
-pub fn write<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
+pub(crate) fn write<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
     to(client, "write", what)
 }
 
 /// Prepares a query on `walpost.checkpoint`, for which a missing table, a missing privilege and a read-only server are
 /// distinct errors.
-pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> ErrorLabelingClient<'a, 'static> {
+pub(crate) fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> ErrorLabelingClient<'a, 'static> {
     ErrorLabelingClient { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
 }
 
 impl<'c> ErrorLabelingClient<'c, '_> {
     /// See [`Transaction::begin`].
-    pub async fn begin(self, first_statements: &str) -> Result<Transaction<'c>, QueryError> {
+    pub(crate) async fn begin(self, first_statements: &str) -> Result<Transaction<'c>, QueryError> {
         Transaction::begin(self.client, first_statements).await.map_err(|source| self.failed(source))
     }
 
-    pub async fn commit(self, transaction: Transaction<'_>) -> Result<(), QueryError> {
+    pub(crate) async fn commit(self, transaction: Transaction<'_>) -> Result<(), QueryError> {
         transaction.commit().await.map_err(|source| self.failed(source))
     }
 
     /// Returns all rows.
-    pub async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
+    pub(crate) async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
         let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
         rows.iter().map(|row| T::from_row(row).map_err(|source| self.unreadable(source))).collect()
     }
 
     /// Returns the first row, if there is one.
-    pub async fn first<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Option<T>, QueryError> {
+    pub(crate) async fn first<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Option<T>, QueryError> {
         Ok(self.all(statement, params).await?.into_iter().next())
     }
 
     /// Returns the first row, which must exist.
-    pub async fn one<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
+    pub(crate) async fn one<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.first(statement, params).await?.ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
     }
 
     /// Parses the first row as JSON, or `null` if there is no row. JSON lets one statement serve all Postgres versions,
     /// whose system views differ.
-    pub async fn json<T: DeserializeOwned>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
+    pub(crate) async fn json<T: DeserializeOwned>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
         let text: Option<String> = self.first(statement, params).await?;
         serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|source| self.unreadable(source))
     }
 
     /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client
     /// must not be in a transaction.
-    pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
+    pub(crate) async fn one_with<T: FromRow>(
+        self,
+        settings: &str,
+        sql: &str,
+        params: Params<'_>,
+    ) -> Result<T, QueryError> {
         let rows = self.all_with(settings, sql, params).await?;
         rows.into_iter().next().ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
     }
 
     /// Like [`ErrorLabelingClient::one_with`], but returns all rows.
-    pub async fn all_with<T: FromRow>(
+    pub(crate) async fn all_with<T: FromRow>(
         self,
         settings: &str,
         sql: &str,
@@ -164,16 +169,16 @@ impl<'c> ErrorLabelingClient<'c, '_> {
     }
 
     /// Returns the number of changed rows.
-    pub async fn execute(self, statement: &str, params: Params<'_>) -> Result<u64, QueryError> {
+    pub(crate) async fn execute(self, statement: &str, params: Params<'_>) -> Result<u64, QueryError> {
         self.client.execute_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))
     }
 
     /// Runs several statements without parameters.
-    pub async fn batch(self, statements: &str) -> Result<(), QueryError> {
+    pub(crate) async fn batch(self, statements: &str) -> Result<(), QueryError> {
         self.client.batch_execute(statements).await.map_err(|source| self.failed(source))
     }
 
-    pub fn failed(self, source: SqlError) -> QueryError {
+    pub(crate) fn failed(self, source: SqlError) -> QueryError {
         let operation = self.operation;
         match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {
             // These are `undefined_table` and `invalid_schema_name`.
@@ -184,20 +189,20 @@ impl<'c> ErrorLabelingClient<'c, '_> {
         }
     }
 
-    pub fn unreadable(self, source: impl Into<QueryErrorCause>) -> QueryError {
+    pub(crate) fn unreadable(self, source: impl Into<QueryErrorCause>) -> QueryError {
         QueryError::Unreadable { what: self.what.to_owned(), source: source.into() }
     }
 }
 
 /// The parameters of a statement.
-pub type Params<'a> = &'a [&'a dyn Param];
+pub(crate) type Params<'a> = &'a [&'a dyn Param];
 
 pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
     params.iter().map(|param| (*param as _, param.sql_type())).collect()
 }
 
 /// A parameter that knows its SQL type, so that the statement need not be prepared first.
-pub trait Param: ToSql + Sync {
+pub(crate) trait Param: ToSql + Sync {
     fn sql_type(&self) -> Type;
 }
 
@@ -208,7 +213,7 @@ impl<T: SqlParameterType + ToSql + Sync> Param for T {
 }
 
 /// The SQL type that a Rust type is sent as.
-pub trait SqlParameterType {
+pub(crate) trait SqlParameterType {
     const TYPE: Type;
     const ARRAY: Type = Type::ANYARRAY;
 }
@@ -244,7 +249,7 @@ impl<T: SqlParameterType> SqlParameterType for Vec<T> {
 }
 
 /// A type that can be built from a row: a single value from its first column, a tuple, or a struct.
-pub trait FromRow: Sized {
+pub(crate) trait FromRow: Sized {
     fn from_row(row: &Row) -> Result<Self, SqlError>;
 }
 
@@ -272,10 +277,10 @@ macro_rules! tuples {
 tuples!((A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) (A 0, B 1, C 2, D 3, E 4) (A 0, B 1, C 2, D 3, E 4, F 5));
 
 /// A `text` column that is parsed with [`FromStr`], such as `xid8::text`.
-pub struct ParsedText<T>(pub T);
+pub(crate) struct ParsedText<T>(pub T);
 
 /// A `text` column that contains JSON.
-pub struct Json<T>(pub T);
+pub(crate) struct Json<T>(pub T);
 
 macro_rules! from_text {
     ($rust:ty $(where $t:ident: $bound:path)?, $convert:expr) => {

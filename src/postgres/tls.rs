@@ -48,7 +48,7 @@ impl fmt::Display for SslMode {
 
 /// The values of libpq's `sslcertmode`, which controls whether a client certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CertMode {
+pub(crate) enum CertMode {
     Disable,
     Allow,
     Require,
@@ -56,7 +56,7 @@ pub enum CertMode {
 
 /// The `ssl*` settings of a connection string.
 #[derive(Clone, Debug)]
-pub struct TlsSettings {
+pub(crate) struct TlsSettings {
     pub mode: SslMode,
     /// Whether `sslnegotiation` is `direct`.
     pub direct: bool,

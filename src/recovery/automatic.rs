@@ -37,7 +37,7 @@ const REFUSAL_LASTS: (Duration, Duration) = (Duration::from_secs(30), Duration::
 const KEEPALIVES: &str = "SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3";
 
 /// Returns the hook for one relay.
-pub fn hook() -> Box<dyn RecoveryHook> {
+pub(crate) fn hook() -> Box<dyn RecoveryHook> {
     Box::new(AutomaticRecovery { refusal: None })
 }
 
@@ -159,7 +159,7 @@ pub(super) async fn missing_rows_where(
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub async fn obstacle(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
+pub(crate) async fn obstacle(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
     if config.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
     }

@@ -8,14 +8,14 @@ use crate::operations::slot_admin::refuse;
 
 /// Either the rows of a recovery, or the reason why it has none.
 #[derive(Debug)]
-pub enum Work<T> {
+pub(crate) enum Work<T> {
     Nothing { reason: String },
     Rows(T),
 }
 
 /// What a recovery does with the existing slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SlotHandling {
+pub(crate) enum SlotHandling {
     /// A new slot continues from the point at which the tables are read.
     Replace,
     /// The slot is intact and unused. No relay may stream from it until the older rows are published.
@@ -53,11 +53,11 @@ pub(super) struct SlotSituation<'a> {
 
 impl SlotSituation<'_> {
     /// Returns why rows must be published or need not be. Fails if another command is needed.
-    pub fn work(&self, kind: RecoveryKind<'_>) -> Fallible<Work<String>> {
+    pub(crate) fn work(&self, kind: RecoveryKind<'_>) -> Fallible<Work<String>> {
         if kind.is_backfill() { self.backfill_work(kind) } else { self.recovery_work() }
     }
 
-    pub fn handling(&self, kind: RecoveryKind<'_>) -> SlotHandling {
+    pub(crate) fn handling(&self, kind: RecoveryKind<'_>) -> SlotHandling {
         match kind {
             _ if self.is_late_backfill && !self.was_interrupted() => SlotHandling::Leave,
             RecoveryKind::FirstRows(_) if self.contents == SlotContents::Complete => SlotHandling::Keep,
@@ -67,14 +67,14 @@ impl SlotSituation<'_> {
 
     /// Returns whether the recovery drops events that the slot could still send, so that the tables must have them all.
     /// A backfill gives them up on purpose, and an interrupted recovery has already passed this check.
-    pub fn drops_readable_events(&self, kind: RecoveryKind<'_>) -> bool {
+    pub(crate) fn drops_readable_events(&self, kind: RecoveryKind<'_>) -> bool {
         self.handling(kind) == SlotHandling::Replace
             && self.contents != SlotContents::Unreadable
             && !self.was_interrupted()
             && !matches!(kind, RecoveryKind::Backfill)
     }
 
-    pub fn was_interrupted(&self) -> bool {
+    pub(crate) fn was_interrupted(&self) -> bool {
         matches!(self.verdict, ResumeVerdict::Recovering(_))
     }
 

@@ -37,7 +37,7 @@ use crate::units::Lsn;
 const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A completed recovery.
-pub struct Recovered {
+pub(crate) struct Recovered {
     pub plan: RecoveryPlan,
     pub tally: RowCounts,
     /// This is `None` after a late backfill, which does not change the checkpoint.
@@ -46,7 +46,7 @@ pub struct Recovered {
 
 impl Recovery<'_> {
     /// Takes the lock, and plans and runs the recovery. The future may be dropped at any time.
-    pub async fn execute(&self, sink: &mut KafkaSink) -> Fallible<Work<Recovered>> {
+    pub(crate) async fn execute(&self, sink: &mut KafkaSink) -> Fallible<Work<Recovered>> {
         self.wait_for_relay().await;
         lock(&self.control, &self.config.postgres.slot, "recovered").await?;
         shards::follow_earlier_slots(&self.control, self.config).await?;

@@ -17,7 +17,12 @@ use crate::units::counted;
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
-pub async fn publish(client: &Client, config: &Outbox, tables: &[InspectedTable], rows: ExistingRows) -> Fallible {
+pub(crate) async fn publish(
+    client: &Client,
+    config: &Outbox,
+    tables: &[InspectedTable],
+    rows: ExistingRows,
+) -> Fallible {
     let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,

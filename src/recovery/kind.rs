@@ -6,7 +6,7 @@ use crate::table::joining::ExistingRows;
 
 /// The occasion of a recovery.
 #[derive(Clone, Copy)]
-pub enum RecoveryKind<'a> {
+pub(crate) enum RecoveryKind<'a> {
     /// An operator repairs a slot that has missed rows.
     Operator(OperatorChoices),
     /// A relay repairs its own slot, and shows that in this status.
@@ -19,7 +19,7 @@ pub enum RecoveryKind<'a> {
 
 /// The decisions that only an operator can make.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct OperatorChoices {
+pub(crate) struct OperatorChoices {
     /// Every row is published, and not only those since the horizon.
     pub all_rows: bool,
     /// The transaction ids of this cluster continue those of the cluster in the checkpoint.
@@ -31,14 +31,14 @@ pub struct OperatorChoices {
 
 /// The handling of rows that the row filter excludes now, but that may have matched it when they were inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FilteredRowsPolicy {
+pub(crate) enum FilteredRowsPolicy {
     Skip,
     Publish,
 }
 
 impl<'a> RecoveryKind<'a> {
     /// Returns whether the rows are older than the slot, as opposed to rows that the slot has missed.
-    pub fn is_backfill(self) -> bool {
+    pub(crate) fn is_backfill(self) -> bool {
         matches!(self, RecoveryKind::Backfill | RecoveryKind::FirstRows(_))
     }
 
@@ -55,7 +55,7 @@ impl<'a> RecoveryKind<'a> {
     }
 
     /// Returns `None` if an operator has yet to decide.
-    pub fn filtered_rows(self) -> Option<FilteredRowsPolicy> {
+    pub(crate) fn filtered_rows(self) -> Option<FilteredRowsPolicy> {
         match self {
             RecoveryKind::Operator(choices) => choices.filtered_rows,
             RecoveryKind::Automatic(_) => None,
@@ -69,7 +69,7 @@ impl<'a> RecoveryKind<'a> {
     }
 
     /// Returns the command that the checkpoint names, and that can complete an interrupted attempt.
-    pub fn holder(self) -> HoldingCommand {
+    pub(crate) fn holder(self) -> HoldingCommand {
         match self {
             RecoveryKind::Operator(_) => HoldingCommand::Recover,
             RecoveryKind::Automatic(_) => HoldingCommand::Run,

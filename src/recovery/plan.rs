@@ -22,7 +22,7 @@ use crate::table::last_row::LastRowWatch;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
-pub struct RecoveryPlan {
+pub(crate) struct RecoveryPlan {
     pub reason: String,
     pub slot: SlotHandling,
     /// The names of the checkpoint's tables that can no longer be read.
@@ -34,11 +34,11 @@ pub struct RecoveryPlan {
 }
 
 impl RecoveryPlan {
-    pub fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
         self.tables.iter()
     }
 
-    pub fn warn_about_lost_tables(&self) {
+    pub(crate) fn warn_about_lost_tables(&self) {
         for table in &self.lost_tables {
             tracing::warn!(
                 "table {} was dropped or is no longer served, so its events after {} may never reach Kafka",
@@ -49,19 +49,19 @@ impl RecoveryPlan {
     }
 
     /// Returns the sum of [`TableRowSelection::given_up`] for all tables.
-    pub fn given_up(&self) -> u64 {
+    pub(crate) fn given_up(&self) -> u64 {
         self.tables().map(|rows| rows.given_up).sum()
     }
 
     /// Returns whether the publication has changed. If so, it may have omitted rows that are older than those at risk.
-    pub fn publication_changed(&self) -> bool {
+    pub(crate) fn publication_changed(&self) -> bool {
         self.checkpoint.fingerprint != self.database.fingerprint
     }
 }
 
 impl Recovery<'_> {
     /// Returns the plan, as soon as no other session reads the slot.
-    pub async fn plan(&self) -> Fallible<Work<RecoveryPlan>> {
+    pub(crate) async fn plan(&self) -> Fallible<Work<RecoveryPlan>> {
         let client = &self.control;
         let slot = &self.config.postgres.slot;
         if self.kind.is_backfill()

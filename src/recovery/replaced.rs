@@ -15,7 +15,7 @@ use crate::store::{shard_layout, steps};
 use crate::table::joining::{self, ExistingRows};
 
 /// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
-pub struct ReplacedTables {
+pub(crate) struct ReplacedTables {
     tables: Vec<Table>,
     wanted: ExistingRows,
     is_slot_free: bool,
@@ -23,7 +23,11 @@ pub struct ReplacedTables {
 
 impl ReplacedTables {
     /// Returns `None` if there are no such tables, their rows are not wanted, or the slot needs a recovery first.
-    pub async fn find(client: &Client, config: &Outbox, kind: RecoveryKind<'_>) -> Fallible<Option<ReplacedTables>> {
+    pub(crate) async fn find(
+        client: &Client,
+        config: &Outbox,
+        kind: RecoveryKind<'_>,
+    ) -> Fallible<Option<ReplacedTables>> {
         let RecoveryKind::Operator(OperatorChoices { all_rows: true, unmarked_only, .. }) = kind else {
             return Ok(None);
         };
@@ -39,12 +43,12 @@ impl ReplacedTables {
         Ok(Some(ReplacedTables { tables, wanted, is_slot_free: database.slot_holder().is_none() }))
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.tables.iter().map(|table| table.own.name.clone()).collect()
     }
 
     /// Counts the rows that the tables would bring.
-    pub async fn count(&self, client: &Client) -> Fallible<u64> {
+    pub(crate) async fn count(&self, client: &Client) -> Fallible<u64> {
         let mut rows = 0;
         for config in &self.tables {
             let table = outbox::find_table(client, config).await?;
@@ -55,7 +59,7 @@ impl ReplacedTables {
     }
 
     /// Adds the tables to the publication, and returns the number of rows that they have brought.
-    pub async fn join(&self, client: &Client, config: &Outbox) -> Fallible<u64> {
+    pub(crate) async fn join(&self, client: &Client, config: &Outbox) -> Fallible<u64> {
         if self.is_slot_free {
             Watches::read(client, config).await?.store(client, config, false).await?;
         }

@@ -22,7 +22,7 @@ use crate::table::unsent::UnsentKind;
 use crate::units::counted;
 
 /// The rows of one table that are to be published.
-pub struct TableRowSelection {
+pub(crate) struct TableRowSelection {
     pub config: Table,
     pub table: TableFacts,
     pub mapping: Mapping,
@@ -36,7 +36,7 @@ pub struct TableRowSelection {
 
 impl TableRowSelection {
     /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
-    pub async fn open(&self, reader: &mut TableReader) -> Fallible {
+    pub(crate) async fn open(&self, reader: &mut TableReader) -> Fallible {
         let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
         let (ErrorKind::NotPermitted, Some(failure)) = (error.kind(), error.failure()) else {
             return Err(replication_failed(error));

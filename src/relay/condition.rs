@@ -10,14 +10,14 @@ use crate::status::{State, utc};
 use crate::units::counted;
 
 /// The relay is stalled if rows are waiting and nothing was delivered for this long.
-pub const STALLED_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The time after which a wait for a topic is reported. A shorter wait is normal while the topic is being created.
-pub const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 /// A relay that lags by more than this is catching up.
-pub const BEHIND: Duration = Duration::from_secs(10);
+pub(crate) const BEHIND: Duration = Duration::from_secs(10);
 
 /// The facts about a session from which its state is derived.
-pub struct SessionFacts<'a> {
+pub(crate) struct SessionFacts<'a> {
     /// The reason why the publisher has stopped, if user intervention is required.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
@@ -46,7 +46,7 @@ pub struct SessionFacts<'a> {
 }
 
 /// The record that has waited longest for Kafka, and for how long it has been the oldest.
-pub struct OldestRecord {
+pub(crate) struct OldestRecord {
     pub record: OldestPendingRecord,
     pub lasts: Duration,
     pub since: SystemTime,
@@ -54,7 +54,7 @@ pub struct OldestRecord {
 
 /// The reason why the server sends nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServerStall {
+pub(crate) enum ServerStall {
     /// The server does not respond to requests for a reply.
     NoAnswer,
     /// The server withholds WAL until a standby has received it (`synchronized_standby_slots`).
@@ -64,7 +64,7 @@ pub enum ServerStall {
 }
 
 /// The reason and the remedy if commits on the server are waiting for a standby.
-pub const COMMITS_WAIT: (&str, &str) = (
+pub(crate) const COMMITS_WAIT: (&str, &str) = (
     "commits on this server, including walpost's checkpoint, are waiting for a standby that synchronous_standby_names \
      requires",
     "restore the standby, or list a connected standby in synchronous_standby_names and run SELECT pg_reload_conf(); \
@@ -77,7 +77,7 @@ const THROTTLED: (&str, &str) = (
 );
 
 /// Returns the state, with its reason and remedy.
-pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
+pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if let Some(diagnosis) = facts.stopped {
         return (State::Stopped, diagnosis.clone());
     }

@@ -23,10 +23,10 @@ use crate::pgoutput::Relation;
 use crate::postgres::{Client, Connector};
 use crate::table::reader::TableReader;
 
-pub mod compare;
+pub(crate) mod compare;
 mod gate;
 
-pub use gate::TopicGate;
+pub(crate) use gate::TopicGate;
 pub(super) use gate::TopicGateDecision;
 
 /// The maximum number of topics that are checked. One producer usually writes all topics of an outbox, so a few of them
@@ -39,7 +39,7 @@ const APPLICATION_NAME: &str = "walpost topic check";
 
 /// The result of one comparison with a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TopicFinding {
+pub(crate) struct TopicFinding {
     /// The name of the check in `walpost doctor`.
     pub check: &'static str,
     pub severity: MismatchSeverity,
@@ -49,7 +49,7 @@ pub struct TopicFinding {
 
 /// How much walpost's records differ from the existing records of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MismatchSeverity {
+pub(crate) enum MismatchSeverity {
     Match,
     /// The topic could not be read.
     Unchecked,
@@ -85,7 +85,7 @@ async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Settings>, record
 }
 
 /// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
-pub async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicFinding> {
+pub(crate) async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicFinding> {
     let mut records = BTreeMap::new();
     for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
@@ -138,7 +138,11 @@ async fn first_record_of_each_topic(
 }
 
 /// Returns the finding for which the user must decide, and reports the other differences through `warn`.
-pub fn decide(config: &Settings, findings: Vec<TopicFinding>, mut warn: impl FnMut(Diagnosis)) -> Option<Diagnosis> {
+pub(crate) fn decide(
+    config: &Settings,
+    findings: Vec<TopicFinding>,
+    mut warn: impl FnMut(Diagnosis),
+) -> Option<Diagnosis> {
     let mut decision = None;
     for TopicFinding { severity, diagnosis, .. } in findings {
         match severity {

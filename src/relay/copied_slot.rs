@@ -20,7 +20,7 @@ use crate::units::Lsn;
 mod selection;
 
 use selection::RowSelector;
-pub use selection::WantedTable;
+pub(crate) use selection::WantedTable;
 
 /// The name of the connection in `pg_stat_replication`.
 const APPLICATION_NAME: &str = "walpost take-over";

@@ -7,7 +7,7 @@ use crate::config::Settings;
 use crate::message::router::{Header, Record};
 
 /// Returns the record for `dead_letter.topic`.
-pub fn of(config: &Settings, mut record: Record, reason: &str, sentence: &str) -> Record {
+pub(crate) fn of(config: &Settings, mut record: Record, reason: &str, sentence: &str) -> Record {
     let header =
         |name: &str, value: &str| Header { name: name.into(), value: Some(Bytes::copy_from_slice(value.as_bytes())) };
     record.headers.extend([

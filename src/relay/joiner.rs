@@ -24,7 +24,7 @@ const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 const QUIET_ATTEMPTS: u32 = 3;
 
 /// The reason why some tables are not streamed, with the state that reports it.
-pub type TableProblem = Option<(State, Diagnosis)>;
+pub(crate) type TableProblem = Option<(State, Diagnosis)>;
 
 /// The failed attempts of one table.
 #[derive(Clone, Debug)]
@@ -36,11 +36,11 @@ struct Failure {
 
 /// The failures of the waiting tables, by OID.
 #[derive(Clone, Debug, Default)]
-pub struct JoinAttempts(BTreeMap<u32, Failure>);
+pub(crate) struct JoinAttempts(BTreeMap<u32, Failure>);
 
 impl JoinAttempts {
     /// Makes one attempt for each waiting table that is due.
-    pub async fn run(&mut self, connector: &Connector, config: &Outbox) {
+    pub(crate) async fn run(&mut self, connector: &Connector, config: &Outbox) {
         self.0.retain(|oid, _| config.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
         let mut session = None;
         for table in config.list.tables() {
@@ -72,7 +72,7 @@ impl JoinAttempts {
     }
 
     /// Describes the tables that need attention. Unless it `is_final`, it omits failures that may soon pass.
-    pub fn problem(&self, config: &Outbox, is_final: bool) -> TableProblem {
+    pub(crate) fn problem(&self, config: &Outbox, is_final: bool) -> TableProblem {
         let failure = |table: &ListedTable| {
             let Failure { error, attempts, .. } =
                 self.0.get(&table.oid).filter(|_| matches!(table.state, TableState::Waiting(_)))?;

@@ -25,11 +25,11 @@ use crate::units::{counted, utc};
 mod query;
 mod topics;
 
-pub use query::{FailoverError, pattern as topic_pattern, query};
-pub use topics::TopicNoteWriter;
+pub(crate) use query::{FailoverError, pattern as topic_pattern, query};
+pub(crate) use topics::TopicNoteWriter;
 
-pub const APPLICATION_NAME: &str = "walpost phantoms";
-pub const NO_NOTES: &str = "no relay has noted its timeline in walpost.checkpoint; to prepare for the next failover, \
+pub(crate) const APPLICATION_NAME: &str = "walpost phantoms";
+pub(crate) const NO_NOTES: &str = "no relay has noted its timeline in walpost.checkpoint; to prepare for the next failover, \
                             run `walpost setup` as the owner, and restart the relay";
 /// The pauses between searches, in seconds. The records of another relay or shard can still arrive after this one has
 /// resumed.
@@ -40,7 +40,7 @@ const ATTEMPT_PAUSES: [u64; 7] = [0, 1, 5, 15, 60, 300, 900];
 const RANGES_MAX: usize = 1_000;
 
 /// Owns the task that counts. Dropping it ends the task.
-pub struct PhantomWatch {
+pub(crate) struct PhantomWatch {
     connector: Connector,
     telemetry: Arc<Telemetry>,
     /// The previous session, whose note may be in the lost WAL.
@@ -49,12 +49,12 @@ pub struct PhantomWatch {
 }
 
 impl PhantomWatch {
-    pub fn new(connector: Connector, telemetry: Arc<Telemetry>) -> PhantomWatch {
+    pub(crate) fn new(connector: Connector, telemetry: Arc<Telemetry>) -> PhantomWatch {
         PhantomWatch { connector, telemetry, previous: None, task: JoinSet::new() }
     }
 
     /// Notes a new session. `found` is the checkpoint from before the session.
-    pub async fn signed_on(
+    pub(crate) async fn signed_on(
         &mut self,
         client: &Client,
         config: &Arc<Outbox>,
@@ -94,7 +94,7 @@ impl PhantomWatch {
 }
 
 /// Formats Unix milliseconds.
-pub fn time_text(ms: i64) -> String {
+pub(crate) fn time_text(ms: i64) -> String {
     utc(UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()))
 }
 

@@ -106,7 +106,7 @@ pub(super) struct Publisher<'a, O> {
 }
 
 impl<'a, O: PublishObserver> Publisher<'a, O> {
-    pub fn new(
+    pub(crate) fn new(
         config: &'a Outbox,
         router: &'a mut Router,
         sink: &'a mut KafkaSink,
@@ -137,60 +137,60 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         }
     }
 
-    pub fn with_receipts(self, receipts: ReceiptIssuer) -> Self {
+    pub(crate) fn with_receipts(self, receipts: ReceiptIssuer) -> Self {
         Publisher { receipts, ..self }
     }
 
-    pub fn update_receipts(&mut self, config: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
+    pub(crate) fn update_receipts(&mut self, config: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
         self.receipts.update(config, policies);
     }
 
-    pub fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
+    pub(crate) fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
         Publisher { topic_gate, ..self }
     }
 
     /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
-    pub fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
+    pub(crate) fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
         self.tracker.begin(commit_lsn, commit_time);
     }
 
-    pub fn commit(&mut self, end_lsn: Lsn) {
+    pub(crate) fn commit(&mut self, end_lsn: Lsn) {
         self.tracker.commit(end_lsn);
     }
 
     /// Notes that the server has sent every transaction that committed before `wal_end`.
-    pub fn keepalive(&mut self, wal_end: Lsn) {
+    pub(crate) fn keepalive(&mut self, wal_end: Lsn) {
         self.tracker.keepalive(wal_end);
     }
 
     /// Returns the highest position that may be confirmed, given that the stream has reached `received`.
-    pub fn confirmable(&mut self, received: Lsn) -> Lsn {
+    pub(crate) fn confirmable(&mut self, received: Lsn) -> Lsn {
         self.parking.confirmable(self.tracker.watermark(), received)
     }
 
     /// Returns whether a row was settled since the last call.
-    pub fn take_rows_settled(&mut self) -> bool {
+    pub(crate) fn take_rows_settled(&mut self) -> bool {
         std::mem::take(&mut self.rows_settled)
     }
 
     /// Returns the number of receipts that were dropped since the last call.
-    pub fn take_dropped_receipts(&mut self) -> u64 {
+    pub(crate) fn take_dropped_receipts(&mut self) -> u64 {
         self.receipts.take_dropped()
     }
 
     /// Restarts the time since the last delivery, because no record is waiting for Kafka.
-    pub fn reset_stall_timer(&mut self, now: Instant) {
+    pub(crate) fn reset_stall_timer(&mut self, now: Instant) {
         self.last_delivery = now;
     }
 
     /// Excludes a period in which the process did not run from the time since the last delivery.
-    pub fn discount_pause(&mut self, pause: Duration, now: Instant) {
+    pub(crate) fn discount_pause(&mut self, pause: Duration, now: Instant) {
         self.last_delivery = now.min(self.last_delivery + pause);
     }
 
     /// Releases the producer at the end of a session, and returns the rows that the next session need not publish.
     /// `on_late_delivery` receives the topic and size of each record that is acknowledged in the meantime.
-    pub async fn release(
+    pub(crate) async fn release(
         mut self,
         mut on_late_delivery: impl FnMut(&mut O, &KafkaSink, TopicIndex, usize),
     ) -> DeliveredRows {
@@ -205,11 +205,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.tracker.into_remembered()
     }
 
-    pub fn into_parking(self) -> ParkingBuffer {
+    pub(crate) fn into_parking(self) -> ParkingBuffer {
         self.parking
     }
 
-    pub fn window_has_room(&self) -> bool {
+    pub(crate) fn window_has_room(&self) -> bool {
         (self.tracker.window_messages() < self.config.window.messages || injected_bug!(ReadsWithoutBound))
             && self.tracker.window_bytes() < self.config.window.bytes
             // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer
@@ -217,12 +217,12 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             && self.tracker.in_flight().1 * 2 < self.config.window.bytes
     }
 
-    pub fn can_send(&self) -> bool {
+    pub(crate) fn can_send(&self) -> bool {
         self.pending.is_none() && self.window_has_room()
     }
 
     /// Returns when [`Publisher::run_iteration`] is due even if the sink reports nothing.
-    pub fn next_iteration(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_iteration(&self, now: Instant) -> Option<Instant> {
         if self.pending.is_some() && self.awaits_topic_check {
             return Some(now + TOPIC_CHECK_POLL_EVERY);
         }
@@ -230,7 +230,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
-    pub fn publish(
+    pub(crate) fn publish(
         &mut self,
         row: &Row,
         mapping: &Mapping,
@@ -329,7 +329,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     /// Handles the sink's delivery reports.
-    pub fn run_iteration(&mut self, now: Instant) {
+    pub(crate) fn run_iteration(&mut self, now: Instant) {
         let mut deliveries = std::mem::take(&mut self.deliveries);
 
         self.sink.run_iteration(now, &mut deliveries);
@@ -384,12 +384,12 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     /// Returns whether every row that was read is in Kafka or parked.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.tracker.is_idle() && self.parking.uncommitted() == 0 && !self.retries.is_busy()
     }
 
     /// Returns whether the publisher has stopped, and has delivered everything that it still can.
-    pub fn has_stopped_fully(&self) -> bool {
+    pub(crate) fn has_stopped_fully(&self) -> bool {
         self.stopped.is_some() && (self.tracker.in_flight().0 == 0 || self.sink.only_frozen_left())
     }
 }

@@ -10,7 +10,7 @@ const TIMES: u32 = 3;
 
 /// Counts the consecutive sessions that the server has ended with the same error.
 #[derive(Debug, Default)]
-pub struct RepeatedFailure {
+pub(crate) struct RepeatedFailure {
     sqlstate: String,
     times: u32,
 }
@@ -18,7 +18,7 @@ pub struct RepeatedFailure {
 impl RepeatedFailure {
     /// Records a session that ended with `error` at the position `confirmed`. `progressed` is whether that session
     /// confirmed anything. Returns a diagnosis if retrying will not help.
-    pub fn failed(
+    pub(crate) fn failed(
         &mut self,
         error: &ServerError,
         progressed: bool,
@@ -41,7 +41,7 @@ impl RepeatedFailure {
     }
 
     /// Resets the count, because a session made progress or ended for another reason.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         *self = RepeatedFailure::default();
     }
 }

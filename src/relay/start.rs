@@ -59,7 +59,7 @@ mod standby;
 mod tables;
 
 use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
-pub use blocked::{StartBlocked, held};
+pub(crate) use blocked::{StartBlocked, held};
 use checks::{check_settings, wait_until_released};
 
 /// The name of the connection in `pg_stat_replication`.
@@ -82,7 +82,7 @@ pub trait SetupHook: Send {
 }
 
 /// Starts the sessions of one relay, and keeps the state that outlives each of them.
-pub struct SessionStarter {
+pub(crate) struct SessionStarter {
     /// The settings, with the definitions that the last inspection found.
     config: Arc<Outbox>,
     /// Receipts that a session has not written are written by the next one.
@@ -143,7 +143,7 @@ struct StartPlan {
 }
 
 impl SessionStarter {
-    pub fn new(
+    pub(crate) fn new(
         config: Arc<Outbox>,
         connector: Connector,
         options: RunOptions,
@@ -177,42 +177,42 @@ impl SessionStarter {
     }
 
     /// The settings for the session that was started last.
-    pub fn config(&self) -> Arc<Outbox> {
+    pub(crate) fn config(&self) -> Arc<Outbox> {
         self.config.clone()
     }
 
-    pub fn connector(&self) -> Connector {
+    pub(crate) fn connector(&self) -> Connector {
         self.connector.clone()
     }
 
     /// Returns the slot as the last inspection found it, or None if there was no inspection since the previous call.
-    pub fn take_slot_facts(&mut self) -> Option<Option<SlotFacts>> {
+    pub(crate) fn take_slot_facts(&mut self) -> Option<Option<SlotFacts>> {
         self.slot_facts.take()
     }
 
     /// The other relay that held the slot at the last attempt to start, if one did.
-    pub fn take_leader_status(&mut self) -> Option<LeaderStatus> {
+    pub(crate) fn take_leader_status(&mut self) -> Option<LeaderStatus> {
         self.leader_status.take()
     }
 
     /// Returns the server version that was last seen, such as `17.5`, or an empty string.
-    pub fn server_version(&self) -> String {
+    pub(crate) fn server_version(&self) -> String {
         self.version.map(|version| format!("{}.{}", version / 10_000, version % 10_000)).unwrap_or_default()
     }
 
     /// Stores the result of a session for the next one.
-    pub fn keep(&mut self, mut left: SessionCarryover) {
+    pub(crate) fn keep(&mut self, mut left: SessionCarryover) {
         self.reservation = left.reservation.take();
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
     /// Records that the stream ended at a change that is older than the publication.
-    pub fn publication_was_unknown(&mut self) {
+    pub(crate) fn publication_was_unknown(&mut self) {
         self.predates_publication = true;
     }
 
     /// Takes the slot, if this relay may stream from it.
-    pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<SessionStart, StartBlocked> {
+    pub(crate) async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<SessionStart, StartBlocked> {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
         let reservation = self.reservation.take();
         let joiner = self.joiner.take();

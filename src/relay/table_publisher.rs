@@ -69,7 +69,7 @@ impl From<PublishError> for Failure {
 
 /// Counts the outcomes of the rows that were read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RowCounts {
+pub(crate) struct RowCounts {
     /// The rows that were converted to records. Kafka has them once publishing is complete.
     pub rows: u64,
     /// The rows that the settings skip.
@@ -133,7 +133,7 @@ impl PublishObserver for &mut RowCounts {
 }
 
 /// A table whose columns fit its settings.
-pub struct ValidatedTable<'a> {
+pub(crate) struct ValidatedTable<'a> {
     config: &'a Table,
     router: Router,
     layout: TableMapping,
@@ -150,7 +150,7 @@ struct TableMapping {
 }
 
 impl<'a> ValidatedTable<'a> {
-    pub fn new(
+    pub(crate) fn new(
         config: &'a Table,
         table: &TableFacts,
         relation: &Arc<Relation>,
@@ -176,7 +176,7 @@ enum TableRowRouting {
 }
 
 /// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
-pub struct TablePublisher<'a> {
+pub(crate) struct TablePublisher<'a> {
     origin: TableReadingCommand,
     /// If this is set, every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
@@ -194,7 +194,7 @@ pub struct TablePublisher<'a> {
 }
 
 impl<'a> TablePublisher<'a> {
-    pub fn new(origin: TableReadingCommand) -> TablePublisher<'a> {
+    pub(crate) fn new(origin: TableReadingCommand) -> TablePublisher<'a> {
         TablePublisher {
             origin,
             to: None,
@@ -211,7 +211,7 @@ impl<'a> TablePublisher<'a> {
 
     /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With
     /// `settings`, rows that were parked as columns first move to the queues that these settings give them.
-    pub async fn load_parked(
+    pub(crate) async fn load_parked(
         &mut self,
         client: &'a Client,
         store: ParkedStore,
@@ -242,7 +242,7 @@ impl<'a> TablePublisher<'a> {
     }
 
     /// Records the outcome of each row through `client`, with receipts where the tables' `policies` want them.
-    pub async fn keep_receipts(
+    pub(crate) async fn keep_receipts(
         &mut self,
         client: &'a Client,
         config: &Settings,
@@ -256,12 +256,12 @@ impl<'a> TablePublisher<'a> {
 
     /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and
     /// before all that it will send.
-    pub fn park_before(&mut self, lsn: Lsn) {
+    pub(crate) fn park_before(&mut self, lsn: Lsn) {
         self.next_row.commit_lsn = Lsn(lsn.0.saturating_sub(1));
     }
 
     /// Counts the rows that `reader` has open, without publishing them.
-    pub async fn count(
+    pub(crate) async fn count(
         &mut self,
         source: &mut ValidatedTable<'_>,
         reader: &mut TableReader,
@@ -292,7 +292,7 @@ impl<'a> TablePublisher<'a> {
     }
 
     /// Publishes the rows that `reader` has open. Returns when each is confirmed by Kafka or committed as parked.
-    pub async fn publish(
+    pub(crate) async fn publish(
         &mut self,
         source: &mut ValidatedTable<'_>,
         reader: &mut TableReader,

@@ -18,13 +18,13 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// A relay normally responds within a millisecond, so one that takes this long is considered hung.
-pub const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A larger response cannot be from a relay.
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
 
 /// The response of a running relay to a request for `/status`.
-pub struct StatusResponse {
+pub(crate) struct StatusResponse {
     /// The relay's address, including the scheme.
     pub from: String,
     /// The unmodified JSON, which may contain fields from a newer version.
@@ -34,7 +34,7 @@ pub struct StatusResponse {
 
 /// The reasons why the status of a relay could not be requested.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub(crate) enum RequestError {
     #[error("cannot query the relay, because http.listen is off")]
     Off,
     #[error("cannot query the relay, because http.listen has port 0")]
@@ -62,7 +62,7 @@ pub enum RequestError {
 }
 
 /// Requests the status once, with the timeout `within`.
-pub async fn request_status(http: &Http, within: Duration) -> Result<StatusResponse, RequestError> {
+pub(crate) async fn request_status(http: &Http, within: Duration) -> Result<StatusResponse, RequestError> {
     let mut address = http.listen.ok_or(RequestError::Off)?;
     if address.port() == 0 {
         return Err(RequestError::AnyPort);

@@ -13,10 +13,10 @@ use super::recent::RecentActivity;
 use crate::units::Lsn;
 
 /// A relay whose main loop has been blocked for this long is not live. This is twice the longest wait in an iteration.
-pub const ITERATION_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const ITERATION_WITHIN: Duration = Duration::from_secs(30);
 
 /// The time allowed for the main loop to start. It is generous, because a restart would only repeat the startup.
-pub const FIRST_ITERATION_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const FIRST_ITERATION_WITHIN: Duration = Duration::from_secs(60);
 
 label_enum! {
     /// The state of a relay. The status, the metrics and the logs all use these names.
@@ -299,7 +299,7 @@ impl ConnectionStatus {
 
 /// Returns whether the main loop is running, or the process is still within its startup time. Liveness depends on
 /// neither Postgres nor Kafka, because restarting the relay would not repair them.
-pub fn is_live(since_start: Duration, since_iteration: Option<Duration>) -> bool {
+pub(crate) fn is_live(since_start: Duration, since_iteration: Option<Duration>) -> bool {
     match since_iteration {
         Some(since_iteration) => since_iteration <= ITERATION_WITHIN,
         None => since_start <= FIRST_ITERATION_WITHIN,

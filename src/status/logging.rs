@@ -59,7 +59,7 @@ const EXTRACTED_MODULES: &[(&str, &str)] = &[
 
 /// The reasons why logging could not be started.
 #[derive(Debug, thiserror::Error)]
-pub enum LoggingError {
+pub(crate) enum LoggingError {
     #[error(
         "log.level {level:?} has no level for {target:?}: use off, error, warn, info, debug or trace, or a target with \
          a level, such as info,{target}=debug (--log-level, WALPOST_LOG_LEVEL, RUST_LOG)"
@@ -80,7 +80,7 @@ pub enum LoggingError {
 static LINES: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
 /// Waits up to a second for the queued lines to be written.
-pub fn flush() {
+pub(crate) fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush(FLUSH_WITHIN);
     }
@@ -88,7 +88,7 @@ pub fn flush() {
 
 /// Starts logging for the whole process, including libraries that use the `log` crate. `events` receives the warnings
 /// and errors.
-pub fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
+pub(crate) fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
     let filter = parse_filter(&log.level)?;
     let terminal = io::stderr().is_terminal();
     let format = log.format.unwrap_or(if terminal { LogFormat::Pretty } else { LogFormat::Json });
@@ -104,7 +104,7 @@ pub fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
 
 /// Parses `log.level`. A bare word must be a level or one of walpost's modules. `EnvFilter` would treat a word such as
 /// `verbose` as a target, and silence all other targets.
-pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
+pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     for directive in level.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
         let bare = !directive.contains(['=', '[']);
         if bare && directive.parse::<LevelFilter>().is_err() && !directive.starts_with("walpost") {

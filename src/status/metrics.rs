@@ -22,10 +22,10 @@ use crate::message::outbox::PoisonReason;
 
 /// The maximum number of values of the label `topic`. Additional topics are counted under [`OTHER`]. A topic template
 /// can produce any number of topics, and each one costs about twenty series.
-pub const TOPICS_MAX: usize = 100;
+pub(crate) const TOPICS_MAX: usize = 100;
 
 /// The value of the label `topic` for all topics beyond [`TOPICS_MAX`].
-pub const OTHER: &str = "other";
+pub(crate) const OTHER: &str = "other";
 
 /// The bucket bounds in seconds, from the latency of an idle relay to that of an outage.
 pub(super) const LATENCY_BUCKETS: [f64; 17] =

@@ -23,7 +23,7 @@ const LAG_LEAST: f64 = (1 << 20) as f64;
 const RATE_LEAST: f64 = 1.0;
 
 /// The content security policy, which allows only the page's own script and style, and requests to this server.
-pub static POLICY: LazyLock<String> = LazyLock::new(|| {
+pub(crate) static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| base64::encode_block(&sha256(text.as_bytes()));
     format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
@@ -34,7 +34,7 @@ pub static POLICY: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Renders the whole document.
-pub fn render(status: &Status) -> String {
+pub(crate) fn render(status: &Status) -> String {
     // External text is inserted last, so that it is not searched for placeholders.
     let document = DOCUMENT.replace("{{style}}", STYLE).replace("{{script}}", SCRIPT);
     document.replace("{{title}}", &title(status)).replacen("{{main}}", &main(status), 1)
@@ -45,7 +45,7 @@ fn title(status: &Status) -> String {
 }
 
 /// Renders the part of the page that changes.
-pub fn main(status: &Status) -> String {
+pub(crate) fn main(status: &Status) -> String {
     let mut page = format!("<main data-title=\"{}\">\n", title(status));
     state(&mut page, status);
     numbers(&mut page, status);

@@ -11,7 +11,7 @@ use super::health::Status;
 use crate::units::utc;
 
 /// How often a sample is taken.
-pub const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 /// The number of samples that span ten minutes.
 const SAMPLES_MAX: usize = 121;

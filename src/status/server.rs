@@ -44,7 +44,7 @@ const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The reasons why the admin server could not start.
 #[derive(Debug, thiserror::Error)]
-pub enum ServeError {
+pub(crate) enum ServeError {
     #[error("cannot serve probes, metrics and status at http://{listen} (http.listen, --http, WALPOST_HTTP): {advice}")]
     Bind { listen: SocketAddr, advice: &'static str, source: io::Error },
     #[error(transparent)]
@@ -72,7 +72,8 @@ impl ServeError {
 
 /// A running admin server. Dropping it stops it.
 #[must_use = "the server stops when this is dropped"]
-pub struct Server {
+pub(crate) struct Server {
+    #[cfg_attr(not(test), expect(dead_code, reason = "tests bind port 0, and must learn the port"))]
     address: SocketAddr,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
@@ -80,12 +81,13 @@ pub struct Server {
 
 impl Server {
     /// Returns the bound address. If the setting has port 0, this contains the port that the system chose.
-    pub fn address(&self) -> SocketAddr {
+    #[cfg(test)]
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Stops accepting connections, and waits up to two seconds for responses that are in progress.
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         let _ = self.stop.send(());
         if tokio::time::timeout(STOP_WITHIN, &mut self.task).await.is_err() {
             self.task.abort();
@@ -95,7 +97,7 @@ impl Server {
 
 /// Binds the address and serves from a new task. An address that is in use therefore fails the startup. Returns `None`
 /// if `http.listen` is off.
-pub async fn serve(http: &Http, process: Arc<ProcessStatus>) -> Result<Option<Server>, ServeError> {
+pub(crate) async fn serve(http: &Http, process: Arc<ProcessStatus>) -> Result<Option<Server>, ServeError> {
     let Some(listen) = http.listen else { return Ok(None) };
     let tls = Tls::of(http)?;
     let listener = TcpListener::bind(listen).await.map_err(|source| ServeError::bind(listen, source))?;

@@ -12,21 +12,21 @@ const WHAT: &str = "walpost.backlogs";
 const BACKLOGS: &str = "backlogs";
 
 /// The remedy for unpublished rows that are older than the slot.
-pub const REMEDY: &str = "after the polling relay has stopped, publish them with `walpost backfill \
+pub(crate) const REMEDY: &str = "after the polling relay has stopped, publish them with `walpost backfill \
                           --where-unpublished` (preferably before the first `walpost run`, because they would \
                           otherwise follow newer messages with the same keys)";
 
 /// The same remedy for an outbox with shards, which allows no backfill after it has streamed.
-pub const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publish them with `walpost backfill \
+pub(crate) const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publish them with `walpost backfill \
                                       --where-unpublished`. With shards, this works only before the first `walpost \
                                       run`";
 
 /// The remedy if the slot is replaced by shards before these rows were backfilled.
-pub const REMEDY_AFTER_SHARDING: &str = "`walpost backfill` cannot publish them after the slot has been divided into \
+pub(crate) const REMEDY_AFTER_SHARDING: &str = "`walpost backfill` cannot publish them after the slot has been divided into \
                                          shards, so select the rows that you need with `walpost replay`";
 
 /// Returns the warning for this many unpublished rows.
-pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
+pub(crate) fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
     let table = table.sql();
     let column = &mark.column;
     let mark = if mark.value == *column { "" } else { "mark in " };
@@ -37,12 +37,12 @@ pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> Strin
 }
 
 /// Returns how a polling relay marks the rows that it has published.
-pub fn mark(config: &Table, table: &TableFacts) -> Option<PublishedMark> {
+pub(crate) fn mark(config: &Table, table: &TableFacts) -> Option<PublishedMark> {
     Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset).ok()?.mark().cloned()
 }
 
 /// Returns a warning about unpublished rows from before the slot, or `None` if there are none or they are unknown.
-pub async fn of_slot(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<String>, QueryError> {
+pub(crate) async fn of_slot(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<String>, QueryError> {
     let slot = &config.postgres.slot;
     let mut backlog = read(client, slot, table.oid).await?;
     if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
@@ -55,14 +55,14 @@ pub async fn of_slot(client: &Client, config: &Table, table: &TableFacts) -> Res
 
 /// Identifies the rows that had been committed when the slot was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotCreationSnapshot {
+pub(crate) struct SlotCreationSnapshot {
     /// A `pg_snapshot` as text. If it comes from the transaction that created the slot, it also lists subtransactions.
     snapshot: String,
 }
 
 impl SlotCreationSnapshot {
     /// Wraps the result of `pg_current_snapshot()`.
-    pub fn of(snapshot: String) -> SlotCreationSnapshot {
+    pub(crate) fn of(snapshot: String) -> SlotCreationSnapshot {
         let ends: Vec<u64> = snapshot.split(':').take(2).filter_map(|id| id.parse().ok()).collect();
         match ends[..] {
             // This occurs if nothing was committed while the slot was created. Postgres prints such a snapshot, but
@@ -73,7 +73,7 @@ impl SlotCreationSnapshot {
     }
 
     /// Identifies the rows that exist now, for a table that is added to a slot.
-    pub async fn now(client: &Client) -> Result<SlotCreationSnapshot, QueryError> {
+    pub(crate) async fn now(client: &Client) -> Result<SlotCreationSnapshot, QueryError> {
         query::read(client, "the snapshot")
             .one("SELECT pg_current_snapshot()::text", &[])
             .await
@@ -82,20 +82,23 @@ impl SlotCreationSnapshot {
 
     /// Identifies the rows of transactions older than the slot's `catalog_xmin`, for a slot that walpost did not
     /// create.
-    pub async fn of_existing_slot(client: &Client, slot: &str) -> Result<Option<SlotCreationSnapshot>, QueryError> {
+    pub(crate) async fn of_existing_slot(
+        client: &Client,
+        slot: &str,
+    ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
         let xid: Option<i64> = query::read(client, "the slot").first(statement!(backlog, slot_xmin), &[&slot]).await?;
         Ok(xid.map(|xid| SlotCreationSnapshot { snapshot: format!("{xid}:{xid}:") }))
     }
 
     /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
     /// warnings.
-    pub fn condition(&self) -> String {
+    pub(crate) fn condition(&self) -> String {
         statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
     }
 
     /// Counts the rows that are not marked as published, or all rows if the table has no mark. Returns `None` if that
     /// takes more than a few seconds.
-    pub async fn count(&self, client: &Client, config: &Table, table: &TableFacts) -> Option<i64> {
+    pub(crate) async fn count(&self, client: &Client, config: &Table, table: &TableFacts) -> Option<i64> {
         let mut conditions = vec![self.condition()];
         conditions.extend(mark(config, table).map(|mark| format!("{} IS NULL", mark.value)));
         conditions.extend(Some(config.own.row_filter.clone()).filter(|filter| !filter.is_empty()));
@@ -105,7 +108,11 @@ impl SlotCreationSnapshot {
 }
 
 /// Reads the backlog that was recorded when the slot was created.
-pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<SlotCreationSnapshot>, QueryError> {
+pub(crate) async fn read(
+    client: &Client,
+    slot: &str,
+    table_oid: u32,
+) -> Result<Option<SlotCreationSnapshot>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }
@@ -116,13 +123,13 @@ pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<
 }
 
 /// Returns whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
-pub async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
+pub(crate) async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
     Ok(catalog::has_own_table(client, BACKLOGS).await?
         && query::read(client, WHAT).one(statement!(backlog, is_pending), &[&slot]).await?)
 }
 
 /// Records the backlog of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
-pub async fn note(
+pub(crate) async fn note(
     client: &Client,
     slot: &str,
     table_oid: u32,
@@ -133,7 +140,7 @@ pub async fn note(
 }
 
 /// Removes the entry after a backfill or a teardown.
-pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
     if catalog::has_own_table(client, BACKLOGS).await? {
         query::write(client, WHAT).execute(statement!(backlog, forget), &[&slot]).await?;
     }

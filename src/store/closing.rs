@@ -8,7 +8,7 @@ use crate::store::{checkpoint, shard_layout};
 use crate::units::Lsn;
 
 /// The result of an attempt to close a shard.
-pub enum CloseOutcome {
+pub(crate) enum CloseOutcome {
     Closed,
     /// The slot must first be read up to this position.
     HasRows(Lsn),
@@ -17,7 +17,7 @@ pub enum CloseOutcome {
 }
 
 /// Closes a closing shard of `outbox` if all of its rows are published or parked.
-pub async fn close_if_drained(
+pub(crate) async fn close_if_drained(
     client: &Client,
     config: &Outbox,
     outbox: &str,
@@ -43,7 +43,7 @@ pub async fn close_if_drained(
 
 /// Hands the parked messages on to the new shards, and drops the slot and then its checkpoint. In this order, an
 /// interrupted attempt can be completed by the next one.
-pub async fn close(client: &Client, config: &Outbox, outbox: &str, slot: &str) -> Result<(), QueryError> {
+pub(crate) async fn close(client: &Client, config: &Outbox, outbox: &str, slot: &str) -> Result<(), QueryError> {
     left_behind::hand_on(client, config, outbox, slot).await?;
     shard_layout::follow_epoch(client, outbox, slot).await?;
     if slot::facts(client, slot).await?.is_some() {

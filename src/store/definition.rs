@@ -27,11 +27,11 @@ mod list;
 mod settings;
 mod sweep;
 
-pub use list::{refresh, store_all};
+pub(crate) use list::{refresh, store_all};
 use settings::StoredSettings;
-pub use settings::{complete, store_settings};
+pub(crate) use settings::{complete, store_settings};
 use sweep::FinishedSweep;
-pub use sweep::{set_swept_to, swept_to};
+pub(crate) use sweep::{set_swept_to, swept_to};
 
 const WHAT: &str = "walpost.definitions";
 /// The first Postgres version that has the predicate `IS JSON`.
@@ -39,7 +39,7 @@ const IS_JSON: u32 = 160_000;
 
 /// The step that stores a definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DefinitionWriter {
+pub(crate) enum DefinitionWriter {
     Setup,
     Relay,
     /// The table has just been created, and later steps of its migration may still add columns.
@@ -133,14 +133,14 @@ impl StoredTableDefinition {
 /// The point at which a topic check stopped a first run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ProgressWhenCheckFailed {
+pub(crate) enum ProgressWhenCheckFailed {
     /// No record was sent, so the slot is still considered unused.
     BeforeAnyRecord,
     AfterOtherTopics,
 }
 
 /// Finds the tables of the settings, and completes each with its stored definition.
-pub async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, QueryError> {
+pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, QueryError> {
     let outbox = Outbox::declared(&complete(client, settings).await?);
     if outbox.kind().tables_can_change() {
         return list::resolve(client, &outbox).await;
@@ -151,7 +151,7 @@ pub async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, Query
 }
 
 /// Returns one table, completed with its stored definition.
-pub async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
+pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
     let mut config = table.clone();
     let Ok(name) = TableName::parse(&config.own.name) else { return Ok(config) };
     let lookup = catalog::table(client, &name).await?;
@@ -256,7 +256,7 @@ async fn streamed_so_far(
 ///
 /// Returns a diagnosis instead if the key changes while messages are parked. Parked records keep their key, so rows
 /// with the new key would overtake them.
-pub async fn store(
+pub(crate) async fn store(
     client: &Client,
     config: &Table,
     table: &TableFacts,
@@ -294,7 +294,7 @@ pub async fn store(
 }
 
 /// Returns whether a topic check stopped the slot's last run.
-pub async fn topic_refusal(
+pub(crate) async fn topic_refusal(
     client: &Client,
     config: &Table,
     table: Option<&TableFacts>,
@@ -302,7 +302,7 @@ pub async fn topic_refusal(
     Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
 }
 
-pub async fn set_topic_refusal(
+pub(crate) async fn set_topic_refusal(
     client: &Client,
     config: &Settings,
     refusal: Option<ProgressWhenCheckFailed>,
@@ -313,7 +313,11 @@ pub async fn set_topic_refusal(
 }
 
 /// Marks the slot as unused if its only run was stopped before the first record. The slot must be idle.
-pub async fn forget_refused_run(client: &Client, config: &Settings, checkpoint: &Checkpoint) -> Result<(), QueryError> {
+pub(crate) async fn forget_refused_run(
+    client: &Client,
+    config: &Settings,
+    checkpoint: &Checkpoint,
+) -> Result<(), QueryError> {
     if checkpoint.was_refused {
         query::checkpoint(client, "write")
             .execute(statement!(checkpoint, forget_use), &[&config.postgres.slot])

@@ -8,12 +8,12 @@ use crate::postgres::{Client, QueryError, query};
 const PARKED: &str = "walpost.parked_messages";
 
 /// Records whether the checkpoint belongs to a relay in development mode.
-pub async fn note(client: &Client, config: &Settings) -> Result<bool, QueryError> {
+pub(crate) async fn note(client: &Client, config: &Settings) -> Result<bool, QueryError> {
     notes::write(client, &config.postgres.slot, "development", &config.is_development).await
 }
 
 /// Returns a slot of this database that an ordinary relay has served.
-pub async fn ordinary_slot(client: &Client) -> Result<Option<String>, QueryError> {
+pub(crate) async fn ordinary_slot(client: &Client) -> Result<Option<String>, QueryError> {
     match query::checkpoint(client, "read").first(statement!(development, ordinary_slot), &[]).await {
         Err(QueryError::NotSetUp { .. }) => Ok(None),
         found => found,
@@ -21,7 +21,7 @@ pub async fn ordinary_slot(client: &Client) -> Result<Option<String>, QueryError
 }
 
 /// Deletes everything that is stored for an outbox, including its parked messages.
-pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
     if has_own_table(client, "receipts").await? {
         receipts::forget(client, slot, false).await?;
     }
@@ -36,6 +36,6 @@ pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
 }
 
 /// Makes the running relay discard the parked messages of a table that has been replaced.
-pub async fn discard_parked(client: &Client, slot: &str, table_oid: u32) -> Result<(), QueryError> {
+pub(crate) async fn discard_parked(client: &Client, slot: &str, table_oid: u32) -> Result<(), QueryError> {
     query::write(client, PARKED).execute(statement!(development, discard_parked), &[&slot, &table_oid]).await.map(drop)
 }

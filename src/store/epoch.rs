@@ -10,7 +10,7 @@ use crate::postgres::query::{self, QueryError};
 
 /// Returns the epoch in which `holder`, which holds the slot, resumes from `checkpoint`. The confirmed LSN does not
 /// change.
-pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> Result<i64, QueryError> {
+pub(crate) async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> Result<i64, QueryError> {
     let slot = &checkpoint.slot_name;
     let old = checkpoint.epoch;
     let write = query::checkpoint(client, "write");

@@ -13,7 +13,7 @@ use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
 const TIMELINES: &str = "timelines";
-pub const TOPICS: &str = "topics";
+pub(crate) const TOPICS: &str = "topics";
 const PHANTOMS: &str = "phantoms";
 const FAILOVERS_MAX: usize = 5;
 /// Only the last epochs of a timeline can reach its end.
@@ -22,7 +22,7 @@ const EPOCHS_MAX: usize = 4;
 /// A timeline from which a relay has streamed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StreamedTimeline {
+pub(crate) struct StreamedTimeline {
     pub system_identifier: String,
     pub timeline: u32,
     pub epochs: BTreeSet<u64>,
@@ -34,7 +34,7 @@ pub struct StreamedTimeline {
 
 /// A change from one timeline to the next one that was streamed.
 #[derive(Clone, Debug)]
-pub struct Failover {
+pub(crate) struct Failover {
     pub old: StreamedTimeline,
     pub new: StreamedTimeline,
     /// `None` until a relay has searched Kafka.
@@ -44,7 +44,7 @@ pub struct Failover {
 /// The result of a search for the phantoms of one failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PhantomCount {
+pub(crate) struct PhantomCount {
     /// The timeline that was left, and where.
     pub timeline: u32,
     pub fork: Lsn,
@@ -61,7 +61,11 @@ pub struct PhantomCount {
 
 /// Adds what is `known` to the timelines of a slot, and returns whether it has been through a failover. The last entry
 /// of `known` is the current timeline. Returns `None` if the checkpoint cannot hold notes.
-pub async fn note(client: &Client, slot: &str, known: Vec<StreamedTimeline>) -> Result<Option<bool>, QueryError> {
+pub(crate) async fn note(
+    client: &Client,
+    slot: &str,
+    known: Vec<StreamedTimeline>,
+) -> Result<Option<bool>, QueryError> {
     let stored: Vec<StreamedTimeline> = notes::read(client, slot, TIMELINES).await?.unwrap_or_default();
     let now = known.last().cloned().unwrap_or_default();
     let is_ancestor =
@@ -91,7 +95,7 @@ fn merged(entries: impl IntoIterator<Item = StreamedTimeline>) -> Vec<StreamedTi
 }
 
 /// The last failovers of all slots of an outbox.
-pub struct FailoverHistory {
+pub(crate) struct FailoverHistory {
     /// The slot whose leader counts for all shards. They may have equal epochs, so their records cannot be told apart.
     pub counting_slot: String,
     pub is_sharded: bool,
@@ -102,7 +106,7 @@ pub struct FailoverHistory {
 }
 
 /// The result includes a failover after which no relay has streamed yet.
-pub async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, QueryError> {
+pub(crate) async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, QueryError> {
     let layout = shard_layout::read(client, outbox).await?;
     let shards = layout.in_state(ShardState::Closing).chain(layout.in_state(ShardState::Open));
     let mut slots = Vec::from_iter(shards.map(|shard| shard.slot.as_str()));
@@ -131,7 +135,11 @@ pub async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, Quer
 
 /// Stores a count, which never falls, and returns the number of records that no relay had counted before. Returns
 /// `None` if another relay has interfered.
-pub async fn store_count(client: &Client, slot: &str, count: &mut PhantomCount) -> Result<Option<u64>, QueryError> {
+pub(crate) async fn store_count(
+    client: &Client,
+    slot: &str,
+    count: &mut PhantomCount,
+) -> Result<Option<u64>, QueryError> {
     let stored: Value = notes::read(client, slot, PHANTOMS).await?.unwrap_or_default();
     let mut counts = Vec::<PhantomCount>::deserialize(&stored).unwrap_or_default();
     let before = counts.iter().find(|it| it.timeline == count.timeline).map_or(0, |it| it.records);
@@ -149,7 +157,7 @@ pub async fn store_count(client: &Client, slot: &str, count: &mut PhantomCount) 
 }
 
 /// Returns the time of the last transaction before `fork`, if the server still knows it.
-pub async fn last_replayed_ms(client: &Client, fork: Lsn) -> Result<Option<i64>, QueryError> {
+pub(crate) async fn last_replayed_ms(client: &Client, fork: Lsn) -> Result<Option<i64>, QueryError> {
     let read = query::read(client, "the time of the last replayed transaction");
     let replayed: Option<i64> = read.one(statement!(failovers, last_replayed), &[&fork]).await?;
     let ahead_ms = catalog::clock_ahead_ms(client).await?;

@@ -18,7 +18,7 @@ const WHAT: &str = "walpost.first_rows";
 
 /// The interval of one table.
 #[derive(Clone, Debug)]
-pub struct Interval {
+pub(crate) struct Interval {
     /// An SQL condition that is true for the rows in the interval that exists when the condition is evaluated.
     pub contains: String,
     /// The id column and the first id, as they were when the interval was read. They only decide which rows need
@@ -35,7 +35,7 @@ fn id_column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnF
 }
 
 /// Returns the quoted column of [`Field::Id`], if it is an integer.
-pub fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+pub(crate) fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     id_column(table, mapping).map(|column| quote_ident(&column.name))
 }
 
@@ -54,7 +54,7 @@ async fn stored(client: &Client, outbox: &str, table_oid: u32) -> Result<Option<
 }
 
 /// Returns the table's interval, or `None` if the horizon covers none of its rows.
-pub async fn read(
+pub(crate) async fn read(
     client: &Client,
     config: &Table,
     table: &TableFacts,
@@ -87,12 +87,17 @@ pub async fn read(
 }
 
 /// Returns a query for the OIDs of partitions that may contain rows from before they were attached.
-pub fn attached_partitions(outbox: &str, table_oid: u32) -> String {
+pub(crate) fn attached_partitions(outbox: &str, table_oid: u32) -> String {
     of_table(statement!(interval, attached), outbox, table_oid, &[])
 }
 
 /// Begins an interval after the existing rows, unless the table has one. A table without an integer id gets none.
-pub async fn begin(client: &Client, config: &Table, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
+pub(crate) async fn begin(
+    client: &Client,
+    config: &Table,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<(), QueryError> {
     let Some(column) = id_column(table, mapping) else { return Ok(()) };
     if read(client, config, table, mapping).await?.is_some() {
         return Ok(());
@@ -105,7 +110,12 @@ pub async fn begin(client: &Client, config: &Table, table: &TableFacts, mapping:
 }
 
 /// Replaces the interval with one after the existing rows, in a transaction that has turned row security off.
-pub async fn restart(client: &Client, config: &Table, table: &TableFacts, mapping: &Mapping) -> Result<(), QueryError> {
+pub(crate) async fn restart(
+    client: &Client,
+    config: &Table,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<(), QueryError> {
     end(client, config.postgres.outbox(), Some(table.oid)).await?;
     let Some(column) = id_column(table, mapping) else { return Ok(()) };
     let first = query::read(client, &table.sql()).one(&next_id(table, column), &[]).await?;
@@ -159,7 +169,7 @@ pub(super) async fn adopt(
 
 /// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
 /// needs no privileges if there is no interval, so it can be part of any transaction.
-pub async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+pub(crate) async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
     if has_own_table(client, "first_rows").await?
         && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox, &table_oid]).await?
     {
@@ -171,7 +181,7 @@ pub async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -> Resul
 
 /// Runs `breaking`, which moves the checkpoint past rows that may not be in Kafka or removes it, and ends the intervals
 /// of the outbox in the same transaction.
-pub async fn end_with<T>(
+pub(crate) async fn end_with<T>(
     client: &Client,
     outbox: &str,
     breaking: impl Future<Output = Result<T, QueryError>>,

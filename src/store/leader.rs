@@ -8,7 +8,7 @@ use crate::postgres::{Client, QueryError, query};
 
 /// The status that a leader writes about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderReport {
+pub(crate) struct LeaderReport {
     pub state: &'static str,
     pub reason: String,
     pub remedy: Option<String>,
@@ -16,12 +16,12 @@ pub struct LeaderReport {
 
 /// Reads the leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`].
 /// Returns `None` if the slot is idle or another program reads it.
-pub async fn read<T: DeserializeOwned>(client: &Client, slot: &str) -> Result<Option<T>, QueryError> {
+pub(crate) async fn read<T: DeserializeOwned>(client: &Client, slot: &str) -> Result<Option<T>, QueryError> {
     query::checkpoint(client, "read").json(statement!(leader, read), &[&slot]).await
 }
 
 /// Writes the leader's status, provided that the checkpoint belongs to `holder`.
-pub async fn write(client: &Client, slot: &str, holder: &str, report: &LeaderReport) -> Result<(), QueryError> {
+pub(crate) async fn write(client: &Client, slot: &str, holder: &str, report: &LeaderReport) -> Result<(), QueryError> {
     let LeaderReport { state, reason, remedy } = report;
     let params: query::Params<'_> = &[&slot, &holder, state, reason, &remedy.as_deref()];
     query::checkpoint(client, "write").execute(statement!(leader, write), params).await.map(drop)

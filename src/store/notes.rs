@@ -11,17 +11,22 @@ use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
 
 /// Returns whether notes can be stored. After an upgrade, the owner of the schema must complete it first.
-pub async fn is_available(client: &Client) -> Result<bool, QueryError> {
+pub(crate) async fn is_available(client: &Client) -> Result<bool, QueryError> {
     catalog::has_current_format(client).await
 }
 
 /// Returns one note of a slot.
-pub async fn read<T: DeserializeOwned>(client: &Client, slot: &str, key: &str) -> Result<Option<T>, QueryError> {
+pub(crate) async fn read<T: DeserializeOwned>(client: &Client, slot: &str, key: &str) -> Result<Option<T>, QueryError> {
     query::checkpoint(client, "read").json(statement!(notes, read), &[&slot, &key]).await
 }
 
 /// Replaces one note of a slot. Returns false if the column or the checkpoint does not exist.
-pub async fn write(client: &Client, slot: &str, key: &str, note: &(impl Serialize + Sync)) -> Result<bool, QueryError> {
+pub(crate) async fn write(
+    client: &Client,
+    slot: &str,
+    key: &str,
+    note: &(impl Serialize + Sync),
+) -> Result<bool, QueryError> {
     let note = serde_json::json!(note).to_string();
     Ok(is_available(client).await?
         && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &key, &note]).await?)

@@ -14,11 +14,11 @@ use crate::store::receipts::{ReceiptStore, with_identities};
 use crate::units::Lsn;
 
 mod in_table;
-pub mod left_behind;
+pub(crate) mod left_behind;
 mod loading;
 mod misrouted;
 mod outbox_rows;
-pub mod recognition;
+pub(crate) mod recognition;
 mod watch;
 
 pub use loading::Rerouting;

@@ -25,7 +25,7 @@ use crate::sql::fill;
 const WHAT: &str = "walpost.receipts";
 
 /// The number of outbox rows in one row of `walpost.receipts`, and in one cleanup statement.
-pub const BATCH_ROWS: usize = 5_000;
+pub(crate) const BATCH_ROWS: usize = 5_000;
 /// Receipts beyond this number are dropped while the queue cannot be written. They take about 20 MB.
 const QUEUED_MAX: usize = 250_000;
 /// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
@@ -41,7 +41,7 @@ pub enum ReceiptAccess {
     Writable,
 }
 
-pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
+pub(crate) async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
     Ok(match query::read(client, WHAT).first(statement!(receipts, access), &[]).await? {
         None => ReceiptAccess::Missing,
         Some(false) => ReceiptAccess::NotWritable,
@@ -51,7 +51,7 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
 
 /// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
 /// replica would receive them.
-pub async fn create_if_missing(client: &Client, config: &Settings) -> Result<ReceiptAccess, QueryError> {
+pub(crate) async fn create_if_missing(client: &Client, config: &Settings) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing
         && (catalog::has_current_format(client).await?
@@ -85,7 +85,7 @@ pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<
 
 /// Removes the receipts and the unsent messages of an outbox that is torn down, and its definitions unless they are
 /// kept.
-pub async fn forget(client: &Client, outbox: &str, keeps_definitions: bool) -> Result<(), QueryError> {
+pub(crate) async fn forget(client: &Client, outbox: &str, keeps_definitions: bool) -> Result<(), QueryError> {
     query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox, &keeps_definitions]).await.map(drop)
 }
 

@@ -22,7 +22,7 @@ const RECENT: i64 = 1_000_000_000;
 
 /// A moment at which walpost knew all tables of a name or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moment {
+pub(crate) struct Moment {
     /// A table that this or a later transaction has created is new.
     pub transaction: i64,
     /// The latest Unix time at which no table was waiting to join.
@@ -31,7 +31,7 @@ pub struct Moment {
 
 /// The moments after which the tables of each entry are new.
 #[derive(Debug)]
-pub struct Watches {
+pub(crate) struct Watches {
     stored: BTreeMap<String, Moment>,
     /// The moment for an entry that has been added to the settings, or `None` if the slot has no checkpoint.
     pub last_run: Option<Moment>,
@@ -40,7 +40,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub async fn read(client: &Client, config: &Settings) -> Result<Watches, QueryError> {
+    pub(crate) async fn read(client: &Client, config: &Settings) -> Result<Watches, QueryError> {
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&config.postgres.publication]).await?;
@@ -72,34 +72,34 @@ impl Watches {
         (age < RECENT).then_some(self.next_transaction - age)
     }
 
-    pub fn is_after(&self, created_by: Option<u32>, moment: Moment) -> bool {
+    pub(crate) fn is_after(&self, created_by: Option<u32>, moment: Moment) -> bool {
         created_by.and_then(|id| self.widened(id)).is_some_and(|id| id >= moment.transaction)
     }
 
     /// Returns whether a table that was found before the watches were read did not exist at `moment`.
-    pub async fn is_new(&self, client: &Client, table: &TableFacts, moment: Moment) -> Result<bool, QueryError> {
+    pub(crate) async fn is_new(&self, client: &Client, table: &TableFacts, moment: Moment) -> Result<bool, QueryError> {
         let created_by =
             query::read(client, "the table").first(statement!(table_list, created_by), &[&table.oid]).await?;
         Ok(self.is_after(created_by, moment))
     }
 
-    pub fn of(&self, entry: &str) -> Moment {
+    pub(crate) fn of(&self, entry: &str) -> Moment {
         // Transaction ids go back if a dump is restored on another server.
         let stored = self.stored.get(entry).filter(|it| it.transaction <= self.next_transaction);
         stored.copied().or(self.last_run).unwrap_or(self.now)
     }
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
-    pub fn expect(&self, config: &Outbox) -> bool {
+    pub(crate) fn expect(&self, config: &Outbox) -> bool {
         config.list.entries().iter().all(|entry| self.stored.contains_key(&entry.settings.name))
     }
 
     /// Returns the moment at which a relay that has not streamed yet found none of its tables.
-    pub fn without_tables(&self) -> Option<Moment> {
+    pub(crate) fn without_tables(&self) -> Option<Moment> {
         self.stored.get(NO_TABLES).copied()
     }
 
-    pub async fn store_without_tables(
+    pub(crate) async fn store_without_tables(
         &self,
         client: &Client,
         config: &Settings,
@@ -109,7 +109,7 @@ impl Watches {
     }
 
     /// Stores a watch for each entry of the settings, and removes the others.
-    pub async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
+    pub(crate) async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
         let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
         let entries = config.list.entries().iter().filter(|_| config.kind().tables_can_change());
         let watches = entries.map(|entry| {
@@ -135,7 +135,7 @@ impl Watches {
 }
 
 /// Updates the checkpoint of a shared slot for a [`members::harmless_change`]. Returns false if rows may be missing.
-pub async fn follow(
+pub(crate) async fn follow(
     client: &Client,
     version: u32,
     config: &Outbox,
@@ -164,7 +164,11 @@ pub async fn follow(
 }
 
 /// Records that a table is served without some of its existing rows, and returns the warning.
-pub async fn leave_rows(client: &Client, config: &Settings, table: &TableFacts) -> Result<Diagnosis, QueryError> {
+pub(crate) async fn leave_rows(
+    client: &Client,
+    config: &Settings,
+    table: &TableFacts,
+) -> Result<Diagnosis, QueryError> {
     backlog::note(client, &config.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
     query::write(client, WHAT)
         .execute(statement!(table_list, add_undecided), &[&config.postgres.outbox(), &table.oid])
@@ -173,20 +177,20 @@ pub async fn leave_rows(client: &Client, config: &Settings, table: &TableFacts) 
 }
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
-pub async fn undecided(client: &Client, config: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
+pub(crate) async fn undecided(client: &Client, config: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
     if !has_current_format(client).await? {
         return Ok(Vec::new());
     }
     query::read(client, WHAT).all(statement!(table_list, undecided), &[&config.postgres.outbox()]).await
 }
 
-pub async fn undecided_warning(client: &Client, config: &Settings) -> Result<Option<Diagnosis>, QueryError> {
+pub(crate) async fn undecided_warning(client: &Client, config: &Settings) -> Result<Option<Diagnosis>, QueryError> {
     let names = Vec::from_iter(undecided(client, config).await?.into_iter().map(|(_, name)| name));
     Ok((!names.is_empty()).then(|| left_rows(&some_of(&names))))
 }
 
 /// Ends the warning about the tables of [`undecided`], and returns their names.
-pub async fn decide(client: &Client, config: &Settings) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn decide(client: &Client, config: &Settings) -> Result<Vec<String>, QueryError> {
     let tables = undecided(client, config).await?;
     if !tables.is_empty() {
         query::write(client, WHAT).execute(statement!(table_list, decide), &[&config.postgres.outbox()]).await?;
@@ -203,7 +207,7 @@ fn left_rows(tables: &str) -> Diagnosis {
 }
 
 /// Lists the first few of some tables for a message, without control characters.
-pub fn some_of(names: &[String]) -> String {
+pub(crate) fn some_of(names: &[String]) -> String {
     let (shown, rest) = names.split_at(names.len().min(5));
     let shown = shown.join(", ").replace(char::is_control, "?");
     if rest.is_empty() { shown } else { format!("{shown} and {}", counted(rest.len() as u64, "more table")) }

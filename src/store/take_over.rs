@@ -110,7 +110,7 @@ impl TakeOver {
 }
 
 /// Reads the progress of an outbox. A record from another cluster, such as a restored dump, is ignored.
-pub async fn read(client: &Client, outbox: &str, system_identifier: &str) -> Result<TakeOver, QueryError> {
+pub(crate) async fn read(client: &Client, outbox: &str, system_identifier: &str) -> Result<TakeOver, QueryError> {
     let stored = read_any(client, outbox).await?.filter(|stored| stored.system_identifier == system_identifier);
     Ok(stored.unwrap_or_else(|| TakeOver { system_identifier: system_identifier.to_owned(), ..TakeOver::default() }))
 }
@@ -123,7 +123,7 @@ async fn read_any(client: &Client, outbox: &str) -> Result<Option<TakeOver>, Que
 }
 
 /// Gives up the unfinished takeovers, and returns the names of their slots.
-pub async fn abandon(client: &Client, outbox: &str) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn abandon(client: &Client, outbox: &str) -> Result<Vec<String>, QueryError> {
     let Some(mut stored) = read_any(client, outbox).await? else { return Ok(Vec::new()) };
     let unfinished = stored.connectors.iter().filter(|(_, connector)| connector.stopped_at.is_none());
     let slots: Vec<String> = unfinished.map(|(slot, _)| slot.clone()).collect();
@@ -135,7 +135,7 @@ pub async fn abandon(client: &Client, outbox: &str) -> Result<Vec<String>, Query
 }
 
 /// Removes the record during a teardown.
-pub async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
+pub(crate) async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
     if has_own_table(client, TABLE).await? {
         query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox]).await?;
     }

@@ -28,7 +28,7 @@ const ROW_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '50ms'";
 
 /// What cleanup does with a published row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CleanupMode {
+pub(crate) enum CleanupMode {
     /// Set the row's published mark.
     Mark,
     /// Delete the row once it has reached this age.
@@ -37,19 +37,19 @@ pub enum CleanupMode {
 
 impl CleanupMode {
     /// Deletes rows regardless of their age.
-    pub const DELETE_ALL: CleanupMode = CleanupMode::Delete { older_than: Duration::ZERO };
+    pub(crate) const DELETE_ALL: CleanupMode = CleanupMode::Delete { older_than: Duration::ZERO };
 
     /// Returns whether a row is handled as soon as it is published, rather than at a certain age.
-    pub fn is_immediate(self) -> bool {
+    pub(crate) fn is_immediate(self) -> bool {
         matches!(self, CleanupMode::Mark | CleanupMode::DELETE_ALL)
     }
 
-    pub fn access(self) -> RowAccessKind {
+    pub(crate) fn access(self) -> RowAccessKind {
         if self == CleanupMode::Mark { RowAccessKind::Update } else { RowAccessKind::Delete }
     }
 
     /// Returns the name of the operation for use in messages.
-    pub fn verb(self) -> &'static str {
+    pub(crate) fn verb(self) -> &'static str {
         match self {
             CleanupMode::Mark => "set published_at in",
             CleanupMode::Delete { .. } => "delete from",
@@ -57,7 +57,7 @@ impl CleanupMode {
     }
 
     /// Returns the modes that the settings enable.
-    pub fn asked_for(config: &Table) -> Vec<CleanupMode> {
+    pub(crate) fn asked_for(config: &Table) -> Vec<CleanupMode> {
         let after = match config.own.after_publish {
             AfterPublish::Keep => None,
             AfterPublish::Mark => Some(CleanupMode::Mark),
@@ -77,19 +77,19 @@ impl CleanupMode {
 pub struct CleanupUnsupported(pub Diagnosis);
 
 /// Tries to become the one session that cleans this outbox. The lock lasts until the session ends.
-pub async fn try_lock(client: &Client, outbox: &str) -> Result<bool, QueryError> {
+pub(crate) async fn try_lock(client: &Client, outbox: &str) -> Result<bool, QueryError> {
     query::to(client, "take", "the cleanup lock").one(statement!(cleanup, lock), &[&outbox]).await
 }
 
 /// Tunes a session for cleanup. Its statements look up ids in hash tables, which the planner uses only if they fit into
 /// memory.
-pub async fn tune_session(client: &Client) -> Result<(), QueryError> {
+pub(crate) async fn tune_session(client: &Client) -> Result<(), QueryError> {
     query::to(client, "set", "work_mem").batch("SET work_mem = '64MB'").await
 }
 
 /// Marks or deletes the published rows of one table.
 #[derive(Clone, Debug)]
-pub struct Cleaner {
+pub(crate) struct Cleaner {
     pub outbox: InspectedOutbox,
     pub mode: CleanupMode,
     /// The values of the placeholders in `cleanup.sql`.
@@ -98,7 +98,7 @@ pub struct Cleaner {
 
 /// The numbers of rows that are due for cleanup, grouped by whether they have evidence and, if not, why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct DueRowCounts {
+pub(crate) struct DueRowCounts {
     #[serde(skip)]
     pub with_evidence: u64,
     pub parked: u64,
@@ -112,7 +112,7 @@ pub struct DueRowCounts {
 }
 
 impl DueRowCounts {
-    pub fn without_evidence(&self) -> u64 {
+    pub(crate) fn without_evidence(&self) -> u64 {
         self.parked + self.unsent + self.filtered + self.unconfirmed + self.unknown
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Display for DueRowCounts {
 }
 
 impl Cleaner {
-    pub fn new(outbox: &InspectedOutbox, mode: CleanupMode) -> Result<Cleaner, CleanupUnsupported> {
+    pub(crate) fn new(outbox: &InspectedOutbox, mode: CleanupMode) -> Result<Cleaner, CleanupUnsupported> {
         let InspectedOutbox { table, mapping, .. } = outbox;
         let name = table.sql();
         let unsupported = |reason: String, remedy: &str| Err(CleanupUnsupported(Diagnosis::new(reason, remedy)));
@@ -220,7 +220,7 @@ impl Cleaner {
     }
 
     /// Returns whether the session's role has the privilege that the mode requires.
-    pub async fn is_permitted(&self, client: &Client) -> Result<bool, QueryError> {
+    pub(crate) async fn is_permitted(&self, client: &Client) -> Result<bool, QueryError> {
         let table = &self.outbox.table;
         let right = if self.mode == CleanupMode::Mark { "UPDATE" } else { "DELETE" };
         query::read(client, "the table's privileges").one(statement!(cleanup, right), &[&table.oid, &right]).await
@@ -239,7 +239,7 @@ impl Cleaner {
     }
 
     /// Counts the rows that are due. This reads the whole table, so only commands call it.
-    pub async fn count(&self, client: &Client, evidence: &HorizonEvidence) -> Result<DueRowCounts, QueryError> {
+    pub(crate) async fn count(&self, client: &Client, evidence: &HorizonEvidence) -> Result<DueRowCounts, QueryError> {
         let table = self.outbox.table.sql();
         let words = [
             ("without_evidence", &*self.rows_without_evidence(client, evidence, &table).await?),

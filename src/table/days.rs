@@ -25,19 +25,19 @@ const DROP_ATTEMPTS: u32 = 5;
 
 /// The result of [`drop_published`].
 #[derive(Debug, Default)]
-pub struct PrunedPartitions {
+pub(crate) struct PrunedPartitions {
     pub dropped: Vec<String>,
     /// The partitions that contain rows that are not known to be in Kafka.
     pub kept: Vec<String>,
 }
 
 /// Returns whether walpost manages the partitions of this table.
-pub async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
+pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
     query::read(client, &table.sql()).one(statement!(days, is_by_day), &[&table.oid]).await
 }
 
 /// Returns the name suffix, lower bound and upper bound of each missing partition for today and the next `days` days.
-pub async fn missing(
+pub(crate) async fn missing(
     client: &Client,
     table: &TableFacts,
     days: i32,
@@ -46,7 +46,7 @@ pub async fn missing(
 }
 
 /// Creates the missing partitions, and returns their names.
-pub async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
     let name = table.sql();
     let mut created = Vec::new();
     for (day, begins, ends) in missing(client, table, DAYS_AHEAD).await? {
@@ -66,13 +66,13 @@ pub async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<Str
 }
 
 /// Returns the partitions whose day ended at least `older_than` ago, with the oldest first.
-pub async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> Result<Vec<String>, QueryError> {
     query::read(client, &table.sql()).all(statement!(days, old), &[&table.oid, &older_than.as_secs_f64()]).await
 }
 
 /// Returns what [`drop_published`] would do. The rows are read through the outbox table, so that the role needs no
 /// privileges on the partitions.
-pub async fn preview(
+pub(crate) async fn preview(
     client: &Client,
     cleaner: &Cleaner,
     evidence: &HorizonEvidence,
@@ -87,7 +87,7 @@ pub async fn preview(
 }
 
 /// Drops those of `partitions` whose rows all have evidence. An error leaves the session in a failed transaction.
-pub async fn drop_published(
+pub(crate) async fn drop_published(
     client: &Client,
     cleaner: &Cleaner,
     evidence: &HorizonEvidence,

@@ -29,7 +29,7 @@ use crate::store::shards::reopened;
 
 /// The rows of a table that the horizon can cover.
 #[derive(Clone, Debug)]
-pub struct HorizonScope {
+pub(crate) struct HorizonScope {
     /// An SQL condition on a row. `None` means that the horizon covers no row.
     pub condition: Option<String>,
     /// The reason why new rows of the table need receipts. `None` means that the table is plain.
@@ -41,7 +41,7 @@ pub struct HorizonScope {
 impl HorizonScope {
     /// Determines the scope. `filter` is the row filter of any of the outbox's publications, which differ only in their
     /// shard.
-    pub async fn read(
+    pub(crate) async fn read(
         client: &Client,
         config: &Table,
         table: &TableFacts,
@@ -83,7 +83,7 @@ fn is_same_table(table: &TableFacts) -> String {
 
 /// The SQL conditions under which the checkpoints are evidence for a row.
 #[derive(Clone, Debug)]
-pub struct HorizonEvidence {
+pub(crate) struct HorizonEvidence {
     /// The row is known to have been streamed. `None` means that there is no such row.
     pub covers: Option<String>,
     /// The horizon has passed the row.
@@ -129,7 +129,7 @@ pub enum HorizonUnavailable {
 
 /// An outbox table with its mapping and publications.
 #[derive(Clone, Debug)]
-pub struct InspectedOutbox {
+pub(crate) struct InspectedOutbox {
     /// The setting `postgres.slot`, even if the outbox has shards.
     pub name: String,
     pub table: TableFacts,
@@ -149,7 +149,7 @@ pub struct InspectedOutbox {
 
 /// The publication that one slot streams.
 #[derive(Clone, Debug)]
-pub struct SlotPublication {
+pub(crate) struct SlotPublication {
     pub slot: String,
     /// The fingerprint at the time when `facts` was read. If the slot is shared, it covers only the table's own entry.
     pub fingerprint: String,
@@ -191,7 +191,7 @@ impl InspectedOutbox {
 
     /// Returns an SQL condition that is true if the row has no receipt. It must be a term of a top-level AND to be
     /// planned as a join.
-    pub async fn has_no_receipt(&self, client: &Client) -> Result<String, QueryError> {
+    pub(crate) async fn has_no_receipt(&self, client: &Client) -> Result<String, QueryError> {
         let mut conditions = vec!["true".to_owned()];
         if self.receipts != ReceiptAccess::Missing {
             let receipts = query::read(client, "walpost.receipts");
@@ -234,7 +234,7 @@ impl InspectedOutbox {
     /// Returns the conditions of the horizon, if the checkpoints currently provide one. With `include_earlier`, the
     /// operator's assurance replaces the interval: every row that the publication would now pass is considered
     /// streamed, unless it is parked.
-    pub async fn horizon(
+    pub(crate) async fn horizon(
         &self,
         client: &Client,
         include_earlier: bool,

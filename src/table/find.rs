@@ -24,7 +24,7 @@ const UUID_OID: u32 = 2950;
 
 /// Returns a condition that a field has one of these values, or `None` if SQL cannot compute the field. A column is
 /// compared in its own type, so that an index can be used.
-pub fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
+pub(crate) fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
     let is_message_id = field == Field::MessageId;
     let field = if is_message_id && mapping.found(field).is_none() { Field::Id } else { field };
     let reader = mapping.found(field)?;
@@ -50,7 +50,7 @@ pub fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[S
 }
 
 /// Returns a condition that a row was created in this period of milliseconds, or has no creation time.
-pub fn is_within(table: &TableFacts, mapping: &Mapping, period: &Range<i64>) -> String {
+pub(crate) fn is_within(table: &TableFacts, mapping: &Mapping, period: &Range<i64>) -> String {
     let Some(time) = created_at(table, mapping) else { return "true".to_owned() };
     let limits = [(">=", period.start), ("<", period.end)].into_iter().filter(|(_, ms)| ![0, i64::MAX].contains(ms));
     let within =
@@ -59,7 +59,7 @@ pub fn is_within(table: &TableFacts, mapping: &Mapping, period: &Range<i64>) -> 
 }
 
 /// Returns whether Postgres would read much of a large table to evaluate a condition.
-pub async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &str) -> Result<bool, QueryError> {
+pub(crate) async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &str) -> Result<bool, QueryError> {
     let name = table.sql();
     let plan: Vec<String> =
         query::read(client, &name).all(&format!("EXPLAIN SELECT FROM {name} WHERE {condition}"), &[]).await?;
@@ -70,7 +70,7 @@ pub async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &s
 
 /// What Postgres knows about a row. None of it proves that its record is in Kafka.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct TableRowFacts {
+pub(crate) struct TableRowFacts {
     pub created_ms: Option<i64>,
     pub id: Option<String>,
     pub is_marked: bool,
@@ -87,7 +87,7 @@ pub struct TableRowFacts {
 }
 
 /// Reads up to `limit` of the newest rows that meet a condition, as the stream would send them.
-pub async fn rows(
+pub(crate) async fn rows(
     client: &Client,
     version: u32,
     outbox: &InspectedOutbox,

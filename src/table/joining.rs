@@ -25,7 +25,7 @@ use crate::store::table_list::{self, Watches};
 use crate::store::{checkpoint, development, interval};
 
 /// The schema and the name of the table that carries the rows.
-pub const CARRIER: (&str, &str) = ("walpost", "joining_rows");
+pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
 /// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
 const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
@@ -34,7 +34,7 @@ const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publi
 
 /// Which of a table's existing rows are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExistingRows {
+pub(crate) enum ExistingRows {
     None,
     /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
     Since(i64),
@@ -44,7 +44,7 @@ pub enum ExistingRows {
 
 impl ExistingRows {
     /// Returns `None` if an operator must decide.
-    pub fn of(origin: TableOrigin, config: &Settings) -> Option<ExistingRows> {
+    pub(crate) fn of(origin: TableOrigin, config: &Settings) -> Option<ExistingRows> {
         match origin {
             _ if config.is_development => Some(ExistingRows::Unmarked),
             TableOrigin::New { absent_at } => Some(ExistingRows::Since(absent_at)),
@@ -53,7 +53,7 @@ impl ExistingRows {
         }
     }
 
-    pub fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
+    pub(crate) fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
         // A column that every new row has set is no mark.
         let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(table));
         let mark = mark.filter(|_| self != ExistingRows::All || config.skip_marked_rows);
@@ -72,7 +72,7 @@ impl ExistingRows {
 
 /// The SQL form of [`ExistingRows`]. An unpublished row that is not wanted needs a decision.
 #[derive(Clone, Debug)]
-pub struct RowConditions {
+pub(crate) struct RowConditions {
     pub is_unpublished: String,
     pub is_wanted: String,
 }
@@ -88,13 +88,13 @@ impl RowConditions {
     }
 
     /// Returns whether the table has rows to publish, and whether it has rows that need a decision.
-    pub async fn has_rows(&self, client: &Client, table: &TableFacts) -> Result<(bool, bool), QueryError> {
+    pub(crate) async fn has_rows(&self, client: &Client, table: &TableFacts) -> Result<(bool, bool), QueryError> {
         query::read(client, &table.sql()).one(&self.fill(statement!(joining, has_rows), table, &[]), &[]).await
     }
 }
 
 /// Returns whether a table has rows that are marked or old, as after a restore.
-pub async fn has_history(client: &Client, table: &TableFacts, mapping: &Mapping) -> Result<bool, QueryError> {
+pub(crate) async fn has_history(client: &Client, table: &TableFacts, mapping: &Mapping) -> Result<bool, QueryError> {
     let (name, mark) = (table.sql(), mapping.mark().map_or("NULL", |mark| &mark.value));
     let time = created_at(table, mapping).unwrap_or_else(|| "now()".to_owned());
     let is_history = format!("{mark} IS NOT NULL OR {time} < now() - interval '{LOADED_AFTER_SECONDS} s'");
@@ -134,7 +134,7 @@ impl From<QueryError> for JoinError {
 
 /// What a table has brought.
 #[derive(Debug, Default)]
-pub struct Joined {
+pub(crate) struct Joined {
     pub rows: u64,
     /// The warning about the rows that it has left.
     pub left: Option<Diagnosis>,
@@ -142,7 +142,7 @@ pub struct Joined {
 
 /// Lets the table of `config` join. Returns `None` if it has already joined or was dropped. The client must not be in a
 /// transaction.
-pub async fn join(client: &Client, config: &Table, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
+pub(crate) async fn join(client: &Client, config: &Table, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
     let version = catalog::server_version(client).await?;
     let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
     check(client, version, &table).await?;
@@ -174,7 +174,7 @@ async fn still_waiting(client: &Client, version: u32, config: &Table) -> Result<
 }
 
 /// Checks that a table is suitable and that this role can add it, without changing anything.
-pub async fn check(client: &Client, version: u32, table: &InspectedTable) -> Result<Mapping, JoinError> {
+pub(crate) async fn check(client: &Client, version: u32, table: &InspectedTable) -> Result<Mapping, JoinError> {
     let InspectedTable { config, facts, publication } = table;
     let unsuitable =
         |reason: String| JoinError::Unsuitable(Diagnosis::new(reason, "correct the table or the settings"));

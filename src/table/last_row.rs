@@ -41,7 +41,7 @@ struct LastRow {
 }
 
 /// Stores and checks the last row of one table and slot.
-pub struct LastRowWatch {
+pub(crate) struct LastRowWatch {
     pub slot: String,
     pub table: TableFacts,
     identity: IdentityColumns,
@@ -53,7 +53,7 @@ pub struct LastRowWatch {
 }
 
 impl LastRowWatch {
-    pub fn new(config: &Table, table: &TableFacts) -> LastRowWatch {
+    pub(crate) fn new(config: &Table, table: &TableFacts) -> LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
         LastRowWatch {
             slot: config.postgres.slot.clone(),
@@ -66,7 +66,7 @@ impl LastRowWatch {
     }
 
     /// Returns false if walpost's own cleanup makes [`LastRowWatch::missing_rows`] report a doubt.
-    pub fn recognizes_own_cleanup(&self) -> bool {
+    pub(crate) fn recognizes_own_cleanup(&self) -> bool {
         self.deletes_after.is_none() || self.table.has_primary_key
     }
 
@@ -116,7 +116,7 @@ impl LastRowWatch {
     }
 
     /// Returns the reason to doubt that the table has all of its unpublished rows, if there is one.
-    pub async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
+    pub(crate) async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
         let name = self.table.sql();
         let table = query::read(client, &name);
         let Some(row) = stored(client, std::slice::from_ref(self)).await?.pop().flatten() else {
@@ -149,7 +149,7 @@ async fn stored(client: &Client, tables: &[LastRowWatch]) -> Result<Vec<Option<L
 }
 
 /// Stores that cleanup will delete the last rows of a slot's tables. This must precede a cleanup with new settings.
-pub async fn expect_cleanup(client: &Client, tables: &mut [LastRowWatch]) -> Result<(), QueryError> {
+pub(crate) async fn expect_cleanup(client: &Client, tables: &mut [LastRowWatch]) -> Result<(), QueryError> {
     if tables.iter().all(|watch| watch.deletes_after.is_none()) {
         return Ok(());
     }
@@ -162,7 +162,7 @@ pub async fn expect_cleanup(client: &Client, tables: &mut [LastRowWatch]) -> Res
 }
 
 /// Stores the last rows of some of a slot's tables. This must precede the receipts of these rows.
-pub async fn store(client: &Client, tables: &mut [LastRowWatch], keys: &[RowKey]) -> Result<(), QueryError> {
+pub(crate) async fn store(client: &Client, tables: &mut [LastRowWatch], keys: &[RowKey]) -> Result<(), QueryError> {
     let (mut oids, mut rows) = (Vec::new(), Vec::new());
     for key in keys {
         let Some(watch) = tables

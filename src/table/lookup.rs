@@ -48,7 +48,7 @@ pub(super) fn has_key(table: &TableFacts, columns: &[String], values: &[Vec<&[u8
 
 /// An index without which cleanup reads the whole table.
 #[derive(Clone, Debug)]
-pub struct MissingIndex {
+pub(crate) struct MissingIndex {
     /// The statement that creates the index.
     pub creation: String,
     pub is_table_large: bool,
@@ -56,7 +56,11 @@ pub struct MissingIndex {
 
 impl InspectedOutbox {
     /// Returns the index that the receipts lack or, if the table is `pruned`, the one that the sweep by id lacks.
-    pub async fn missing_index(&self, client: &Client, pruned: bool) -> Result<Option<MissingIndex>, QueryError> {
+    pub(crate) async fn missing_index(
+        &self,
+        client: &Client,
+        pruned: bool,
+    ) -> Result<Option<MissingIndex>, QueryError> {
         let key = Vec::from_iter(self.identity.columns.iter().map(|column| column.name.clone()));
         let id = self.scope.first_id.as_ref().filter(|_| pruned).map(|(id, _)| vec![id.clone()]);
         let table = self.table.sql();

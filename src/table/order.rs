@@ -13,13 +13,13 @@ use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 
 /// Returns the ORDER BY list for rows that were written recently, as in a recovery. `None` stands for [`BY_AGE`].
-pub fn of_new_rows(mapping: &Mapping, columns: &[StreamedColumn]) -> Option<String> {
+pub(crate) fn of_new_rows(mapping: &Mapping, columns: &[StreamedColumn]) -> Option<String> {
     id_column(mapping, columns).filter(|id| id.sequence && !id.pooled).map(|id| quote_ident(&id.name))
 }
 
 /// Returns the ORDER BY list for rows that may have been updated, as in a backfill or a replay. An UPDATE changes the
 /// transaction id, so that is the last resort here. `condition` selects the rows.
-pub async fn of_old_rows(
+pub(crate) async fn of_old_rows(
     client: &Client,
     table: &TableFacts,
     mapping: &Mapping,

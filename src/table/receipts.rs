@@ -46,7 +46,7 @@ impl FromRow for StoredReceipt {
 
 /// The progress of one pass over the receipts of a table.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ReceiptScan {
+pub(crate) struct ReceiptScan {
     /// The index into [`STAGES`].
     stage: usize,
     /// The last id that was read in that stage.
@@ -61,22 +61,22 @@ pub struct ReceiptScan {
 impl ReceiptScan {
     /// Starts a pass that leaves a batch alone if a small sample of its rows exists and is too young to be deleted. Such
     /// a pass is cheap enough to be repeated.
-    pub fn sampling() -> ReceiptScan {
+    pub(crate) fn sampling() -> ReceiptScan {
         ReceiptScan { is_sampling: true, ..ReceiptScan::default() }
     }
 
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.stage >= STAGES.len()
     }
 
     /// Skips the rest of the current stage.
-    pub fn next_stage(&mut self) {
+    pub(crate) fn next_stage(&mut self) {
         *self = ReceiptScan { stage: self.stage + 1, after: 0, young_batches: 0, ..*self };
     }
 
     /// Handles the next batch, and returns how many rows were marked or deleted. Without a `cleaner`, this only removes
     /// the receipts whose rows the application has deleted.
-    pub async fn step(
+    pub(crate) async fn step(
         &mut self,
         client: &Client,
         outbox: &InspectedOutbox,
@@ -186,12 +186,12 @@ async fn apply(
 }
 
 /// Returns those of these tables that have receipts to apply.
-pub async fn pending(client: &Client, outbox: &str, tables: &[u32]) -> Result<Vec<u32>, QueryError> {
+pub(crate) async fn pending(client: &Client, outbox: &str, tables: &[u32]) -> Result<Vec<u32>, QueryError> {
     query::read(client, WHAT).all(statement!(receipts, pending), &[&outbox, &tables]).await
 }
 
 /// Returns for how many seconds the oldest receipt has waited to be applied, or the oldest message has been parked.
-pub async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f64, QueryError> {
+pub(crate) async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f64, QueryError> {
     if outbox.receipts != ReceiptAccess::Writable {
         return Ok(0.0);
     }
@@ -201,7 +201,7 @@ pub async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f6
 
 /// Returns the highest id among the parked messages with an id up to `limit`, and how many there are. It omits the
 /// messages that have receipts if `trusts_receipts` is true.
-pub async fn parked_up_to(client: &Client, limit: i64, trusts_receipts: bool) -> Result<(i64, i64), QueryError> {
+pub(crate) async fn parked_up_to(client: &Client, limit: i64, trusts_receipts: bool) -> Result<(i64, i64), QueryError> {
     let is_counted = if trusts_receipts { statement!(cleanup, lacks_receipt) } else { "true" };
     let statement = fill(statement!(cleanup, parked_up_to), &[("is_counted", is_counted)]);
     query::read(client, "walpost.parked_messages").one(&statement, &[&limit]).await

@@ -17,7 +17,7 @@ use crate::store::interval::integer_id;
 
 /// The user's criteria. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplayFilter {
+pub(crate) struct ReplayFilter {
     /// The earliest creation time, in any form that Postgres accepts.
     pub since: Option<String>,
     /// The creation time before which the selection ends.
@@ -81,7 +81,7 @@ pub enum ReplayFilterError {
 
 /// The rows that a replay publishes.
 #[derive(Clone, Debug, Default)]
-pub struct RowsToReplay {
+pub(crate) struct RowsToReplay {
     /// Their ids, in the order in which they are published.
     pub ids: Vec<String>,
     /// The ORDER BY list that produces that order.
@@ -95,7 +95,7 @@ pub struct RowsToReplay {
 
 /// The numbers of selected rows that a replay does not publish.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub struct SkippedRowCounts {
+pub(crate) struct SkippedRowCounts {
     pub parked: u64,
     pub discarded: u64,
     /// Rows that the publication excludes.
@@ -104,7 +104,7 @@ pub struct SkippedRowCounts {
 
 /// Selects the chosen rows. If `ordering_scope` is given, all later rows for which that SQL expression has the same
 /// value are included.
-pub async fn rows(
+pub(crate) async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
     choice: &ReplayFilter,
@@ -180,14 +180,14 @@ fn id_column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnF
 
 impl RowsToReplay {
     /// Returns the id after which a replay resumes if it has published nothing yet. Only an integer has a predecessor.
-    pub fn before_first(&self) -> Option<String> {
+    pub(crate) fn before_first(&self) -> Option<String> {
         let first: i64 = self.ids.first().filter(|_| self.has_integer_ids)?.parse().ok()?;
         Some(first.checked_sub(1)?.to_string()).filter(|id| !self.ids.contains(id))
     }
 
     /// Skips the rows up to the one with this id, at which an earlier replay ended. Returns false if that row cannot be
     /// found.
-    pub fn resume_after(&mut self, id: &str) -> bool {
+    pub(crate) fn resume_after(&mut self, id: &str) -> bool {
         if let (true, Ok(id)) = (self.order_by == self.row_id, id.parse::<i64>()) {
             self.ids.retain(|later| later.parse().is_ok_and(|later: i64| later > id));
             return true;
@@ -197,7 +197,7 @@ impl RowsToReplay {
     }
 
     /// Returns the statement that reads some of the rows as the stream would send them.
-    pub fn select(&self, table: &TableFacts, relation: &Relation, ids: &[String]) -> String {
+    pub(crate) fn select(&self, table: &TableFacts, relation: &Relation, ids: &[String]) -> String {
         let listed = ids.iter().map(|id| quote_literal(id)).collect::<Vec<_>>().join(",");
         let among = format!("{} = ANY (ARRAY[{listed}]::{}[])", self.row_id, self.id_type);
         let selection = RowSelection {

@@ -15,7 +15,7 @@ use crate::store::receipts::BATCH_ROWS;
 
 /// Identifies a row as one transaction wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowVersion {
+pub(crate) struct RowVersion {
     /// The integer id, or else a hash of the message id.
     pub id: i64,
     /// The row's `xmin`, followed by its `ctid` if the table has no integer id.
@@ -35,7 +35,7 @@ struct ScannedRow {
 
 /// The progress of one scan of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct CleanupScan {
+pub(crate) struct CleanupScan {
     /// The last id that was read.
     pub at: i64,
     /// Every row up to this id is confirmed, so the next scan may start here.
@@ -51,7 +51,7 @@ pub struct CleanupScan {
 
 impl CleanupScan {
     /// Starts after this id.
-    pub fn after(id: i64) -> CleanupScan {
+    pub(crate) fn after(id: i64) -> CleanupScan {
         CleanupScan { at: id, done_to: id, ..CleanupScan::default() }
     }
 
@@ -92,7 +92,7 @@ impl Cleaner {
     }
 
     /// Returns the highest id, or `None` if the table is empty or has no integer id.
-    pub async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
+    pub(crate) async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
         let Some(id) = self.integer_id() else { return Ok(None) };
         let table = self.outbox.table.sql();
         query::read(client, &table).one(&format!("SELECT max({id})::int8 FROM {table}"), &[]).await
@@ -115,12 +115,12 @@ impl Cleaner {
     }
 
     /// Returns a query for the [`RowVersion`] of each row that the horizon covers once it has passed the row.
-    pub fn versions(&self, evidence: &HorizonEvidence) -> String {
+    pub(crate) fn versions(&self, evidence: &HorizonEvidence) -> String {
         self.sweep_sql(statement!(cleanup, versions), &evidence.words())
     }
 
     /// Marks or deletes the covered rows of the next batch, and returns their number.
-    pub async fn sweep(
+    pub(crate) async fn sweep(
         &self,
         client: &Client,
         evidence: &HorizonEvidence,
@@ -174,7 +174,7 @@ impl Cleaner {
     }
 
     /// Marks or deletes those of these rows for which the evidence still holds, and returns their number.
-    pub async fn clean_rows(
+    pub(crate) async fn clean_rows(
         &self,
         client: &Client,
         evidence: &HorizonEvidence,

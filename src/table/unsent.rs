@@ -13,7 +13,7 @@ use crate::store::receipts::ReceiptAccess;
 
 /// A reason why a message is not in its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnsentKind {
+pub(crate) enum UnsentKind {
     Parked,
     /// The message was skipped or sent as a dead letter, so its row may be the only complete copy.
     Withheld,
@@ -63,7 +63,7 @@ impl InspectedOutbox {
     }
 
     /// Returns an SQL condition that is true if the row's message certainly is one of these kinds.
-    pub fn is_unsent(&self, kinds: &[UnsentKind]) -> String {
+    pub(crate) fn is_unsent(&self, kinds: &[UnsentKind]) -> String {
         self.is_listed(kinds, "false")
     }
 
@@ -85,7 +85,7 @@ impl InspectedOutbox {
     }
 
     /// Returns a query for whether there is any message of these kinds.
-    pub fn has_unsent(&self, kinds: &[UnsentKind]) -> String {
+    pub(crate) fn has_unsent(&self, kinds: &[UnsentKind]) -> String {
         format!("SELECT EXISTS (SELECT FROM {})", self.entries(kinds))
     }
 }

@@ -21,7 +21,7 @@ mod sts;
 const LIFETIME_MAX: Duration = Duration::from_secs(900);
 
 /// Obtains credentials and signs a token with them. This blocks.
-pub fn token(audience: &Audience) -> Result<AccessToken, Diagnosis> {
+pub(crate) fn token(audience: &Audience) -> Result<AccessToken, Diagnosis> {
     let hosts = match audience {
         Audience::Postgres { host, .. } => host,
         Audience::Kafka { brokers } => brokers,

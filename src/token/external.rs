@@ -18,7 +18,7 @@ const MESSAGE_CHARACTERS_MAX: usize = 300;
 const WORD_LENGTH_MAX: usize = 24;
 const ARGUMENT_LENGTH_MIN: usize = 6;
 
-pub fn from_file(path: &Path) -> Result<AccessToken, Diagnosis> {
+pub(crate) fn from_file(path: &Path) -> Result<AccessToken, Diagnosis> {
     let read = || {
         // Opening a named pipe would block until another process writes to it.
         let metadata = path.metadata()?;
@@ -34,7 +34,7 @@ pub fn from_file(path: &Path) -> Result<AccessToken, Diagnosis> {
     format::parse(&bytes, written_at).map_err(|why| Diagnosis::new(format!("{} {why}", redact::path(path)), FORMATS))
 }
 
-pub fn from_command(words: &[Secret]) -> Result<AccessToken, Diagnosis> {
+pub(crate) fn from_command(words: &[Secret]) -> Result<AccessToken, Diagnosis> {
     const TRY_IT: &str = "run the command manually as walpost's operating system user";
     let (program, arguments) = words.split_first().expect("the settings require a program");
     let started_at = SystemTime::now();

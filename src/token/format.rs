@@ -14,7 +14,7 @@ const SECONDS_MAX: f64 = 1e10;
 
 /// Parses a bare token or a JSON object, whose `expires_in` is relative to `issued_at`. An error completes a sentence
 /// about the source, and never quotes its contents.
-pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<AccessToken, &'static str> {
+pub(crate) fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<AccessToken, &'static str> {
     let text = str::from_utf8(bytes).map_err(|_| "is not UTF-8 text")?.trim_start_matches('\u{feff}').trim();
     let object: Map<String, Value> = match text.starts_with('{') {
         true => serde_json::from_str(text).map_err(|_| "is not valid JSON")?,

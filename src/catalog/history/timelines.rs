@@ -9,7 +9,7 @@ const PROMOTION: &str = "no recovery target specified";
 
 /// One line of a timeline history file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimelineEnd {
+pub(crate) struct TimelineEnd {
     pub timeline: u32,
     /// The position at which the next timeline branched off.
     pub lsn: Lsn,
@@ -18,7 +18,7 @@ pub struct TimelineEnd {
 }
 
 /// Returns the ends of `old` and of the later ancestors of `current`, oldest first.
-pub async fn since(connector: &Connector, old: u32, current: u32) -> Result<Vec<TimelineEnd>, ConnectError> {
+pub(crate) async fn since(connector: &Connector, old: u32, current: u32) -> Result<Vec<TimelineEnd>, ConnectError> {
     if current <= old.max(1) {
         return Ok(Vec::new());
     }

@@ -19,14 +19,14 @@ const ROWS_AT_ONCE: u32 = 20_000;
 const FRAME_BYTES: u32 = 40;
 
 /// Inserts rows into the temporary table.
-pub struct LoadGenerator<'a> {
+pub(crate) struct LoadGenerator<'a> {
     pub connector: &'a Connector,
     pub table: &'a str,
     pub args: BenchArgs,
 }
 
 /// The number of rows that the steady load wrote, and the time that it took.
-pub struct LoadTotals {
+pub(crate) struct LoadTotals {
     pub rows: u64,
     pub took: Duration,
 }
@@ -37,7 +37,7 @@ impl LoadGenerator<'_> {
     }
 
     /// Writes rows as fast as possible. Returns the bytes of WAL that this produced.
-    pub async fn backlog(&self, progress: impl Fn(u64)) -> Fallible<u64> {
+    pub(crate) async fn backlog(&self, progress: impl Fn(u64)) -> Fallible<u64> {
         let BenchArgs { rows, rows_per_commit, keys, .. } = self.args;
         let session = self.connector.sql("walpost bench").await?;
         // This reads the insert position, because the commits of the backlog do not flush the WAL.
@@ -62,7 +62,7 @@ impl LoadGenerator<'_> {
     }
 
     /// Commits single rows at `--rate` for `time`. A writer that falls behind catches up as fast as it can.
-    pub async fn steady(&self, time: Duration) -> Fallible<LoadTotals> {
+    pub(crate) async fn steady(&self, time: Duration) -> Fallible<LoadTotals> {
         let writers = self.args.writers.min(self.args.rate);
         let statement = &fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
         let mut sessions = Vec::new();

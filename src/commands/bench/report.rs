@@ -16,7 +16,7 @@ const REACHED: f64 = 0.95;
 
 /// The results of all measurements.
 #[derive(Debug, Default)]
-pub struct BenchReport {
+pub(crate) struct BenchReport {
     pub payload_bytes: u32,
     pub backlog: Option<BacklogResult>,
     pub steady: Option<SteadyLoadResult>,
@@ -24,7 +24,7 @@ pub struct BenchReport {
 
 /// The result of draining a backlog.
 #[derive(Debug)]
-pub struct BacklogResult {
+pub(crate) struct BacklogResult {
     pub rows: u64,
     pub rows_per_commit: u32,
     pub wal_bytes: u64,
@@ -40,7 +40,7 @@ pub struct BacklogResult {
 
 /// The result of relaying a steady load.
 #[derive(Debug)]
-pub struct SteadyLoadResult {
+pub(crate) struct SteadyLoadResult {
     pub asked: u32,
     /// The commits per second that the writers achieved.
     pub reached: f64,
@@ -55,7 +55,7 @@ pub struct SteadyLoadResult {
 
 /// How the relay's main loop spent its time, either in seconds or as fractions of the total.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct LoopTime {
+pub(crate) struct LoopTime {
     pub work: f64,
     pub postgres: f64,
     pub kafka: f64,
@@ -63,7 +63,7 @@ pub struct LoopTime {
 
 impl LoopTime {
     /// Returns the seconds since the relay started.
-    pub fn of(metrics: &Metrics) -> LoopTime {
+    pub(crate) fn of(metrics: &Metrics) -> LoopTime {
         LoopTime {
             work: metrics.seconds(Activity::Work),
             postgres: metrics.seconds(Activity::WaitingForPostgres),
@@ -72,7 +72,7 @@ impl LoopTime {
     }
 
     /// Returns the fractions of the time since `before`, or zeros if no time has passed.
-    pub fn since(self, before: LoopTime) -> LoopTime {
+    pub(crate) fn since(self, before: LoopTime) -> LoopTime {
         let [work, postgres, kafka] =
             [self.work - before.work, self.postgres - before.postgres, self.kafka - before.kafka];
         let all = work + postgres + kafka;
@@ -85,7 +85,7 @@ impl LoopTime {
 
 /// The component that limited the throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bottleneck {
+pub(crate) enum Bottleneck {
     Postgres,
     Walpost,
     Kafka,
@@ -93,7 +93,7 @@ pub enum Bottleneck {
 
 impl Bottleneck {
     /// Determines the bottleneck from how the main loop spent its time while it drained the backlog.
-    pub fn of(shares: LoopTime) -> Bottleneck {
+    pub(crate) fn of(shares: LoopTime) -> Bottleneck {
         if shares.kafka > WAITS && shares.kafka >= shares.work {
             Bottleneck::Kafka
         } else if shares.work > BUSY {
@@ -103,7 +103,7 @@ impl Bottleneck {
         }
     }
 
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Bottleneck::Postgres => "postgres",
             Bottleneck::Walpost => "walpost",
@@ -143,7 +143,7 @@ impl SteadyLoadResult {
 }
 
 impl BenchReport {
-    pub fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         let shares = |shares: &LoopTime| {
             json!({
                 "work": rounded(shares.work), "waiting_for_postgres": rounded(shares.postgres),

@@ -20,7 +20,7 @@ const FREE_WITHIN: Duration = Duration::from_secs(10);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// The temporary table, publication, slot and topic of a benchmark, which all have the same name.
-pub struct ScratchOutbox {
+pub(crate) struct ScratchOutbox {
     /// The settings of the measured relay.
     pub config: Settings,
     /// Whether the schema `walpost` existed before the benchmark.
@@ -29,7 +29,7 @@ pub struct ScratchOutbox {
 
 impl ScratchOutbox {
     /// Chooses a name and reports the leftovers of killed measurements. Creates nothing.
-    pub async fn prepare(config: &Settings, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
+    pub(crate) async fn prepare(config: &Settings, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
         properties::check(config)?;
         let settings = config.clone();
         let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&settings)).await;
@@ -69,13 +69,13 @@ impl ScratchOutbox {
         Ok(ScratchOutbox { config, schema_existed })
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.config.postgres.slot
     }
 
     /// Creates the table, the publication and the slot. Progress goes to standard error, because creating a slot can
     /// wait for other transactions.
-    pub async fn make(&self, connector: &Connector) -> Fallible {
+    pub(crate) async fn make(&self, connector: &Connector) -> Fallible {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
         let created = Setup { client: &session, args, out: &mut std::io::stderr() }
@@ -85,7 +85,7 @@ impl ScratchOutbox {
     }
 
     /// Deletes every object that was created. It drops the slot first, because the slot retains WAL.
-    pub async fn clean(&self, connector: &Connector) -> Fallible {
+    pub(crate) async fn clean(&self, connector: &Connector) -> Fallible {
         let name = self.name();
         let session = connector.sql("walpost bench").await.map_err(|error| {
             Failure::from(error)

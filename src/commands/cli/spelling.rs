@@ -12,7 +12,7 @@ use crate::config::{aliases, kafka, redact};
 const DASHES: [char; 5] = ['-', '\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
 /// Replaces spellings such as `--database_url`, `–slot`, `-slot` and `--bootstrap-server` with the actual flags.
-pub fn corrected(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
+pub(crate) fn corrected(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
     let flags = flags(command);
     let mut is_option = true;
     let mut corrected: Vec<OsString> = Vec::with_capacity(arguments.len());
@@ -82,7 +82,7 @@ fn looks_like_flag(argument: &str) -> bool {
 }
 
 /// Hides the arguments that clap quotes in its error, because an unexpected argument may be a password.
-pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap::Error {
+pub(crate) fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap::Error {
     let flags = flags(command);
     let commands = commands(command);
     let text = |error: &clap::Error, kind| match error.get(kind) {

@@ -22,10 +22,10 @@ const END_WITHIN: Duration = Duration::from_secs(10);
 const TAIL_LINES: usize = 15;
 
 /// A signal number, such as `libc::SIGTERM`.
-pub type Signal = libc::c_int;
+pub(crate) type Signal = libc::c_int;
 
 /// A running program. Dropping this value stops the program and waits for it to exit.
-pub struct Child {
+pub(crate) struct Child {
     /// The name of the program in messages.
     name: String,
     process: process::Child,
@@ -38,7 +38,7 @@ impl Child {
     ///
     /// The parent-death signal is tied to the *thread* that starts a program, so call this function on a thread that
     /// lives as long as the demo, and not on a pool thread.
-    pub fn spawn(name: &str, mut command: Command, log: PathBuf, stop: Signal) -> io::Result<Child> {
+    pub(crate) fn spawn(name: &str, mut command: Command, log: PathBuf, stop: Signal) -> io::Result<Child> {
         let output = File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         // Ctrl-C signals the whole process group. A separate group lets the demo stop its programs in the right order.
@@ -54,7 +54,7 @@ impl Child {
         Ok(Child { name: name.to_owned(), process: command.spawn()?, log, stop })
     }
 
-    pub fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.process.id()
     }
 
@@ -64,7 +64,7 @@ impl Child {
     }
 
     /// Returns an error that quotes the end of the program's log.
-    pub fn failure(&self, what: &str) -> Failure {
+    pub(crate) fn failure(&self, what: &str) -> Failure {
         Failure::new(
             FailureKind::CheckFailed,
             format!("{} {what}; its log ends with:\n{}", self.name, tail(&self.log)),
@@ -73,12 +73,12 @@ impl Child {
     }
 
     /// Fails if the program is no longer running.
-    pub fn check(&mut self) -> Fallible {
+    pub(crate) fn check(&mut self) -> Fallible {
         self.ended().map_or(Ok(()), |status| Err(self.failure(&format!("exited ({status})"))))
     }
 
     /// Waits until the program exits, and fails unless its exit code is 0.
-    pub async fn wait_success(&mut self) -> Fallible {
+    pub(crate) async fn wait_success(&mut self) -> Fallible {
         let started = Instant::now();
         while started.elapsed() < WAIT_AT_MOST {
             match self.ended() {
@@ -91,7 +91,11 @@ impl Child {
     }
 
     /// Waits until `not_ready` returns `None`, and periodically prints the reason that it returns until then.
-    pub async fn wait_ready(&mut self, screen: &Screen, not_ready: impl AsyncFn() -> Option<String>) -> Fallible {
+    pub(crate) async fn wait_ready(
+        &mut self,
+        screen: &Screen,
+        not_ready: impl AsyncFn() -> Option<String>,
+    ) -> Fallible {
         let started = Instant::now();
         let mut reported = Instant::now();
         while let Some(reason) = not_ready().await {
@@ -108,7 +112,7 @@ impl Child {
         self.check()
     }
 
-    pub fn signal(&mut self, signal: Signal) {
+    pub(crate) fn signal(&mut self, signal: Signal) {
         // After a process has been reaped, its id may belong to another process.
         if self.ended().is_none()
             && let Ok(pid) = libc::pid_t::try_from(self.process.id())
@@ -119,7 +123,7 @@ impl Child {
     }
 
     /// Kills the program, and waits until it has exited.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -157,7 +161,7 @@ fn tail(log: &Path) -> String {
 }
 
 /// Returns a command without the variables that begin with `prefixes`, which the user has set for other servers.
-pub fn command(program: &Path, prefixes: &[&str]) -> Command {
+pub(crate) fn command(program: &Path, prefixes: &[&str]) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// An outbox row that the demo has written.
 #[derive(Clone, Debug)]
-pub struct WrittenRow {
+pub(crate) struct WrittenRow {
     /// The row's `message_id`.
     pub id: String,
     /// The row's `aggregate_id`, which becomes the record's key.
@@ -17,7 +17,7 @@ pub struct WrittenRow {
 
 /// The classification of an arriving message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ArrivalKind {
+pub(crate) enum ArrivalKind {
     /// The message is the first copy of a row that was committed `wait` ago.
     New {
         wait: Duration,
@@ -34,7 +34,7 @@ pub enum ArrivalKind {
 
 /// Determines in which statistic a message's latency is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LatencyClass {
+pub(crate) enum LatencyClass {
     Normal,
     /// The restart of the relay delayed the message.
     Delayed,
@@ -44,7 +44,7 @@ pub enum LatencyClass {
 
 /// Matches arriving messages with the rows that were written.
 #[derive(Default)]
-pub struct DeliveryLedger {
+pub(crate) struct DeliveryLedger {
     /// The committed rows, which are in commit order because there is only one writer.
     committed: Vec<WrittenRow>,
     /// The index of each row in `committed`, by id.
@@ -60,7 +60,7 @@ pub struct DeliveryLedger {
 
 /// The summary of what was written and what arrived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeliveryReport {
+pub(crate) struct DeliveryReport {
     pub committed: usize,
     pub arrived: usize,
     pub lost: usize,
@@ -80,7 +80,7 @@ pub struct DeliveryReport {
 
 /// The distribution of the times from commit to arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Latency {
+pub(crate) struct Latency {
     pub messages: usize,
     pub median: Duration,
     pub p99: Duration,
@@ -88,18 +88,18 @@ pub struct Latency {
 
 impl DeliveryLedger {
     /// Records a row whose COMMIT is about to be sent. It must be called before the row can arrive.
-    pub fn committed(&mut self, row: WrittenRow) {
+    pub(crate) fn committed(&mut self, row: WrittenRow) {
         self.indices.insert(row.id.clone(), self.committed.len());
         self.committed.push(row);
     }
 
     /// Records a row whose ROLLBACK is about to be sent.
-    pub fn rolled_back(&mut self, row: WrittenRow) {
+    pub(crate) fn rolled_back(&mut self, row: WrittenRow) {
         self.rolled_back.insert(row.id);
     }
 
     /// Records an arriving message. `pace` returns the latency class for a given commit time.
-    pub fn arrived(
+    pub(crate) fn arrived(
         &mut self,
         id: Option<&str>,
         key: Option<&[u8]>,
@@ -141,16 +141,16 @@ impl DeliveryLedger {
     }
 
     /// Returns the number of committed rows.
-    pub fn written(&self) -> usize {
+    pub(crate) fn written(&self) -> usize {
         self.committed.len()
     }
 
     /// Returns the number of committed rows that have not arrived.
-    pub fn missing(&self) -> usize {
+    pub(crate) fn missing(&self) -> usize {
         self.committed.len() - self.arrived.len()
     }
 
-    pub fn verdict(&self) -> DeliveryReport {
+    pub(crate) fn verdict(&self) -> DeliveryReport {
         let count = |kind| self.arrivals.iter().filter(|seen| **seen == kind).count();
         let mut normal = self.normal.clone();
         normal.sort_unstable();
@@ -174,7 +174,7 @@ impl DeliveryLedger {
 
 impl DeliveryReport {
     /// Describes each violation of a guarantee.
-    pub fn differences(&self) -> Vec<String> {
+    pub(crate) fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         if self.committed == 0 {
             differences.push("no transaction was committed".to_owned());

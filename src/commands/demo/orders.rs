@@ -13,7 +13,7 @@ use super::ledger::WrittenRow;
 use super::screen::Screen;
 
 /// The statement that creates the application's table.
-pub const ORDERS_TABLE: &str = "\
+pub(crate) const ORDERS_TABLE: &str = "\
 CREATE TABLE orders (
     id     bigint PRIMARY KEY,
     total  numeric(10, 2) NOT NULL,
@@ -21,7 +21,7 @@ CREATE TABLE orders (
 );";
 
 /// The topic of the orders' events under the default template.
-pub const TOPIC: &str = "outbox.event.order";
+pub(crate) const TOPIC: &str = "outbox.event.order";
 
 const PLACE: &str = "INSERT INTO orders (id, total, status) VALUES ($1, $2::text::numeric, $3)";
 const CHANGE: &str = "UPDATE orders SET total = $2::text::numeric, status = $3 WHERE id = $1";
@@ -37,7 +37,7 @@ const OPEN_MAX: usize = 5;
 
 /// Announces that the transaction of a row is about to commit or roll back.
 #[derive(Debug)]
-pub enum TransactionEnd {
+pub(crate) enum TransactionEnd {
     Commit(WrittenRow),
     Rollback(WrittenRow),
 }
@@ -87,13 +87,13 @@ impl OrderChange {
 }
 
 /// Writes the orders and their events.
-pub struct OrderWriter {
+pub(crate) struct OrderWriter {
     next_id: i64,
     open: VecDeque<OrderChange>,
 }
 
 impl OrderWriter {
-    pub fn new() -> OrderWriter {
+    pub(crate) fn new() -> OrderWriter {
         OrderWriter { next_id: 1001, open: VecDeque::new() }
     }
 
@@ -125,7 +125,7 @@ impl OrderWriter {
     }
 
     /// Runs one transaction as a user would type it, and prints its SQL.
-    pub async fn example(&mut self, session: &SqlSession, screen: &Screen) -> Fallible<WrittenRow> {
+    pub(crate) async fn example(&mut self, session: &SqlSession, screen: &Screen) -> Fallible<WrittenRow> {
         let step = self.next();
         let sql = format!(
             "BEGIN;\n\
@@ -152,7 +152,7 @@ impl OrderWriter {
 
     /// Runs the given number of transactions at a steady rate, of which the last always commits. Each transaction is
     /// announced on `endings` before it ends, so that the receiver knows a message before it can arrive.
-    pub async fn write_orders(
+    pub(crate) async fn write_orders(
         &mut self,
         session: &SqlSession,
         transactions: usize,

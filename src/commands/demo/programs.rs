@@ -18,7 +18,7 @@ const JAVA_MIN: u32 = 17;
 
 /// An installation of Postgres.
 #[derive(Clone, Debug)]
-pub struct PostgresPrograms {
+pub(crate) struct PostgresPrograms {
     pub bindir: PathBuf,
     /// The version, such as `17.11`.
     pub version: String,
@@ -26,7 +26,7 @@ pub struct PostgresPrograms {
 
 /// A Java runtime and the jars of a Kafka broker.
 #[derive(Clone, Debug)]
-pub struct KafkaPrograms {
+pub(crate) struct KafkaPrograms {
     pub java: PathBuf,
     pub classpath: OsString,
     /// The version, such as `4.3.1`, if the names of the jars contain it.
@@ -34,7 +34,7 @@ pub struct KafkaPrograms {
 }
 
 impl PostgresPrograms {
-    pub fn find() -> Fallible<PostgresPrograms> {
+    pub(crate) fn find() -> Fallible<PostgresPrograms> {
         let unusable = |reason: String| {
             let remedy = "run `make demo` in walpost's repository, which finds or downloads Postgres and Kafka; or \
                 install Postgres 14 or later (Debian, Ubuntu: apt-get install postgresql), and set PG_BINDIR to the \
@@ -71,7 +71,7 @@ impl PostgresPrograms {
 
 impl KafkaPrograms {
     /// Finds Java and the jars, or returns the reason why they are unavailable.
-    pub fn find() -> Result<KafkaPrograms, String> {
+    pub(crate) fn find() -> Result<KafkaPrograms, String> {
         let classpath = env_value("KAFKA_CLASSPATH")
             .ok_or("KAFKA_CLASSPATH does not name the jars of a broker (`make demo` downloads them)")?;
         let java =

@@ -11,7 +11,7 @@ use crate::failure::Fallible;
 use crate::status::client::{TIMEOUT, request_status};
 
 /// The arguments with which the demo starts and restarts the relay.
-pub struct RelayLauncher<'a> {
+pub(crate) struct RelayLauncher<'a> {
     pub postgres: &'a Postgres,
     pub brokers: String,
     pub http: SocketAddr,
@@ -25,12 +25,12 @@ impl RelayLauncher<'_> {
     }
 
     /// Returns the command line as a user would type it.
-    pub fn command_line(&self) -> String {
+    pub(crate) fn command_line(&self) -> String {
         let arguments = self.arguments().join(" \\\n      ");
         format!("$ walpost {arguments}\n# the password is in the environment, as WALPOST_POSTGRES_PASSWORD")
     }
 
-    pub fn start(&self) -> Fallible<Child> {
+    pub(crate) fn start(&self) -> Fallible<Child> {
         let walpost = std::env::current_exe().map_err(failed("cannot find walpost's own binary"))?;
         let mut command = child::command(&walpost, &["WALPOST_", "PG", "KAFKA_", "DATABASE_URL", "RUST_LOG"]);
         command.args(self.arguments().join(" ").split(' '));
@@ -39,7 +39,7 @@ impl RelayLauncher<'_> {
     }
 
     /// Returns the reason why the relay is not ready, or `None` if it is ready.
-    pub async fn not_ready(&self) -> Option<String> {
+    pub(crate) async fn not_ready(&self) -> Option<String> {
         match request_status(&Http { listen: Some(self.http), ..Http::default() }, TIMEOUT).await {
             Ok(response) => (!response.status.state.is_ready()).then(|| response.status.reason().to_owned()),
             Err(error) => Some(error.to_string()),

@@ -9,7 +9,7 @@ use crate::kafka::reader::ConsumedRecord;
 const PAYLOAD_WIDTH: usize = 40;
 
 /// The demo's standard output.
-pub struct Screen {
+pub(crate) struct Screen {
     started: Instant,
     styled: bool,
     /// Whether the table's heading was printed.
@@ -26,7 +26,7 @@ enum Style {
 }
 
 impl Screen {
-    pub fn new() -> Screen {
+    pub(crate) fn new() -> Screen {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         Screen {
             started: Instant::now(),
@@ -36,33 +36,33 @@ impl Screen {
     }
 
     /// Prints text without a style.
-    pub fn print(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn print(&self, text: &str) -> io::Result<()> {
         writeln!(io::stdout().lock(), "{text}")
     }
 
-    pub fn title(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn title(&self, text: &str) -> io::Result<()> {
         self.print(&format!("\n{}", self.style(Style::Bold, text)))
     }
 
     /// Prints a step with the seconds since the start.
-    pub fn step(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn step(&self, text: &str) -> io::Result<()> {
         self.print(&format!("{:>6.1} s  {text}", self.started.elapsed().as_secs_f64()))
     }
 
     /// Prints a highlighted block.
-    pub fn warning(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn warning(&self, text: &str) -> io::Result<()> {
         let lines: Vec<String> = text.lines().map(|line| self.style(Style::Yellow, &format!("  ! {line}"))).collect();
         self.print(&format!("\n{}\n", lines.join("\n")))
     }
 
     /// Prints SQL or a command line.
-    pub fn code(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn code(&self, text: &str) -> io::Result<()> {
         let lines: Vec<String> = text.trim_end().lines().map(|line| format!("    {line}")).collect();
         self.print(&self.style(Style::Dim, &lines.join("\n")))
     }
 
     /// Prints the table row for a message that arrived `wait` after its commit.
-    pub fn row(&self, arrival: &ConsumedRecord, wait: Option<Duration>, note: &str) -> io::Result<()> {
+    pub(crate) fn row(&self, arrival: &ConsumedRecord, wait: Option<Duration>, note: &str) -> io::Result<()> {
         if !self.heading_shown.replace(true) {
             let heading = table_row(["time", "topic", "part", "key", "event", "payload", "commit to", ""]);
             self.print(&self.style(Style::Bold, heading.trim_end()))?;
@@ -80,12 +80,12 @@ impl Screen {
     }
 
     /// Prints a note between the rows of the table.
-    pub fn note(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn note(&self, text: &str) -> io::Result<()> {
         self.print(&self.style(Style::Dim, &self.between(text)))
     }
 
     /// Prints a highlighted note between the rows of the table.
-    pub fn important_note(&self, text: &str) -> io::Result<()> {
+    pub(crate) fn important_note(&self, text: &str) -> io::Result<()> {
         self.print(&self.style(Style::Yellow, &self.between(text)))
     }
 
@@ -94,7 +94,7 @@ impl Screen {
     }
 
     /// Prints the final result.
-    pub fn verdict(&self, good: bool, text: &str) -> io::Result<()> {
+    pub(crate) fn verdict(&self, good: bool, text: &str) -> io::Result<()> {
         self.print(&self.style(if good { Style::Green } else { Style::Red }, text))
     }
 
@@ -105,7 +105,7 @@ impl Screen {
 }
 
 /// Formats a duration as `6 ms` or `6.3 s`.
-pub fn milliseconds(duration: Duration) -> String {
+pub(crate) fn milliseconds(duration: Duration) -> String {
     match duration.as_millis() {
         0 => "<1 ms".to_owned(),
         ms if ms < 1_000 => format!("{ms} ms"),

@@ -28,19 +28,19 @@ const PORTS: std::ops::Range<u16> = 20_000..30_000;
 const KAFKA_CLUSTER_ID: &str = "walpostDemoClusterAAAA";
 
 /// A temporary directory that is deleted when this value is dropped. Stop the processes that write to it first.
-pub struct TempDir {
+pub(crate) struct TempDir {
     path: PathBuf,
 }
 
 impl TempDir {
-    pub fn create() -> Fallible<TempDir> {
+    pub(crate) fn create() -> Fallible<TempDir> {
         let path = std::env::temp_dir().join(format!("walpost-demo-{}-{:08x}", std::process::id(), random() as u32));
         // Postgres may run as another user, who must be able to enter the directory. Its data directory is private.
         fs::DirBuilder::new().mode(0o755).create(&path).map_err(failed(format!("cannot create {}", path.display())))?;
         Ok(TempDir { path })
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
@@ -52,7 +52,7 @@ impl Drop for TempDir {
 }
 
 /// A running Postgres server.
-pub struct Postgres {
+pub(crate) struct Postgres {
     /// The connection string, without the password.
     pub url: String,
     pub password: Secret,
@@ -61,7 +61,7 @@ pub struct Postgres {
 
 impl Postgres {
     /// Creates a database cluster, starts it, and waits until it accepts connections.
-    pub async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> Fallible<Postgres> {
+    pub(crate) async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> Fallible<Postgres> {
         let version = &programs.version;
         screen.step(&format!("Postgres {version}: creating a database cluster (initdb)"))?;
         let owner = SystemUser::of_servers();
@@ -98,7 +98,7 @@ impl Postgres {
 }
 
 /// The broker that receives the demo's records.
-pub enum Broker {
+pub(crate) enum Broker {
     Kafka {
         port: u16,
         _child: Child,
@@ -109,7 +109,7 @@ pub enum Broker {
 
 impl Broker {
     /// Starts Kafka. If Kafka is not installed, it starts the mock broker and prints a warning.
-    pub async fn start(folder: &TempDir, screen: &Screen) -> Fallible<Broker> {
+    pub(crate) async fn start(folder: &TempDir, screen: &Screen) -> Fallible<Broker> {
         match KafkaPrograms::find() {
             Ok(programs) => Broker::kafka(&programs, folder, screen).await,
             Err(why) => {
@@ -168,14 +168,14 @@ impl Broker {
     }
 
     /// Returns the value for `--brokers`.
-    pub fn brokers(&self) -> String {
+    pub(crate) fn brokers(&self) -> String {
         match self {
             Broker::Kafka { port, .. } => format!("127.0.0.1:{port}"),
             Broker::StandIn(stand_in) => stand_in.brokers(),
         }
     }
 
-    pub fn is_kafka(&self) -> bool {
+    pub(crate) fn is_kafka(&self) -> bool {
         matches!(self, Broker::Kafka { .. })
     }
 }
@@ -269,7 +269,7 @@ fn create_home(home: &Path, password_file: &Path, owner: Option<&SystemUser>) ->
 
 /// Returns a port that is currently free. Another process can take it before it is used, but the large range makes that
 /// unlikely.
-pub fn free_port() -> Fallible<u16> {
+pub(crate) fn free_port() -> Fallible<u16> {
     let size = u64::from(PORTS.end - PORTS.start);
     let candidates = std::iter::repeat_with(|| PORTS.start + (random() % size) as u16).take(100);
     let mut free = candidates.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());

@@ -9,11 +9,11 @@ use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
 
 /// The result of opening a replication connection.
-pub type ReplicationResult = Result<ReplicationProbe, Box<ConnectError>>;
+pub(crate) type ReplicationResult = Result<ReplicationProbe, Box<ConnectError>>;
 
 /// The facts that a test replication connection reported.
 #[derive(Clone, Debug)]
-pub struct ReplicationProbe {
+pub(crate) struct ReplicationProbe {
     pub identity: SystemIdentity,
     pub target: String,
     pub tls: bool,
@@ -26,7 +26,7 @@ pub(super) async fn try_replication(connector: &Connector) -> ReplicationResult 
 }
 
 /// Returns the checks for the case that the SQL connection failed.
-pub fn failed(address: &str, error: &ConnectError, replication: &ReplicationResult) -> Vec<CheckResult> {
+pub(crate) fn failed(address: &str, error: &ConnectError, replication: &ReplicationResult) -> Vec<CheckResult> {
     let mut checks = vec![CheckResult::fail(
         "connection.sql",
         format!("{address}: {}", error.text()),
@@ -41,7 +41,7 @@ pub fn failed(address: &str, error: &ConnectError, replication: &ReplicationResu
 }
 
 /// Returns the checks for the case that the SQL connection succeeded.
-pub fn checks(
+pub(crate) fn checks(
     address: &str,
     target: &str,
     link: &SessionEncryption,

@@ -17,7 +17,7 @@ use crate::store::notes;
 use crate::units::Lsn;
 
 /// The connection to the primary, and the facts that were already read from it.
-pub struct FailoverInput<'a> {
+pub(crate) struct FailoverInput<'a> {
     pub session: &'a SqlSession,
     pub connector: &'a Connector,
     pub config: &'a Outbox,
@@ -28,7 +28,7 @@ pub struct FailoverInput<'a> {
     pub can_stream: bool,
 }
 
-pub async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
+pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
     let FailoverInput { session, connector, config, server, inspection, followers, can_stream } = *input;
     let mut others = hosts::inspect(session, connector, &config.postgres.slot).await?;
     let mut checks = std::mem::take(&mut others.checks);
@@ -80,7 +80,7 @@ async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
 }
 
 /// Rewords the failed check of the slot's position if a relay would attempt a recovery by itself.
-pub async fn note_recovery(input: &FailoverInput<'_>, position: &mut CheckResult) {
+pub(crate) async fn note_recovery(input: &FailoverInput<'_>, position: &mut CheckResult) {
     let FailoverInput { session, connector, config, inspection, .. } = *input;
     let history = inspection.slot_history(config, None);
     if position.outcome == CheckSeverity::Fail

@@ -19,7 +19,7 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One server of the connection string, as it describes itself.
 #[derive(Debug)]
-pub struct Host {
+pub(crate) struct Host {
     pub name: String,
     pub identity: DatabaseIdentity,
     pub server: ServerFacts,
@@ -30,7 +30,7 @@ pub struct Host {
 
 /// The hosts other than the primary.
 #[derive(Debug, Default)]
-pub struct OtherHosts {
+pub(crate) struct OtherHosts {
     pub standbys: Vec<Host>,
     /// Whether a host could not be inspected.
     pub is_incomplete: bool,
@@ -38,7 +38,7 @@ pub struct OtherHosts {
 }
 
 /// Inspects all hosts concurrently. `session` is connected to the primary.
-pub async fn inspect(session: &SqlSession, connector: &Connector, slot: &str) -> Result<OtherHosts, QueryError> {
+pub(crate) async fn inspect(session: &SqlSession, connector: &Connector, slot: &str) -> Result<OtherHosts, QueryError> {
     let mut others = OtherHosts::default();
     let connectors = connector.each_host();
     if connectors.len() < 2 {

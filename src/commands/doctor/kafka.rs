@@ -23,7 +23,7 @@ const TOPICS_MAX: usize = 20;
 const READ_MAX: usize = 3;
 
 /// Runs the Kafka checks on a separate thread, because each request blocks.
-pub async fn look(config: &Settings) -> ServerCheckResults {
+pub(crate) async fn look(config: &Settings) -> ServerCheckResults {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
@@ -88,7 +88,11 @@ fn check_cluster(config: &Settings) -> ServerCheckResults {
 }
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
-pub fn same_cluster(slot: &str, postgres: &ServerCheckResults, kafka: &ServerCheckResults) -> Option<CheckResult> {
+pub(crate) fn same_cluster(
+    slot: &str,
+    postgres: &ServerCheckResults,
+    kafka: &ServerCheckResults,
+) -> Option<CheckResult> {
     let recorded = postgres.kafka_cluster_id.as_ref()?;
     let answering = kafka.kafka_cluster_id.as_ref()?;
     let name = "kafka.cluster";

@@ -8,13 +8,13 @@ use crate::catalog::slot::SlotFacts;
 use crate::names::quote_literal;
 use crate::units::{Lsn, human_bytes};
 
-pub const NAME: &str = "standby.promotion";
+pub(crate) const NAME: &str = "standby.promotion";
 /// A copy of the slot that is further behind the original is considered stale.
 const STALE_BYTES: u64 = 1 << 30;
 
 /// The facts about the primary with which a standby is compared.
 #[derive(Clone, Copy, Debug)]
-pub struct Primary<'a> {
+pub(crate) struct Primary<'a> {
     pub server: &'a ServerFacts,
     pub slot: &'a SlotFacts,
     /// The position at which this server was promoted, if that is known.
@@ -25,7 +25,7 @@ pub struct Primary<'a> {
 
 /// The state of the relay's slot on a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SlotCopy {
+pub(crate) enum SlotCopy {
     Missing,
     /// Postgres has begun to synchronize the slot, but a promotion would still drop it.
     Temporary,
@@ -36,7 +36,7 @@ pub enum SlotCopy {
 }
 
 impl SlotCopy {
-    pub fn of(primary: &Primary<'_>, host: &Host) -> SlotCopy {
+    pub(crate) fn of(primary: &Primary<'_>, host: &Host) -> SlotCopy {
         let Some(copy) = &host.slot else { return SlotCopy::Missing };
         let is_followed = if copy.failover {
             copy.flags.synced && missing_settings(host).is_empty()
@@ -54,7 +54,7 @@ impl SlotCopy {
     }
 }
 
-pub fn checks(primary: &Primary<'_>, host: &Host) -> Vec<CheckResult> {
+pub(crate) fn checks(primary: &Primary<'_>, host: &Host) -> Vec<CheckResult> {
     let mut checks = Vec::from_iter([decoding(host), barrier(host), receiver(host)].into_iter().flatten());
     if checks.is_empty() {
         checks.push(slot(primary, host));

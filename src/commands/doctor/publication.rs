@@ -10,7 +10,7 @@ use crate::units::counted;
 
 /// The facts that the publication checks need.
 #[derive(Clone, Debug)]
-pub struct PublicationInput<'a> {
+pub(crate) struct PublicationInput<'a> {
     pub name: &'a str,
     pub publication: Option<&'a PublicationFacts>,
     pub table: Option<&'a TableFacts>,
@@ -28,7 +28,7 @@ pub struct PublicationInput<'a> {
     pub is_changed: bool,
 }
 
-pub fn checks(input: &PublicationInput<'_>) -> Vec<CheckResult> {
+pub(crate) fn checks(input: &PublicationInput<'_>) -> Vec<CheckResult> {
     let name = quote_ident(input.name);
     let Some(publication) = input.publication else {
         return vec![CheckResult::fail(

@@ -9,7 +9,7 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::names::quote_ident;
 use crate::postgres::{ErrorKind, QueryError};
 
-pub fn checks(
+pub(crate) fn checks(
     role: &RoleFacts,
     provider: Provider,
     replication: &ReplicationResult,

@@ -16,7 +16,7 @@ const IDLE_TIMEOUT_SECONDS: u64 = 3 * 86_400;
 
 /// The facts that the server checks need.
 #[derive(Clone, Copy, Debug)]
-pub struct ServerInput<'a> {
+pub(crate) struct ServerInput<'a> {
     pub server: &'a ServerFacts,
     /// The name of walpost's slot.
     pub slot: &'a str,
@@ -26,7 +26,7 @@ pub struct ServerInput<'a> {
     pub wal_level_pending: Option<&'a str>,
 }
 
-pub fn checks(input: &ServerInput<'_>) -> Vec<CheckResult> {
+pub(crate) fn checks(input: &ServerInput<'_>) -> Vec<CheckResult> {
     let mut checks = vec![
         version(input.server),
         recovery(input.server),

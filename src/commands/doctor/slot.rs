@@ -18,7 +18,11 @@ const IDLE_SECONDS: f64 = 600.0;
 const XMIN_AGE: i64 = 50_000_000;
 
 /// Returns the checks of the slot. `open` contains the open transactions, oldest first.
-pub fn checks(resume_facts: &ResumeFacts<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<CheckResult> {
+pub(crate) fn checks(
+    resume_facts: &ResumeFacts<'_>,
+    server: &ServerFacts,
+    open: &[OpenTransaction],
+) -> Vec<CheckResult> {
     let mut checks = vec![history(resume_facts)];
     let Some(slot) = resume_facts.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));

@@ -12,14 +12,14 @@ pub(super) const ENABLE_FAILOVER: &str = "stop the relay, run `walpost setup --f
 
 /// The facts that the standby checks need.
 #[derive(Clone, Copy, Debug)]
-pub struct StandbyInput<'a> {
+pub(crate) struct StandbyInput<'a> {
     pub server: &'a ServerFacts,
     /// walpost's slot, which must not be invalidated.
     pub slot: &'a SlotFacts,
     pub followers: &'a [PhysicalReplica],
 }
 
-pub fn checks(seen: &StandbyInput<'_>) -> Vec<CheckResult> {
+pub(crate) fn checks(seen: &StandbyInput<'_>) -> Vec<CheckResult> {
     if !seen.server.provider().promotes_standbys() {
         return Vec::new();
     }
@@ -108,7 +108,7 @@ pub(super) fn permanent_slot(primary: &ServerFacts, slot: &str) -> String {
 /// Checks whether the relay can publish rows that no standby has. It does not propose `synchronized_standby_slots`,
 /// because no value of that setting is right both before and after a failover. The server checks validate an existing
 /// list.
-pub fn phantoms(primary: &ServerFacts, wait: WaitUntilVisible) -> Option<CheckResult> {
+pub(crate) fn phantoms(primary: &ServerFacts, wait: WaitUntilVisible) -> Option<CheckResult> {
     let name = match primary.setting("synchronized_standby_slots").map(str::trim) {
         Some("") => "server.synchronized_standby_slots",
         Some(_) => return None,
@@ -140,7 +140,7 @@ pub(super) mod tests {
     use super::super::CheckSeverity::{Ok, Skip, Warn};
     use super::*;
 
-    pub fn standby() -> PhysicalReplica {
+    pub(crate) fn standby() -> PhysicalReplica {
         PhysicalReplica {
             slot: Some("standby_1".into()),
             attached: true,
@@ -151,7 +151,7 @@ pub(super) mod tests {
         }
     }
 
-    pub fn server(signs: &[&str]) -> ServerFacts {
+    pub(crate) fn server(signs: &[&str]) -> ServerFacts {
         let server = json!({
             "version": 170_000, "version_text": "17", "in_recovery": false, "database": "app", "database_oid": 5,
             "encoding": "UTF8", "clock": 0, "settings": {}, "role": "relay", "superuser": false, "signs": signs,

@@ -12,12 +12,12 @@ use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::units::counted;
 
-pub fn name(setting: &str) -> Result<TableName, CheckResult> {
+pub(crate) fn name(setting: &str) -> Result<TableName, CheckResult> {
     let invalid = |saw| CheckResult::fail("table.name", saw, "the table name is invalid", "correct postgres.table");
     TablePattern::parse(setting).map(|name| name.literal()).map_err(|error| invalid(error.text()))
 }
 
-pub fn checks(
+pub(crate) fn checks(
     name: &TableName,
     lookup: &TableLookup,
     mapped: Option<&Result<Vec<String>, ColumnsError>>,
@@ -71,7 +71,7 @@ pub fn checks(
 
 /// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
 /// for each row.
-pub fn updates(config: &Table, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
+pub(crate) fn updates(config: &Table, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
     let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
         CheckResult::warn(
@@ -85,7 +85,7 @@ pub fn updates(config: &Table, table: &TableFacts, (inserted, updated): (i64, i6
 }
 
 /// Warns about message ids that a promoted standby can assign again.
-pub fn reusable_ids(config: &Table, table: &TableFacts) -> Option<CheckResult> {
+pub(crate) fn reusable_ids(config: &Table, table: &TableFacts) -> Option<CheckResult> {
     let mapping = columns::mapping(config, table).ok()?;
     let name =
         mapping.column_name(if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id })?;

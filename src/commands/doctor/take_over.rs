@@ -4,7 +4,7 @@ use super::{CheckResult, CheckSeverity};
 use crate::postgres::{Client, QueryError};
 use crate::store::take_over::TakeOver;
 
-pub async fn checks(client: &Client, take_over: &TakeOver) -> Result<Vec<CheckResult>, QueryError> {
+pub(crate) async fn checks(client: &Client, take_over: &TakeOver) -> Result<Vec<CheckResult>, QueryError> {
     let why = "no relay can stream until the takeover has finished";
     let unfinished = take_over.unfinished().map(|it| CheckResult::of(CheckSeverity::Fail, "slot.take_over", why, it));
     let name = "slot.connector";

@@ -21,7 +21,7 @@ use crate::units::Lsn;
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Replication connections that hold the slots, without reading from them or confirming a position.
-pub struct SlotLock {
+pub(crate) struct SlotLock {
     /// The keepalive task, which ends when a connection is lost.
     task: JoinHandle<()>,
     writers: Vec<CheckpointWriter>,
@@ -34,7 +34,7 @@ impl Drop for SlotLock {
 }
 
 impl SlotLock {
-    pub async fn acquire(
+    pub(crate) async fn acquire(
         config: &Outbox,
         connector: &Connector,
         session: &SqlSession,
@@ -91,7 +91,7 @@ impl SlotLock {
     }
 
     /// Records that nothing is in flight, so that the next relay can start immediately.
-    pub async fn sign_off(&self, session: &SqlSession) {
+    pub(crate) async fn sign_off(&self, session: &SqlSession) {
         for writer in &self.writers {
             if let Err(error) = writer.sign_off(session).await {
                 tracing::warn!(
@@ -104,7 +104,7 @@ impl SlotLock {
     }
 
     /// Returns when the slots are no longer held, and never if there is no lock. It is cancel-safe.
-    pub async fn lost(held: &mut Option<SlotLock>) {
+    pub(crate) async fn lost(held: &mut Option<SlotLock>) {
         match held {
             Some(held) => _ = (&mut held.task).await,
             None => std::future::pending().await,

@@ -17,7 +17,7 @@ use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
 /// Relays the pending rows to the mock broker, and prints their records.
-pub async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
+pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
     if let Some(brokers) = &config.kafka.brokers {
         return Err(Failure::new(
             FailureKind::Usage,

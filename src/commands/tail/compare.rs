@@ -65,7 +65,7 @@ pub(super) struct MarkComparisonReport {
 impl MarkComparison {
     /// Starts a comparison. The slot must already exist, so that it receives every row that is inserted from now on.
     /// Returns `None` if the table has no mark and the comparison `is_optional`.
-    pub async fn begin(
+    pub(crate) async fn begin(
         client: &Client,
         config: &Table,
         table: &TableFacts,
@@ -89,7 +89,7 @@ impl MarkComparison {
         }))
     }
 
-    pub fn add(&mut self, view: &RowPreview) {
+    pub(crate) fn add(&mut self, view: &RowPreview) {
         if let Some(poison) = view.poison() {
             self.report.unsendable += 1;
             self.report.first_unsendable.get_or_insert_with(|| poison.to_string());
@@ -105,7 +105,7 @@ impl MarkComparison {
     }
 
     /// Reads the current marks, and returns a WAL position that is after all marked rows.
-    pub async fn read_marks(&mut self, client: &Client) -> Fallible<Lsn> {
+    pub(crate) async fn read_marks(&mut self, client: &Client) -> Fallible<Lsn> {
         if let Some(last_id) = self.last_id.filter(|_| self.report.not_looked_at == 0) {
             self.marked = self.marks.marked_since(client, last_id).await?;
         }
@@ -113,7 +113,7 @@ impl MarkComparison {
     }
 
     /// Returns the result. A row that was read within the grace period before `ended` may still be unmarked.
-    pub async fn report(self, client: &Client, ended: Instant) -> Fallible<MarkComparisonReport> {
+    pub(crate) async fn report(self, client: &Client, ended: Instant) -> Fallible<MarkComparisonReport> {
         let mut unmarked = Vec::new();
         let ids: Vec<&String> = self.seen.keys().collect();
         for ids in ids.chunks(IDS_PER_QUERY) {
@@ -142,7 +142,7 @@ impl MarkComparison {
 
 impl MarkComparisonReport {
     /// Returns whether the two sides agree. A comparison in which no message was old enough has not passed.
-    pub fn is_equal(&self) -> bool {
+    pub(crate) fn is_equal(&self) -> bool {
         let are_marked = self.is_unused() || self.marked > 0 && self.unmarked == 0;
         are_marked && self.unsendable == 0 && self.marked_and_not_in_the_log.unwrap_or(0) == 0
     }
@@ -152,7 +152,7 @@ impl MarkComparisonReport {
         self.is_optional && !self.has_marks
     }
 
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let named = |ids: &[String]| match ids {
             [] => String::new(),
             ids => format!("  ({}{})", ids.join(", "), if ids.len() == NAMED { ", …" } else { "" }),

@@ -22,7 +22,7 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    pub fn start() -> Fallible<Printer> {
+    pub(crate) fn start() -> Fallible<Printer> {
         let (lines, mut queue) = mpsc::channel::<String>(LINES);
         let written = background::spawn("output", || async move {
             while let Some(line) = queue.recv().await {
@@ -34,22 +34,22 @@ impl Printer {
     }
 
     /// Queues a line, or returns it if the queue is full.
-    pub fn print(&self, line: String) -> Option<String> {
+    pub(crate) fn print(&self, line: String) -> Option<String> {
         self.lines.try_send(line).err().map(mpsc::error::TrySendError::into_inner)
     }
 
     /// Waits until the queue has capacity, and returns false if the output is closed. It is cancel-safe.
-    pub async fn room(&self) -> bool {
+    pub(crate) async fn room(&self) -> bool {
         self.lines.reserve().await.is_ok()
     }
 
     /// Waits until the queue has capacity, and queues the text. `finish` reports any failure.
-    pub async fn print_all(&self, text: String) {
+    pub(crate) async fn print_all(&self, text: String) {
         let _ = self.lines.send(text).await;
     }
 
     /// Waits a bounded time until everything is written. A closed pipe is not an error.
-    pub async fn finish(self) -> io::Result<()> {
+    pub(crate) async fn finish(self) -> io::Result<()> {
         drop(self.lines);
         match timeout(FINISH_WITHIN, self.written).await {
             Ok(Ok(Err(error))) if error.kind() != ErrorKind::BrokenPipe => Err(error),

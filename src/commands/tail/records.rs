@@ -72,11 +72,11 @@ fn size(record: &Record) -> usize {
 }
 
 impl RecordComparer {
-    pub fn new(config: &Outbox) -> RecordComparer {
+    pub(crate) fn new(config: &Outbox) -> RecordComparer {
         RecordComparer { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
     }
 
-    pub fn add(&mut self, preview: &RowPreview) {
+    pub(crate) fn add(&mut self, preview: &RowPreview) {
         if let Some(poison) = preview.poison() {
             self.report.unsendable += 1;
             self.report.first_unsendable.get_or_insert_with(|| poison.to_string());
@@ -91,7 +91,7 @@ impl RecordComparer {
     }
 
     /// Reads the most recent records of the rows' topics, and compares them with the expected records.
-    pub async fn report(self) -> Fallible<RecordReport> {
+    pub(crate) async fn report(self) -> Fallible<RecordReport> {
         tokio::task::spawn_blocking(move || self.compare()).await.expect("a panic ends the process")
     }
 
@@ -148,11 +148,11 @@ impl RecordComparer {
 
 impl RecordReport {
     /// Returns whether all records are equal. A comparison without any record has not passed.
-    pub fn is_equal(&self) -> bool {
+    pub(crate) fn is_equal(&self) -> bool {
         self.same > 0 && self.same_json + self.different + self.without_record + self.unsendable == 0
     }
 
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let rows = self.same + self.same_json + self.different + self.without_record + self.too_recent;
         let mut lines = vec![
             format!("{} compared with the records of the old relay", counted(rows, "message")),

@@ -63,7 +63,7 @@ pub(super) struct Previewer {
 }
 
 impl Previewer {
-    pub fn new(
+    pub(crate) fn new(
         config: &Outbox,
         tables: KnownTables,
         partitions: HashMap<String, u32>,
@@ -74,7 +74,7 @@ impl Previewer {
 
     /// Returns the preview of a row, or `None` if the row is not an event. It fails if the row's table would stop the
     /// relay.
-    pub fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
+    pub(crate) fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
         let config = &self.config;
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
@@ -110,12 +110,12 @@ impl Previewer {
 }
 
 impl RowPreview {
-    pub fn record(&self) -> Option<&Record> {
+    pub(crate) fn record(&self) -> Option<&Record> {
         if let RoutingOutcome::Publish(record) = &self.outcome { Some(record) } else { None }
     }
 
     /// Returns the reason why the row cannot be sent, if there is one.
-    pub fn poison(&self) -> Option<&PoisonError> {
+    pub(crate) fn poison(&self) -> Option<&PoisonError> {
         match &self.outcome {
             RoutingOutcome::Poison { poison, .. } => Some(poison),
             RoutingOutcome::Publish(_) | RoutingOutcome::Skip { .. } => None,
@@ -123,7 +123,7 @@ impl RowPreview {
     }
 
     /// Formats the topic, partition, key, headers and payload as one line.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
                 let headers: Vec<String> = headers
@@ -142,7 +142,7 @@ impl RowPreview {
         }
     }
 
-    pub fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let raw = |row: &str| RawValue::from_string(row.to_owned()).ok();
         let mut object = match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {

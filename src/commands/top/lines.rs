@@ -5,11 +5,11 @@ use crate::status::{RecentActivity, Severity, Status, outbox_title, readiness, s
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 /// The result of one status request.
-pub type StatusResult = Result<StatusResponse, RequestError>;
+pub(crate) type StatusResult = Result<StatusResponse, RequestError>;
 
 /// The size and capabilities of the terminal.
 #[derive(Clone, Copy)]
-pub struct Terminal {
+pub(crate) struct Terminal {
     pub width: usize,
     pub height: usize,
     /// Whether the terminal can show characters other than ASCII.
@@ -18,7 +18,7 @@ pub struct Terminal {
 
 /// The emphasis and color of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LineStyle {
+pub(crate) enum LineStyle {
     Plain,
     Heading,
     Good,
@@ -27,7 +27,7 @@ pub enum LineStyle {
 }
 
 /// One line of the screen.
-pub struct StyledLine {
+pub(crate) struct StyledLine {
     pub text: String,
     pub style: LineStyle,
 }
@@ -39,7 +39,7 @@ const CHART_WIDTH: usize = 60;
 
 /// Returns as many lines as fit, with the most important first. `latest` is `None` until the first request has
 /// finished.
-pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
+pub(crate) fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
     let mut page = ScreenBuilder { terminal, lines: Vec::new() };
     match latest {
         None => page.add(LineStyle::Heading, "walpost: connecting to the relay"),

@@ -2,7 +2,7 @@
 
 /// Replaces unusual whitespace and typographic quotes with plain ones, and INI comments with TOML comments. Quoted text
 /// and line numbers stay unchanged.
-pub fn tidied(text: &str) -> String {
+pub(crate) fn tidied(text: &str) -> String {
     let mut tidied = String::with_capacity(text.len());
     // Classic Mac OS ends lines with a carriage return.
     let text = if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") };
@@ -31,7 +31,7 @@ pub fn tidied(text: &str) -> String {
 }
 
 /// Returns the name of the format if the text looks like JSON or YAML.
-pub fn other_format(text: &str) -> Option<&'static str> {
+pub(crate) fn other_format(text: &str) -> Option<&'static str> {
     let line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', ';']))?;
     let name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-.\"'".contains(c));
     match line.split_once(':') {

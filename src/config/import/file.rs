@@ -22,7 +22,7 @@ pub(super) type Properties = BTreeMap<String, String>;
 /// A file does not contain the configuration of a connector or a worker.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot import {}: {problem}", .path.display())]
-pub struct FileError {
+pub(crate) struct FileError {
     path: PathBuf,
     problem: String,
 }

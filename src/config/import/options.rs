@@ -31,7 +31,7 @@ struct OptionEntry {
 }
 
 impl ConnectorOptions {
-    pub fn of_connector(properties: Properties) -> ConnectorOptions {
+    pub(crate) fn of_connector(properties: Properties) -> ConnectorOptions {
         let is_server = !properties.contains_key("connector.class");
         let (of_profile, others): (Vec<_>, Vec<_>) =
             properties.into_iter().partition(|(name, _)| name.starts_with(SERVER_PROFILE));
@@ -47,7 +47,7 @@ impl ConnectorOptions {
         ConnectorOptions { entries: others.into_iter().chain(of_profile).map(entry).collect(), is_server }
     }
 
-    pub fn of_worker(properties: Properties) -> ConnectorOptions {
+    pub(crate) fn of_worker(properties: Properties) -> ConnectorOptions {
         let entry = |(key, value): (String, String)| {
             let name = format!("the worker's {key}");
             (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false })
@@ -56,7 +56,7 @@ impl ConnectorOptions {
     }
 
     /// Copies the options with this prefix from `other`, under a new prefix, unless they are set already.
-    pub fn inherit(&mut self, other: &ConnectorOptions, prefix: &str, new_prefix: &str) {
+    pub(crate) fn inherit(&mut self, other: &ConnectorOptions, prefix: &str, new_prefix: &str) {
         for (key, entry) in &other.entries {
             if let Some(rest) = key.strip_prefix(prefix) {
                 self.entries.entry(format!("{new_prefix}{rest}")).or_insert_with(|| entry.clone());
@@ -65,33 +65,33 @@ impl ConnectorOptions {
     }
 
     /// Removes an option that was reported, so that another can take its name.
-    pub fn remove(&mut self, key: &str) {
+    pub(crate) fn remove(&mut self, key: &str) {
         self.entries.remove(key);
     }
 
     /// Returns an option's value, and marks the option as handled. An empty value is treated as unset.
-    pub fn take(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn take(&mut self, key: &str) -> Option<String> {
         let entry = self.entries.get_mut(key)?;
         entry.is_taken |= !entry.value.is_empty();
         self.peek(key).map(str::to_owned)
     }
 
-    pub fn peek(&self, key: &str) -> Option<&str> {
+    pub(crate) fn peek(&self, key: &str) -> Option<&str> {
         self.entries.get(key).map(|entry| entry.value.as_str()).filter(|value| !value.is_empty())
     }
 
-    pub fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         self.peek(key).is_some()
     }
 
     /// Returns the name that an option has in the file, in a form that is safe to print.
-    pub fn name(&self, key: &str) -> String {
+    pub(crate) fn name(&self, key: &str) -> String {
         let name = self.entries.get(key).map_or(key, |entry| &entry.name);
         name.chars().map(|character| if character.is_control() { ' ' } else { character }).collect()
     }
 
     /// Returns the options with this prefix that have not been handled.
-    pub fn remaining(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn remaining(&self, prefix: &str) -> Vec<String> {
         let remaining = self.entries.iter().filter(|(key, entry)| !entry.is_taken && key.starts_with(prefix));
         remaining.map(|(key, _)| key.clone()).collect()
     }

@@ -44,26 +44,26 @@ fn add(notes: &mut Vec<String>, note: String) {
 }
 
 impl ImportOutput {
-    pub fn set(&mut self, key: &str, value: Value, origins: Vec<String>) {
+    pub(crate) fn set(&mut self, key: &str, value: Value, origins: Vec<String>) {
         self.settings.retain(|setting| setting.key != key);
         self.settings.push(TranslatedSetting { key: key.to_owned(), value, origins });
     }
 
     /// Notes something that the user must do.
-    pub fn step(&mut self, text: String) {
+    pub(crate) fn step(&mut self, text: String) {
         add(&mut self.steps, text);
     }
 
-    pub fn assume(&mut self, text: String) {
+    pub(crate) fn assume(&mut self, text: String) {
         add(&mut self.assumptions, text);
     }
 
     /// Notes a behavior of the connector that walpost does not share.
-    pub fn differs(&mut self, text: String) {
+    pub(crate) fn differs(&mut self, text: String) {
         add(&mut self.differences, text);
     }
 
-    pub fn not_needed(&mut self, option: String, why: &'static str) {
+    pub(crate) fn not_needed(&mut self, option: String, why: &'static str) {
         match self.unnecessary.iter_mut().find(|(reason, _)| *reason == why) {
             Some((_, options)) if options.last() == Some(&option) => {}
             Some((_, options)) => options.push(option),
@@ -71,16 +71,16 @@ impl ImportOutput {
         }
     }
 
-    pub fn refuse(&mut self, option: &str, why: String) {
+    pub(crate) fn refuse(&mut self, option: &str, why: String) {
         add(&mut self.refusals, format!("{option}: {why}"));
     }
 
-    pub fn has_refusals(&self) -> bool {
+    pub(crate) fn has_refusals(&self) -> bool {
         !self.refusals.is_empty()
     }
 
     /// Returns the file, or the refusals if there are any.
-    pub fn finish(self) -> Result<String, Vec<String>> {
+    pub(crate) fn finish(self) -> Result<String, Vec<String>> {
         if self.has_refusals() {
             return Err(self.refusals);
         }

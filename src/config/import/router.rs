@@ -51,7 +51,7 @@ pub(super) struct RowToRecordMapping {
 
 impl RowToRecordMapping {
     /// Returns the columns that the router requires.
-    pub fn required_columns(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn required_columns(&self) -> impl Iterator<Item = &String> {
         [&self.id, &self.key, &self.payload, &self.routed_by].into_iter().chain(&self.timestamp).chain(&self.partition)
     }
 }

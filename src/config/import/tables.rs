@@ -13,7 +13,7 @@ const FILTERS: [&str; 3] = ["table.exclude.list", "schema.include.list", "schema
 
 /// The information about the tables that is available in addition to the connector's options.
 #[derive(Clone, Copy)]
-pub enum TableNameSource<'a> {
+pub(crate) enum TableNameSource<'a> {
     Unknown,
     /// The user has named the outbox.
     Named(&'a TableName),

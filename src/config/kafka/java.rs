@@ -50,12 +50,12 @@ const ALONE: &str = "
 ";
 
 /// Returns the names of all these properties.
-pub fn names() -> impl Iterator<Item = &'static str> {
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     INSTEAD.iter().map(|(name, _)| *name).chain(ALONE.split_ascii_whitespace())
 }
 
 /// Returns the advice for a Java property, or `None` if the Java client has no such property either.
-pub fn instead(name: &str) -> Option<&'static str> {
+pub(crate) fn instead(name: &str) -> Option<&'static str> {
     let name = fold(name);
     let listed = INSTEAD.iter().find(|(java, _)| fold(java) == name).map(|(_, instead)| *instead);
     let alone = || ALONE.split_ascii_whitespace().any(|java| fold(java) == name);

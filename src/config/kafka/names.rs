@@ -2,7 +2,7 @@
 //! extended when librdkafka is upgraded.
 
 /// The properties of a producer.
-pub const PRODUCER: &str = "
+pub(crate) const PRODUCER: &str = "
     acks allow.auto.create.topics api.version.fallback.ms api.version.request api.version.request.timeout.ms
     batch.num.messages batch.size bootstrap.servers broker.address.family broker.address.ttl broker.version.fallback
     builtin.features client.dns.lookup client.id client.rack compression.codec compression.level compression.type
@@ -40,7 +40,7 @@ pub const PRODUCER: &str = "
 ";
 
 /// The properties that only a consumer has.
-pub const CONSUMER: &str = "
+pub(crate) const CONSUMER: &str = "
     auto.commit.enable auto.commit.interval.ms auto.offset.reset check.crcs consume.callback.max.messages
     coordinator.query.interval.ms enable.auto.commit enable.auto.offset.store enable.partition.eof
     fetch.error.backoff.ms fetch.max.bytes fetch.message.max.bytes fetch.min.bytes fetch.queue.backoff.ms
@@ -51,7 +51,7 @@ pub const CONSUMER: &str = "
 ";
 
 /// The callbacks and pointers, which can be set only through librdkafka's API.
-pub const PROGRAM: &str = "
+pub(crate) const PROGRAM: &str = "
     background_event_cb closesocket_cb connect_cb consume_cb default_topic_conf dr_cb dr_msg_cb error_cb
     interceptors log_cb msg_order_cmp oauthbearer_token_refresh_cb offset_commit_cb opaque open_cb partitioner_cb
     rebalance_cb resolve_cb socket_cb ssl.certificate.verify_cb ssl_ca ssl_certificate ssl_engine_callback_data

@@ -43,7 +43,7 @@ const CHOICES: &[(&str, &[&str])] = &[
 pub(super) const MECHANISMS: &[&str] = &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
 
 /// Returns the normalized value, or the reason why it is invalid. `name` must be canonical.
-pub fn plain(name: &str, text: &str) -> Result<String, String> {
+pub(crate) fn plain(name: &str, text: &str) -> Result<String, String> {
     if is_secret(name) {
         let secret = not_empty(normalize::secret(text)?)?;
         return if name.ends_with(".pem") { pem(name, &secret) } else { Ok(secret) };
@@ -119,12 +119,12 @@ fn not_empty(text: &str) -> Result<String, String> {
 }
 
 /// Returns whether the property's value is the path of a file or a directory.
-pub fn is_path(name: &str) -> bool {
+pub(crate) fn is_path(name: &str) -> bool {
     is_in(PATHS, name)
 }
 
 /// Returns whether the value is `probe`, which makes librdkafka search for the system's CA certificates.
-pub fn is_probe(name: &str, text: &str) -> bool {
+pub(crate) fn is_probe(name: &str, text: &str) -> bool {
     name.ends_with(".ca.location") && text == "probe"
 }
 

@@ -20,7 +20,7 @@ use crate::token::{AccessToken, Audience, RENEWAL_MIN, TokenProvider};
 const ASSUMED_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// The latest OAUTHBEARER token, and the clients that receive each renewal.
-pub struct BearerTokens {
+pub(crate) struct BearerTokens {
     /// The names and values of `sasl.oauthbearer.extensions`, in alternation.
     extensions: Vec<CString>,
     state: Mutex<BearerState>,
@@ -43,7 +43,7 @@ unsafe impl Send for ClientPointer {}
 unsafe impl Sync for ClientPointer {}
 
 /// The client receives tokens until this is dropped.
-pub struct Subscription {
+pub(crate) struct Subscription {
     tokens: Arc<BearerTokens>,
     client: ClientPointer,
 }
@@ -57,7 +57,7 @@ impl Drop for Subscription {
 impl BearerTokens {
     /// Starts a thread that renews the token until the result is dropped. Returns `None` if the settings name no token
     /// source.
-    pub fn start(settings: &config::Kafka) -> KafkaResult<Option<Arc<BearerTokens>>> {
+    pub(crate) fn start(settings: &config::Kafka) -> KafkaResult<Option<Arc<BearerTokens>>> {
         let Some(method) = settings.token.method() else { return Ok(None) };
         let source =
             TokenProvider::shared(method, Audience::Kafka { brokers: settings.brokers.clone().unwrap_or_default() });
@@ -80,7 +80,7 @@ impl BearerTokens {
     /// # Safety
     ///
     /// The subscription must be dropped before the client.
-    pub unsafe fn subscribe(self: &Arc<Self>, client: *mut native::rd_kafka_t) -> Subscription {
+    pub(crate) unsafe fn subscribe(self: &Arc<Self>, client: *mut native::rd_kafka_t) -> Subscription {
         let mut state = self.lock();
         let client = ClientPointer(client);
         state.clients.push(client);
@@ -91,7 +91,7 @@ impl BearerTokens {
         Subscription { tokens: self.clone(), client }
     }
 
-    pub fn failure(&self) -> Option<Diagnosis> {
+    pub(crate) fn failure(&self) -> Option<Diagnosis> {
         self.lock().latest.as_ref()?.as_ref().err().cloned()
     }
 

@@ -23,13 +23,13 @@ const PATHS: [&str; 5] = ["ssl.ca.location", "ssl.crl.location", CERTIFICATE, KE
 
 /// The contents of the files, by property. The type does not implement `Debug`, because it holds secrets.
 #[derive(Default, PartialEq, Eq)]
-pub struct CredentialFiles {
+pub(crate) struct CredentialFiles {
     secrets: BTreeMap<String, config::Secret>,
     tls: BTreeMap<String, Vec<u8>>,
 }
 
 /// Returns the properties that name a file, each with its path.
-pub fn paths(settings: &config::Kafka) -> impl Iterator<Item = (&str, &Path)> {
+pub(crate) fn paths(settings: &config::Kafka) -> impl Iterator<Item = (&str, &Path)> {
     let secrets = settings.secret_files.iter().map(|(name, path)| (name.as_str(), path.as_path()));
     let tls = PATHS.into_iter().filter_map(|name| Some((name, settings.properties.get(name)?.expose())));
     secrets.chain(
@@ -38,7 +38,7 @@ pub fn paths(settings: &config::Kafka) -> impl Iterator<Item = (&str, &Path)> {
 }
 
 impl CredentialFiles {
-    pub fn read(settings: &config::Kafka) -> Result<CredentialFiles, String> {
+    pub(crate) fn read(settings: &config::Kafka) -> Result<CredentialFiles, String> {
         let mut files = CredentialFiles::default();
         for (name, path) in paths(settings) {
             // A directory of CA certificates is searched for each connection, and a pipe can be read only once.
@@ -57,14 +57,14 @@ impl CredentialFiles {
     }
 
     /// Returns the properties whose files differ from those of `earlier`.
-    pub fn changed_since(&self, earlier: &CredentialFiles) -> Vec<&str> {
+    pub(crate) fn changed_since(&self, earlier: &CredentialFiles) -> Vec<&str> {
         let secrets = self.secrets.iter().filter(|(name, secret)| earlier.secrets.get(*name) != Some(secret));
         let tls = self.tls.iter().filter(|(name, bytes)| earlier.tls.get(*name) != Some(bytes));
         secrets.map(|(name, _)| name.as_str()).chain(tls.map(|(name, _)| name.as_str())).collect()
     }
 
     /// Returns the client certificate that these files and `settings` result in, in PEM format.
-    pub fn certificate(&self, settings: &config::Kafka) -> Option<String> {
+    pub(crate) fn certificate(&self, settings: &config::Kafka) -> Option<String> {
         let mut client = ClientConfig::new();
         for (name, value) in &settings.properties {
             client.set(name, value.expose());
@@ -75,7 +75,7 @@ impl CredentialFiles {
 
     /// Puts the contents of the files into `settings`. A file that cannot be decoded here keeps its path, so that
     /// librdkafka either decodes it or names the right property in its error.
-    pub fn apply(&self, settings: &mut ClientConfig) {
+    pub(crate) fn apply(&self, settings: &mut ClientConfig) {
         for (name, secret) in &self.secrets {
             settings.set(name, secret.expose());
         }

@@ -31,7 +31,7 @@ struct FileWatcher {
 }
 
 /// Starts watching, unless the settings name no file.
-pub fn start(config: &Settings, credentials: &Arc<Credentials>) -> KafkaResult<()> {
+pub(crate) fn start(config: &Settings, credentials: &Arc<Credentials>) -> KafkaResult<()> {
     if paths(&config.kafka).next().is_none() {
         return Ok(());
     }

@@ -22,7 +22,7 @@ const GROWTH: i64 = 4;
 
 /// The progress of reading one partition backwards, and the records that were found.
 #[derive(Debug)]
-pub struct BackwardScan {
+pub(crate) struct BackwardScan {
     /// The first offset of the partition.
     low: i64,
     /// The offset before which every record is older than the rows that are sought.
@@ -49,20 +49,20 @@ enum ScanState {
 
 /// A range of offsets to read, which excludes `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OffsetChunk {
+pub(crate) struct OffsetChunk {
     pub from: i64,
     pub until: i64,
 }
 
 impl OffsetChunk {
-    pub fn len(self) -> i64 {
+    pub(crate) fn len(self) -> i64 {
         self.until.saturating_sub(self.from)
     }
 }
 
 /// Whether a chunk has more records after the latest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChunkStatus {
+pub(crate) enum ChunkStatus {
     More,
     /// The chunk is complete.
     Complete,
@@ -71,7 +71,7 @@ pub enum ChunkStatus {
 impl BackwardScan {
     /// Starts the scan of a partition with the offsets `low..high`. `partitions` is the number of partitions that are
     /// read together.
-    pub fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> BackwardScan {
+    pub(crate) fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> BackwardScan {
         let share = FIRST_CHUNKS / i64::try_from(partitions).unwrap_or(i64::MAX).max(1);
         let from = high.saturating_sub(share.clamp(1, FIRST_CHUNK)).max(low);
         let state = if low < high { ScanState::Reading } else { ScanState::Done };
@@ -89,12 +89,12 @@ impl BackwardScan {
     }
 
     /// Returns `None` when the read is finished.
-    pub fn chunk(&self) -> Option<OffsetChunk> {
+    pub(crate) fn chunk(&self) -> Option<OffsetChunk> {
         (self.state == ScanState::Reading).then_some(OffsetChunk { from: self.from, until: self.until })
     }
 
     /// Processes a record. Records must arrive in offset order.
-    pub fn record(&mut self, offset: i64, own: Option<FoundRecord>) -> ChunkStatus {
+    pub(crate) fn record(&mut self, offset: i64, own: Option<FoundRecord>) -> ChunkStatus {
         if self.state != ScanState::Reading {
             return ChunkStatus::Complete;
         }
@@ -117,7 +117,7 @@ impl BackwardScan {
     }
 
     /// Plans the next chunk after the current one is complete. `affordable` is the most records that it should have.
-    pub fn next_chunk(&mut self, affordable: u64) {
+    pub(crate) fn next_chunk(&mut self, affordable: u64) {
         if self.state != ScanState::Reading {
             return;
         }
@@ -135,19 +135,19 @@ impl BackwardScan {
     }
 
     /// Stops an unfinished read.
-    pub fn truncate(&mut self, reason: TailTruncation) {
+    pub(crate) fn truncate(&mut self, reason: TailTruncation) {
         if self.state == ScanState::Reading {
             self.state = ScanState::Truncated(reason);
         }
     }
 
     /// Discards what was read, because the partition has been deleted or replaced.
-    pub fn replaced(&mut self) {
+    pub(crate) fn replaced(&mut self) {
         self.known.clear();
         self.state = ScanState::Truncated(TailTruncation::Replaced);
     }
 
-    pub fn into_tail(self) -> PartitionTailHashes {
+    pub(crate) fn into_tail(self) -> PartitionTailHashes {
         let cut = match self.state {
             ScanState::Truncated(cut) => Some(cut),
             ScanState::Done => None,

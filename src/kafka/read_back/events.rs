@@ -15,7 +15,7 @@ use crate::kafka::ffi::{self, OwnedPointer};
 use crate::kafka::reader::Consumer;
 
 /// A record or an error that a consumer has received.
-pub enum ConsumerEvent<'e> {
+pub(crate) enum ConsumerEvent<'e> {
     Record {
         topic: &'e [u8],
         partition: i32,
@@ -31,7 +31,7 @@ pub enum ConsumerEvent<'e> {
 }
 
 /// The queue through which a consumer receives its records and errors.
-pub struct EventQueue<'c> {
+pub(crate) struct EventQueue<'c> {
     /// This owns the memory that the last [`ConsumerEvent`] borrows.
     current: Option<OwnedPointer<native::rd_kafka_event_t>>,
     queue: OwnedPointer<native::rd_kafka_queue_t>,
@@ -40,7 +40,7 @@ pub struct EventQueue<'c> {
 
 impl<'c> EventQueue<'c> {
     /// Returns `None` if the consumer is closing.
-    pub fn of(consumer: &'c Consumer) -> Option<EventQueue<'c>> {
+    pub(crate) fn of(consumer: &'c Consumer) -> Option<EventQueue<'c>> {
         // SAFETY: the client is alive for 'c, and we own the returned reference.
         let queue = unsafe { native::rd_kafka_queue_get_consumer(consumer.client().native_ptr()) };
         let queue = unsafe { OwnedPointer::new(queue, native::rd_kafka_queue_destroy) }?;
@@ -48,7 +48,7 @@ impl<'c> EventQueue<'c> {
     }
 
     /// Identifies each record's row if `names` are given. Also passes log lines and errors to the consumer's context.
-    pub fn poll(&mut self, timeout: Duration, names: Option<&IdentityHeaders>) -> Option<ConsumerEvent<'_>> {
+    pub(crate) fn poll(&mut self, timeout: Duration, names: Option<&IdentityHeaders>) -> Option<ConsumerEvent<'_>> {
         // SAFETY: each accessor matches the event's type. What they return belongs to the event, which lives until the
         // next call; only the partition of an error is a copy that we own.
         unsafe {

@@ -19,13 +19,13 @@ use crate::kafka::refusal::{TopicProblem, is_missing};
 const PARTITIONS_PER_REQUEST: usize = 500;
 
 /// The offset range of each requested partition of a topic that exists.
-pub type OffsetRanges = Result<Vec<(i32, Range<i64>)>, TopicProblem>;
+pub(crate) type OffsetRanges = Result<Vec<(i32, Range<i64>)>, TopicProblem>;
 
 /// One offset, or the reason why it is unavailable, for each topic and partition.
 type PartitionOffsets<'a> = HashMap<(&'a str, i32), Result<i64, TopicProblem>>;
 
 /// Returns one result for each request.
-pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> Vec<OffsetRanges> {
+pub(crate) fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> Vec<OffsetRanges> {
     let only = if let [request] = requests { Some(&*request.topic) } else { None };
     let metadata = match consumer.fetch_metadata(only, until - Instant::now()) {
         Ok(metadata) => metadata,

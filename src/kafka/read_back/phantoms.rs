@@ -24,7 +24,7 @@ use crate::units::{Lsn, counted, human_bytes};
 
 mod ranges;
 
-pub use ranges::PartitionRanges;
+pub(crate) use ranges::PartitionRanges;
 use ranges::{BYTES_MAX, LimitedReader, TIMEOUT};
 
 /// The clock that stamped a record may be this far behind. Its relay may have died with the primary.
@@ -40,7 +40,7 @@ const FOREIGN_RECORDS: u64 = 10_000;
 const UNKNOWN_EPOCHS_MAX: usize = 100;
 
 /// Describes the phantoms of one failover, and where they can be.
-pub struct PhantomQuery {
+pub(crate) struct PhantomQuery {
     pub config: Arc<Outbox>,
     pub cluster_id: Option<String>,
     /// The topics that the settings name, or that the outbox is known to use.
@@ -58,7 +58,7 @@ pub struct PhantomQuery {
 
 /// Why a search may have missed phantoms.
 #[derive(Debug, thiserror::Error)]
-pub enum SearchProblem {
+pub(crate) enum SearchProblem {
     #[error("records cannot be identified, because headers.token is disabled; compare the topics with the table")]
     NoToken,
     #[error("reading the topic {0:?} is not allowed; grant READ on it, and run `walpost phantoms`")]
@@ -89,7 +89,7 @@ impl SearchProblem {
 
 /// The progress and the findings of a search.
 #[derive(Default)]
-pub struct PhantomSearch {
+pub(crate) struct PhantomSearch {
     pub records: u64,
     /// The smallest ranges that contain the phantoms.
     pub ranges: PartitionRanges,
@@ -106,7 +106,11 @@ pub struct PhantomSearch {
 
 impl PhantomQuery {
     /// Passes the phantoms in `ranges` to `visit`.
-    pub fn list(&self, ranges: &PartitionRanges, mut visit: impl FnMut(ConsumedRecord)) -> Result<(), SearchProblem> {
+    pub(crate) fn list(
+        &self,
+        ranges: &PartitionRanges,
+        mut visit: impl FnMut(ConsumedRecord),
+    ) -> Result<(), SearchProblem> {
         let caller = Arc::new(());
         self.with_reader(&Arc::downgrade(&caller), |reader| {
             reader.read(ranges, |record| {
@@ -118,7 +122,7 @@ impl PhantomQuery {
         })
     }
 
-    pub fn token(&self, record: &ConsumedRecord) -> Option<PositionToken> {
+    pub(crate) fn token(&self, record: &ConsumedRecord) -> Option<PositionToken> {
         record.header(&self.config.headers.token)?.parse().ok()
     }
 
@@ -152,7 +156,7 @@ impl PhantomQuery {
 impl PhantomSearch {
     /// Searches the records that no earlier call has seen. It gives up when `caller` is dropped. A search cannot be
     /// continued after [`SearchProblem::Failed`] or [`SearchProblem::Limit`].
-    pub fn run(&mut self, query: &PhantomQuery, caller: &Weak<()>) -> Result<(), SearchProblem> {
+    pub(crate) fn run(&mut self, query: &PhantomQuery, caller: &Weak<()>) -> Result<(), SearchProblem> {
         query.with_reader(caller, |reader| {
             reader.denied.clone_from(&self.denied);
             let (unread, problem) = self.unread(query, reader.consumer)?;

@@ -15,16 +15,16 @@ use crate::kafka::refusal::is_unreachable;
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// A topic and the number of a partition.
-pub type Partition = (String, i32);
+pub(crate) type Partition = (String, i32);
 
 /// An error that the consumer has reported. The caller decides whether reading continues.
-pub struct RangeError {
+pub(crate) struct RangeError {
     pub code: Code,
     pub partition: Option<Partition>,
 }
 
 /// Reads each partition in order, up to the end of its range or of the partition.
-pub struct RangeReader<'c> {
+pub(crate) struct RangeReader<'c> {
     events: EventQueue<'c>,
     unread: HashMap<Partition, Range<i64>>,
     progress_at: Instant,
@@ -34,12 +34,12 @@ pub struct RangeReader<'c> {
 
 impl<'c> RangeReader<'c> {
     /// Replaces the consumer's assignment with these ranges.
-    pub fn new(consumer: &'c Consumer, ranges: HashMap<Partition, Range<i64>>) -> KafkaResult<RangeReader<'c>> {
+    pub(crate) fn new(consumer: &'c Consumer, ranges: HashMap<Partition, Range<i64>>) -> KafkaResult<RangeReader<'c>> {
         RangeReader::assign(consumer, ranges, Offset::Offset)
     }
 
     /// Replaces the consumer's assignment with the last `records` offsets of each partition.
-    pub fn of_tails(
+    pub(crate) fn of_tails(
         consumer: &'c Consumer,
         partitions: impl Iterator<Item = Partition>,
         records: i64,
@@ -60,22 +60,22 @@ impl<'c> RangeReader<'c> {
     }
 
     /// Returns one of the partitions that have not been read to their ends.
-    pub fn unfinished(&self) -> Option<&Partition> {
+    pub(crate) fn unfinished(&self) -> Option<&Partition> {
         self.unread.keys().next()
     }
 
     /// Returns the time since the last record.
-    pub fn silence(&self) -> Duration {
+    pub(crate) fn silence(&self) -> Duration {
         self.progress_at.elapsed()
     }
 
     /// Stops waiting for some partitions.
-    pub fn skip(&mut self, is_skipped: impl Fn(&Partition) -> bool) {
+    pub(crate) fn skip(&mut self, is_skipped: impl Fn(&Partition) -> bool) {
         self.unread.retain(|partition, _| !is_skipped(partition));
     }
 
     /// Waits briefly for the next record.
-    pub fn poll(&mut self) -> Result<Option<ConsumedRecord>, RangeError> {
+    pub(crate) fn poll(&mut self) -> Result<Option<ConsumedRecord>, RangeError> {
         match self.events.poll(POLL_EVERY, None) {
             Some(ConsumerEvent::Record { topic, partition, offset, bytes, message, .. }) => {
                 let key = (String::from_utf8_lossy(topic).into_owned(), partition);

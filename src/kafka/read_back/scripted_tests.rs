@@ -92,7 +92,7 @@ fn held(tail: &PartitionTailHashes, below: u64) -> Vec<u64> {
 const LIMITS: TailLimits = TailLimits { records: 100_000, bytes: 1 << 30, within: Duration::from_secs(10) };
 
 /// Waits for one answer.
-pub fn answer(mailbox: &Mailbox) -> TailResponse {
+pub(crate) fn answer(mailbox: &Mailbox) -> TailResponse {
     answers(mailbox, 1).pop().expect("one")
 }
 

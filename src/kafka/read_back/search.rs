@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The records to read from one topic.
 #[derive(Clone, Debug)]
-pub struct SearchRange<'a> {
+pub(crate) struct SearchRange<'a> {
     pub topic: &'a str,
     pub partitions: Vec<i32>,
     /// The timestamps of the records, in milliseconds.
@@ -34,7 +34,7 @@ pub struct SearchRange<'a> {
 
 /// What a search has covered.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Coverage {
+pub(crate) struct Coverage {
     pub records: u64,
     pub is_limited: bool,
     /// If Kafka has deleted records of the period, this is the time from which it has all of them.
@@ -42,26 +42,26 @@ pub struct Coverage {
 }
 
 /// A consumer that joins no group and commits nothing.
-pub struct TopicSearch {
+pub(crate) struct TopicSearch {
     consumer: AuthenticatedClient<Consumer>,
     /// The number of partitions of each topic that the principal can see.
     pub topics: HashMap<String, u32>,
 }
 
 impl TopicSearch {
-    pub fn connect(config: &Settings) -> Result<TopicSearch, SampleError> {
+    pub(crate) fn connect(config: &Settings) -> Result<TopicSearch, SampleError> {
         let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
         let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
         let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();
         Ok(TopicSearch { consumer, topics })
     }
 
-    pub fn cluster_id(&self) -> Option<String> {
+    pub(crate) fn cluster_id(&self) -> Option<String> {
         self.consumer.client().fetch_cluster_id(TIMEOUT)
     }
 
     /// Returns zero if the topic does not exist.
-    pub fn partitions(&self, topic: &str) -> Result<u32, SampleError> {
+    pub(crate) fn partitions(&self, topic: &str) -> Result<u32, SampleError> {
         if let Some(count) = self.topics.get(topic) {
             return Ok(*count);
         }
@@ -74,7 +74,7 @@ impl TopicSearch {
     }
 
     /// Passes each record of a range to `visit`, until that returns false.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         range: &SearchRange<'_>,
         mut visit: impl FnMut(ConsumedRecord) -> bool,

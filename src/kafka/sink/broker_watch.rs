@@ -27,7 +27,7 @@ const HEARTBEAT_EVERY: Duration = Duration::from_secs(10);
 const THROTTLE_WARNING_EVERY: Duration = Duration::from_secs(60);
 
 /// What the sink knows about the health of the brokers, and the schedule of its probes and heartbeats.
-pub struct BrokerWatch {
+pub(crate) struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
     pub error: Option<Diagnosis>,
@@ -52,7 +52,7 @@ pub struct BrokerWatch {
 }
 
 impl BrokerWatch {
-    pub fn new(now: Instant) -> BrokerWatch {
+    pub(crate) fn new(now: Instant) -> BrokerWatch {
         BrokerWatch {
             cluster: None,
             error: None,
@@ -70,7 +70,7 @@ impl BrokerWatch {
         }
     }
 
-    pub fn is_connected(&self, idle: bool, now: Instant) -> bool {
+    pub(crate) fn is_connected(&self, idle: bool, now: Instant) -> bool {
         let timeout = if self.error.is_some() { FAILING_AFTER } else { STALL_TIMEOUT };
         self.connected
             && self.other_cluster.is_none()
@@ -83,7 +83,7 @@ impl BrokerWatch {
     }
 
     /// Notes a delay that a broker has imposed, and returns whether it should be logged.
-    pub fn on_throttle(&mut self, delay: Duration, now: Instant) -> bool {
+    pub(crate) fn on_throttle(&mut self, delay: Duration, now: Instant) -> bool {
         self.throttled_until = self.throttled_until.max(Some(now + delay));
         let is_due = !delay.is_zero() && self.throttle_warned_at.is_none_or(|at| now >= at + THROTTLE_WARNING_EVERY);
         if is_due {
@@ -93,11 +93,11 @@ impl BrokerWatch {
     }
 
     /// Whether a quota explains why records wait.
-    pub fn is_throttled(&self, now: Instant) -> bool {
+    pub(crate) fn is_throttled(&self, now: Instant) -> bool {
         self.throttled_until.is_some_and(|until| now <= until + STALL_TIMEOUT)
     }
 
-    pub fn on_disconnect(&mut self, connection: String, idle: bool) {
+    pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool) {
         if !idle || !self.has_answered() {
             self.disconnect = Some(connection);
         }
@@ -109,7 +109,7 @@ impl BrokerWatch {
 
     /// Returns the latest connection error, or else what can be concluded without one. The result has a remedy only if
     /// the cause is known.
-    pub fn problem(&self, advice: &ConnectionDiagnoser) -> Option<Diagnosis> {
+    pub(crate) fn problem(&self, advice: &ConnectionDiagnoser) -> Option<Diagnosis> {
         match (self.other_cluster.as_ref().or(self.error.as_ref()), &self.disconnect) {
             (Some(error), _) => Some(error.clone()),
             (None, Some(connection)) if self.has_answered() => Some(Diagnosis::new(
@@ -123,7 +123,7 @@ impl BrokerWatch {
         }
     }
 
-    pub fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool, now: Instant) {
+    pub(crate) fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool, now: Instant) {
         if let Some(error) = error
             && (self.recent_errors.admit(&error.reason, now) || self.error.is_none() || !error.remedy.is_empty())
         {
@@ -132,7 +132,7 @@ impl BrokerWatch {
         self.connected &= !all_brokers_down;
     }
 
-    pub fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>, now: Instant) {
+    pub(crate) fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>, now: Instant) {
         let is_heartbeat = self.next_heartbeat.replace(now + HEARTBEAT_EVERY).is_none();
         match &identity {
             Ok(_) => (self.connected, self.error, self.disconnect) = (true, None, None),
@@ -147,11 +147,11 @@ impl BrokerWatch {
     }
 
     /// Returns whether an idle sink should now check that the brokers are still reachable.
-    pub fn start_heartbeat(&mut self, now: Instant) -> bool {
+    pub(crate) fn start_heartbeat(&mut self, now: Instant) -> bool {
         self.has_answered() && self.next_heartbeat.take_if(|at| now >= *at).is_some()
     }
 
-    pub fn on_delivery(&mut self, now: Instant) {
+    pub(crate) fn on_delivery(&mut self, now: Instant) {
         (self.connected, self.error, self.disconnect) = (true, None, None);
         (self.silent_since, self.stall_timeout) = (now, STALL_TIMEOUT);
         self.next_heartbeat = self.next_heartbeat.map(|_| now + HEARTBEAT_EVERY);
@@ -159,17 +159,17 @@ impl BrokerWatch {
 
     /// Returns whether to probe now. This depends on the oldest record in flight, because one partition may be stuck
     /// while others deliver.
-    pub fn start_probe(&mut self, oldest_sent_at: Instant, now: Instant) -> bool {
+    pub(crate) fn start_probe(&mut self, oldest_sent_at: Instant, now: Instant) -> bool {
         now > oldest_sent_at + PROBE_AFTER && self.next_probe.take_if(|at| now >= *at).is_some()
     }
 
-    pub fn finish_probe(&mut self, under_min_isr: Option<UnderMinIsr>, now: Instant) {
+    pub(crate) fn finish_probe(&mut self, under_min_isr: Option<UnderMinIsr>, now: Instant) {
         (self.under_min_isr, self.next_probe) = (under_min_isr, Some(now + PROBE_EVERY));
     }
 
     /// Returns how long a producer has been silent, if that justifies a restart. `pool_silent_since` belongs to the
     /// pool's most silent producer, which the reports of the others must not hide.
-    pub fn take_stall(&mut self, pool_silent_since: Option<Instant>, now: Instant) -> Option<Duration> {
+    pub(crate) fn take_stall(&mut self, pool_silent_since: Option<Instant>, now: Instant) -> Option<Duration> {
         // A partition below `min.insync.replicas` also rejects a new producer, and the records that only its leader has
         // stored would be duplicated.
         let explained = self.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);

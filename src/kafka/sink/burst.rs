@@ -10,30 +10,30 @@ use tokio::time::Instant;
 
 /// The settings by which a producer forms its batches.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LingerAndBatchSize {
+pub(crate) struct LingerAndBatchSize {
     pub linger: Duration,
     pub bytes: usize,
 }
 
 /// The latest records of a partition, which librdkafka is expected to send in one request.
 #[derive(Clone, Copy, Debug)]
-pub struct OpenBatchEstimate {
+pub(crate) struct OpenBatchEstimate {
     started: Instant,
     bytes: usize,
 }
 
 impl OpenBatchEstimate {
-    pub fn starting_at(started: Instant) -> OpenBatchEstimate {
+    pub(crate) fn starting_at(started: Instant) -> OpenBatchEstimate {
         OpenBatchEstimate { started, bytes: 0 }
     }
 
     /// Whether a record of this size would join the request.
-    pub fn accepts(self, bytes: usize, limits: LingerAndBatchSize, now: Instant) -> bool {
+    pub(crate) fn accepts(self, bytes: usize, limits: LingerAndBatchSize, now: Instant) -> bool {
         now <= self.started + limits.linger && self.bytes + bytes <= limits.bytes
     }
 
     /// Counts a record, which starts a new burst if it does not join this one.
-    pub fn add(&mut self, bytes: usize, limits: LingerAndBatchSize, now: Instant) {
+    pub(crate) fn add(&mut self, bytes: usize, limits: LingerAndBatchSize, now: Instant) {
         if !self.accepts(bytes, limits, now) {
             *self = OpenBatchEstimate::starting_at(now);
         }

@@ -17,11 +17,11 @@ const SPARE_TURNS: usize = 2;
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// A topic, and the number of one of its partitions.
-pub type PartitionId = (TopicIndex, u32);
+pub(crate) type PartitionId = (TopicIndex, u32);
 
 /// The partitions that use one producer's connection to one broker, and those that wait for it.
 #[derive(Default)]
-pub struct ConnectionPartitions {
+pub(crate) struct ConnectionPartitions {
     /// The partitions that have records in flight, with the start of their turns.
     busy: BTreeSet<(Instant, PartitionId)>,
     /// The partitions that wait for a turn, with the tickets of their oldest records. An entry is out of date if that
@@ -31,35 +31,35 @@ pub struct ConnectionPartitions {
 
 impl ConnectionPartitions {
     /// Returns the number of partitions that are busy or waiting.
-    pub fn partitions(&self) -> usize {
+    pub(crate) fn partitions(&self) -> usize {
         self.busy.len() + self.waiting.len()
     }
 
     /// `requests` is the connection's limit of requests in flight.
-    pub fn is_full(&self, requests: usize, now: Instant) -> bool {
+    pub(crate) fn is_full(&self, requests: usize, now: Instant) -> bool {
         self.busy.iter().nth_back(requests + SPARE_TURNS - 1).is_some_and(|(since, _)| now < *since + TURN_MAX)
     }
 
-    pub fn has_waiting(&self) -> bool {
+    pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub fn wait(&mut self, partition: PartitionId, ticket: usize) {
+    pub(crate) fn wait(&mut self, partition: PartitionId, ticket: usize) {
         self.waiting.insert((ticket, partition));
     }
 
-    pub fn begin_turn(&mut self, partition: PartitionId, ticket: usize, now: Instant) {
+    pub(crate) fn begin_turn(&mut self, partition: PartitionId, ticket: usize, now: Instant) {
         self.waiting.remove(&(ticket, partition));
         self.busy.insert((now, partition));
     }
 
     /// Ends the turn that began at `since`, and returns the partition that should be offered the next one.
-    pub fn end_turn(&mut self, partition: PartitionId, since: Instant) -> Option<PartitionId> {
+    pub(crate) fn end_turn(&mut self, partition: PartitionId, since: Instant) -> Option<PartitionId> {
         self.busy.remove(&(since, partition));
         self.waiting.pop_first().map(|(_, next)| next)
     }
 
-    pub fn forget_waiting(&mut self) {
+    pub(crate) fn forget_waiting(&mut self) {
         self.waiting.clear();
     }
 }

@@ -21,7 +21,7 @@ use crate::message::router::Record;
 use crate::units::{Lsn, counted};
 
 /// The records that the read-back has found at the end of each partition.
-pub struct Deduplication {
+pub(crate) struct Deduplication {
     /// This is `None` if the read-back, or the token that it needs, is disabled.
     headers: Option<IdentityHeaders>,
     /// The commits that an earlier session may have published without confirming them.
@@ -41,7 +41,7 @@ enum TailState {
 
 /// Whether a record's partition already contains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DuplicateLookup {
+pub(crate) enum DuplicateLookup {
     New,
     /// The partition's tail is being read.
     Loading,
@@ -49,7 +49,7 @@ pub enum DuplicateLookup {
 }
 
 impl Deduplication {
-    pub fn new(config: &Settings) -> Deduplication {
+    pub(crate) fn new(config: &Settings) -> Deduplication {
         let headers = IdentityHeaders::of(&config.headers).filter(|_| config.read_back);
         Deduplication {
             headers,
@@ -62,14 +62,14 @@ impl Deduplication {
     }
 
     /// Starts a session. The topics may have grown since they were read.
-    pub fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
+    pub(crate) fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
         self.in_doubt = in_doubt;
         self.clock_ahead_ms = clock_ahead_ms;
         self.topics.clear();
     }
 
     /// Looks the record up, and starts the read-back if necessary. `count` is the topic's number of partitions.
-    pub fn lookup(
+    pub(crate) fn lookup(
         &mut self,
         topic: TopicIndex,
         partition: u32,
@@ -109,7 +109,7 @@ impl Deduplication {
     }
 
     /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
-    pub fn request_tails(
+    pub(crate) fn request_tails(
         &mut self,
         topic: TopicIndex,
         name: &Arc<str>,
@@ -132,7 +132,7 @@ impl Deduplication {
         }
     }
 
-    pub fn on_response(&mut self, topic: TopicIndex, response: TailResponse) {
+    pub(crate) fn on_response(&mut self, topic: TopicIndex, response: TailResponse) {
         let Some(partitions) = self.topics.get_mut(&topic) else { return };
         let topic = &*response.topic;
         if let Err(error) = &response.tails

@@ -14,14 +14,14 @@ const BURST: Duration = Duration::from_millis(50);
 
 /// Compares the rate of records with the highest rate at which they are flushed.
 #[derive(Default)]
-pub struct FlushLimiter {
+pub(crate) struct FlushLimiter {
     /// The time by which the records so far would have arrived at the permitted rate.
     caught_up_at: Option<Instant>,
 }
 
 impl FlushLimiter {
     /// Counts the new records of a producer that uses this many brokers, and returns whether to flush them.
-    pub fn admits(&mut self, records: u32, brokers: u32, now: Instant) -> bool {
+    pub(crate) fn admits(&mut self, records: u32, brokers: u32, now: Instant) -> bool {
         let cost = (INTERVAL_MIN * brokers.max(BROKERS) / BROKERS).saturating_mul(records);
         let lead = self.caught_up_at.map_or(Duration::ZERO, |at| at - now).saturating_add(cost);
         self.caught_up_at = Some(now + lead.min(2 * BURST));

@@ -21,7 +21,7 @@ const DETACHED_BYTES_MAX: usize = 128 * 1024;
 
 /// The queue in which a held record waits. The variants are in the order in which the sink serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HoldQueueId {
+pub(crate) enum HoldQueueId {
     /// The record has failed, or the producer cannot accept it. All later records wait.
     Main,
     /// The record waits until its partition is opened, has moved to another producer, or has its turn on the
@@ -32,7 +32,7 @@ pub enum HoldQueueId {
 }
 
 #[derive(Default)]
-pub struct HeldRecords {
+pub(crate) struct HeldRecords {
     records: BTreeMap<usize, HeldRecord>,
     queues: BTreeSet<(HoldQueueId, usize)>,
     /// The number of partitions that each topic had when its records were put into partition queues.
@@ -49,49 +49,49 @@ struct HeldRecord {
 }
 
 impl HeldRecords {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    pub fn get(&self, ticket: usize) -> Option<&Record> {
+    pub(crate) fn get(&self, ticket: usize) -> Option<&Record> {
         self.records.get(&ticket).map(|held| &*held.record)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {
         self.records.iter().map(|(ticket, held)| (*ticket, &*held.record))
     }
 
-    pub fn push(&mut self, queue: HoldQueueId, ticket: usize, topic: TopicIndex, record: Record) {
+    pub(crate) fn push(&mut self, queue: HoldQueueId, ticket: usize, topic: TopicIndex, record: Record) {
         self.remove(ticket);
         self.queues.insert((queue, ticket));
         self.records.insert(ticket, HeldRecord { topic, queue, record: Box::new(record) });
     }
 
-    pub fn remove(&mut self, ticket: usize) -> Option<(TopicIndex, Record)> {
+    pub(crate) fn remove(&mut self, ticket: usize) -> Option<(TopicIndex, Record)> {
         let held = self.records.remove(&ticket)?;
         self.queues.remove(&(held.queue, ticket));
         Some((held.topic, *held.record))
     }
 
     /// Returns the oldest ticket in the queue.
-    pub fn first(&self, queue: HoldQueueId) -> Option<usize> {
+    pub(crate) fn first(&self, queue: HoldQueueId) -> Option<usize> {
         let (found, ticket) = self.queues.range((queue, 0)..).next()?;
         (*found == queue).then_some(*ticket)
     }
 
-    pub fn has(&self, queue: HoldQueueId) -> bool {
+    pub(crate) fn has(&self, queue: HoldQueueId) -> bool {
         self.first(queue).is_some()
     }
 
     /// Notes that the queue's first record may have become ready.
-    pub fn wake(&mut self, queue: HoldQueueId) {
+    pub(crate) fn wake(&mut self, queue: HoldQueueId) {
         if self.has(queue) {
             self.woken.insert(queue);
         }
     }
 
     /// Returns the queues that should be retried now. The partition queues come first, and the oldest of them first.
-    pub fn take_woken(&mut self, now: Instant) -> Vec<HoldQueueId> {
+    pub(crate) fn take_woken(&mut self, now: Instant) -> Vec<HoldQueueId> {
         if !self.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
             self.retry_at = Some(now + RETRY_EVERY);
             let mut queue = HoldQueueId::Main;
@@ -110,22 +110,22 @@ impl HeldRecords {
 
     /// Notes the topic's current number of partitions. If it has changed, keys have moved, so the records in the
     /// topic's partition queues return to its topic queue. Returns whether any record did.
-    pub fn update_partition_count(&mut self, topic: TopicIndex, count: u32) -> bool {
+    pub(crate) fn update_partition_count(&mut self, topic: TopicIndex, count: u32) -> bool {
         let has_changed = self.partition_counts.insert(topic, count).is_some_and(|before| before != count);
         has_changed && self.move_partitions(topic, HoldQueueId::Topic(topic)) > 0
     }
 
     /// Moves all records of the topic's partition queues, and returns their number.
-    pub fn move_partitions(&mut self, topic: TopicIndex, to: HoldQueueId) -> usize {
+    pub(crate) fn move_partitions(&mut self, topic: TopicIndex, to: HoldQueueId) -> usize {
         self.move_queues(HoldQueueId::Partition(topic, 0), HoldQueueId::Partition(topic, u32::MAX), to)
     }
 
-    pub fn move_to_main(&mut self, topic: TopicIndex) {
+    pub(crate) fn move_to_main(&mut self, topic: TopicIndex) {
         self.move_partitions(topic, HoldQueueId::Main);
         self.move_queues(HoldQueueId::Topic(topic), HoldQueueId::Topic(topic), HoldQueueId::Main);
     }
 
-    pub fn move_all_to_main(&mut self) {
+    pub(crate) fn move_all_to_main(&mut self) {
         self.move_queues(
             HoldQueueId::Partition(TopicIndex(0), 0),
             HoldQueueId::Topic(TopicIndex(u32::MAX)),
@@ -146,7 +146,7 @@ impl HeldRecords {
 }
 
 /// Copies a record into one buffer of its own. Otherwise it would keep the whole buffer of the stream alive.
-pub fn detached(mut record: Record) -> Record {
+pub(crate) fn detached(mut record: Record) -> Record {
     let headers = record.headers.iter().map(|header| &header.value);
     let size = [&record.key, &record.value].into_iter().chain(headers).flatten().map(Bytes::len).sum();
     if size <= DETACHED_BYTES_MAX {

@@ -18,7 +18,7 @@ const TRANSACTION_ALLOWANCE: Duration = Duration::from_secs(60);
 
 /// The acknowledged offsets of all partitions, indexed by topic and by partition number.
 #[derive(Default)]
-pub struct LossWatch(Vec<Vec<PartitionOffsets>>);
+pub(crate) struct LossWatch(Vec<Vec<PartitionOffsets>>);
 
 #[derive(Default)]
 struct PartitionOffsets {
@@ -29,14 +29,14 @@ struct PartitionOffsets {
 
 /// Acknowledged records that a partition no longer has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loss {
+pub(crate) struct Loss {
     pub offsets: RangeInclusive<i64>,
     /// Their rows committed at or after this time. It is `None` if the loss reaches back before this process.
     pub committed_since: Option<SystemTime>,
 }
 
 /// Describes a [`Loss`] with its remedy.
-pub struct LossReport {
+pub(crate) struct LossReport {
     pub topic: Arc<str>,
     pub partition: u32,
     pub loss: Loss,
@@ -44,7 +44,7 @@ pub struct LossReport {
 
 impl LossWatch {
     /// Notes an acknowledgement. `committed` is the commit time of a streamed row.
-    pub fn on_acknowledgement(
+    pub(crate) fn on_acknowledgement(
         &mut self,
         topic: TopicIndex,
         partition: u32,
@@ -69,7 +69,7 @@ impl LossWatch {
 }
 
 impl Loss {
-    pub fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.offsets.end().abs_diff(*self.offsets.start()).saturating_add(1)
     }
 }

@@ -24,10 +24,10 @@ const REOPEN_AFTER: Duration = Duration::from_secs(600);
 
 /// The state of all partitions, indexed by topic and by partition number.
 #[derive(Default)]
-pub struct PartitionStates(Vec<Vec<PartitionState>>);
+pub(crate) struct PartitionStates(Vec<Vec<PartitionState>>);
 
 #[derive(Default)]
-pub struct PartitionState {
+pub(crate) struct PartitionState {
     /// The broker that acknowledged the latest record. If that is out of date, only the latency suffers.
     pub leader: Option<i32>,
     /// This is `None` while no record of the partition is in flight.
@@ -41,7 +41,7 @@ pub struct PartitionState {
 
 /// The choice of a producer for a partition. It is out of date once the pool has changed its size.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct ProducerAssignment {
+pub(crate) struct ProducerAssignment {
     pub generation: u32,
     /// How often the pool had changed its size when the choice was made.
     pub resizes: u32,
@@ -49,7 +49,7 @@ pub struct ProducerAssignment {
 
 /// The producer that has records of a partition in flight.
 #[derive(Clone, Copy)]
-pub struct Ownership {
+pub(crate) struct Ownership {
     pub assignment: ProducerAssignment,
     /// The broker whose connection the partition is counted on.
     pub broker: Option<i32>,
@@ -63,12 +63,12 @@ pub struct Ownership {
 }
 
 impl PartitionStates {
-    pub fn get_mut(&mut self, topic: TopicIndex, partition: u32) -> &mut PartitionState {
+    pub(crate) fn get_mut(&mut self, topic: TopicIndex, partition: u32) -> &mut PartitionState {
         grown_to(grown_to(&mut self.0, topic.0 as usize), partition as usize)
     }
 
     /// Forgets all owners and openings. No record may be in flight.
-    pub fn close_all(&mut self) {
+    pub(crate) fn close_all(&mut self) {
         for partition in self.0.iter_mut().flatten() {
             partition.owner = None;
             partition.opened_by.clear();
@@ -76,7 +76,7 @@ impl PartitionStates {
     }
 
     /// Forgets the openings of a producer that has been closed.
-    pub fn forget_producer(&mut self, generation: u32) {
+    pub(crate) fn forget_producer(&mut self, generation: u32) {
         for partition in self.0.iter_mut().flatten() {
             partition.opened_by.retain(|(opener, _)| *opener != generation);
         }
@@ -85,7 +85,7 @@ impl PartitionStates {
 
 impl PartitionState {
     /// Returns the ownership of a producer that is about to send the partition's only record in flight.
-    pub fn ownership_for(&self, assignment: ProducerAssignment, now: Instant) -> Ownership {
+    pub(crate) fn ownership_for(&self, assignment: ProducerAssignment, now: Instant) -> Ownership {
         Ownership {
             assignment,
             broker: self.leader,
@@ -103,7 +103,7 @@ impl PartitionState {
         })
     }
 
-    pub fn on_acknowledgement(&mut self, generation: u32, now: Instant) {
+    pub(crate) fn on_acknowledgement(&mut self, generation: u32, now: Instant) {
         match self.opened_by.iter_mut().find(|(opener, _)| *opener == generation) {
             Some((_, at)) => *at = now,
             None => self.opened_by.push((generation, now)),
@@ -111,7 +111,7 @@ impl PartitionState {
     }
 }
 
-pub fn grown_to<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
+pub(crate) fn grown_to<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
     if list.len() <= index {
         list.resize_with(index + 1, T::default);
     }

@@ -13,7 +13,7 @@ use crate::message::router::Record;
 
 /// The unsettled records, by ticket. Each of them is in flight, in `failed`, or in `held`.
 #[derive(Default)]
-pub struct PendingRecords {
+pub(crate) struct PendingRecords {
     /// The entries from `first_ticket` on, without gaps. The first one is never settled.
     entries: VecDeque<PendingRecord>,
     first_ticket: usize,
@@ -32,7 +32,7 @@ pub struct PendingRecords {
 
 /// What the sink keeps of a record while librdkafka has the only copy.
 #[derive(Clone, Copy)]
-pub struct PendingRecord {
+pub(crate) struct PendingRecord {
     pub topic: TopicIndex,
     pub partition: u32,
     pub partition_hash: u32,
@@ -57,7 +57,7 @@ enum RecordState {
 }
 
 impl PendingRecord {
-    pub fn new(topic: TopicIndex, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
+    pub(crate) fn new(topic: TopicIndex, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
         let state = RecordState::Unsent;
         PendingRecord {
             topic,
@@ -71,18 +71,18 @@ impl PendingRecord {
         }
     }
 
-    pub fn with_times(self, timestamp: Option<NonZeroI64>, committed: Option<SystemTime>) -> PendingRecord {
+    pub(crate) fn with_times(self, timestamp: Option<NonZeroI64>, committed: Option<SystemTime>) -> PendingRecord {
         PendingRecord { timestamp, committed, ..self }
     }
 
-    pub fn delivery(&self, ticket: usize, at: Instant) -> Delivery {
+    pub(crate) fn delivery(&self, ticket: usize, at: Instant) -> Delivery {
         let publish_latency = at.saturating_duration_since(self.sent_at);
         Delivery::Delivered { ticket: Ticket(ticket), topic: self.topic, bytes: self.bytes, publish_latency, at }
     }
 }
 
 impl PendingRecords {
-    pub fn push(&mut self, ticket: usize, entry: PendingRecord) {
+    pub(crate) fn push(&mut self, ticket: usize, entry: PendingRecord) {
         if self.entries.is_empty() {
             self.first_ticket = ticket;
         }
@@ -90,38 +90,38 @@ impl PendingRecords {
         self.entries.push_back(entry);
     }
 
-    pub fn get_mut(&mut self, ticket: usize) -> Option<&mut PendingRecord> {
+    pub(crate) fn get_mut(&mut self, ticket: usize) -> Option<&mut PendingRecord> {
         self.entries.get_mut(ticket.checked_sub(self.first_ticket)?)
     }
 
-    pub fn committed(&self, ticket: usize) -> Option<SystemTime> {
+    pub(crate) fn committed(&self, ticket: usize) -> Option<SystemTime> {
         self.entries.get(ticket.checked_sub(self.first_ticket)?)?.committed
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
         (self.first_ticket..).zip(&self.entries)
     }
 
-    pub fn in_flight(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
         self.iter().filter(|(_, entry)| matches!(entry.state, RecordState::InFlight(_))).take(self.in_flight)
     }
 
     #[cfg(test)]
-    pub fn in_flight_count(&self) -> usize {
+    pub(crate) fn in_flight_count(&self) -> usize {
         self.in_flight
     }
 
     /// Whether the producer of this generation still owes a report.
-    pub fn is_in_flight_with(&self, generation: u32) -> bool {
+    pub(crate) fn is_in_flight_with(&self, generation: u32) -> bool {
         self.entries.iter().any(|entry| entry.state == RecordState::InFlight(generation))
     }
 
     /// Whether no record is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight == 0
     }
 
-    pub fn on_produced(&mut self, ticket: usize, partition: u32, generation: u32, now: Instant) {
+    pub(crate) fn on_produced(&mut self, ticket: usize, partition: u32, generation: u32, now: Instant) {
         self.in_flight += 1;
         if let Some(entry) = self.get_mut(ticket) {
             if entry.state != RecordState::Queued {
@@ -133,7 +133,7 @@ impl PendingRecords {
     }
 
     /// Notes that the record waits for acknowledgements of other records before it can be sent.
-    pub fn on_queued(&mut self, ticket: usize, now: Instant) {
+    pub(crate) fn on_queued(&mut self, ticket: usize, now: Instant) {
         if let Some(entry) = self.get_mut(ticket).filter(|entry| entry.state == RecordState::Unsent) {
             entry.state = RecordState::Queued;
             entry.sent_at = now;
@@ -141,7 +141,7 @@ impl PendingRecords {
     }
 
     /// Notes that the record is no longer in flight. Returns `None` if the report is from an earlier producer.
-    pub fn on_report(&mut self, ticket: usize, generation: u32) -> Option<PendingRecord> {
+    pub(crate) fn on_report(&mut self, ticket: usize, generation: u32) -> Option<PendingRecord> {
         let entry = self.get_mut(ticket).filter(|entry| entry.state == RecordState::InFlight(generation))?;
         entry.state = RecordState::Unsent;
         let entry = *entry;
@@ -149,7 +149,7 @@ impl PendingRecords {
         Some(entry)
     }
 
-    pub fn settle(&mut self, ticket: usize) {
+    pub(crate) fn settle(&mut self, ticket: usize) {
         if let Some(entry) = self.get_mut(ticket) {
             entry.state = RecordState::Settled;
         }
@@ -160,31 +160,31 @@ impl PendingRecords {
     }
 
     /// Whether a later record of the same partition is already settled.
-    pub fn was_overtaken(&self, ticket: usize) -> bool {
+    pub(crate) fn was_overtaken(&self, ticket: usize) -> bool {
         let Some(index) = ticket.checked_sub(self.first_ticket) else { return false };
         let mut later = self.entries.iter().skip(index);
         let own = later.next().map(|own| (own.topic, own.partition));
         later.any(|entry| entry.state == RecordState::Settled && Some((entry.topic, entry.partition)) == own)
     }
 
-    pub fn unsettled_before(&self, ticket: usize) -> impl Iterator<Item = &PendingRecord> {
+    pub(crate) fn unsettled_before(&self, ticket: usize) -> impl Iterator<Item = &PendingRecord> {
         self.entries
             .iter()
             .take(ticket.saturating_sub(self.first_ticket))
             .filter(|entry| entry.state != RecordState::Settled)
     }
 
-    pub fn freeze(&mut self, ticket: usize) {
+    pub(crate) fn freeze(&mut self, ticket: usize) {
         self.frozen_at = Some(self.frozen_at.map_or(ticket, |earlier| earlier.min(ticket)));
     }
 
-    pub fn frozen_at(&self) -> Option<usize> {
+    pub(crate) fn frozen_at(&self) -> Option<usize> {
         self.frozen_at
     }
 }
 
 /// Returns the size of a record in a batch, including a generous estimate of its framing.
-pub fn wire_size(record: &Record) -> usize {
+pub(crate) fn wire_size(record: &Record) -> usize {
     let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
     let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value) + 4).sum();
     len(&record.key) + len(&record.value) + headers + 32

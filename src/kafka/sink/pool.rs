@@ -34,7 +34,7 @@ const PIPELINED_RECORDS: usize = 2;
 
 /// The producers that are in use, and the partitions that each of them owns.
 #[derive(Default)]
-pub struct ProducerPool {
+pub(crate) struct ProducerPool {
     pub cluster: RequiredCluster,
     /// The first member is never retired.
     members: Vec<PoolMember>,
@@ -70,7 +70,7 @@ enum MemberState {
 
 /// The partition that a record goes to.
 #[derive(Clone, Copy)]
-pub struct Destination {
+pub(crate) struct Destination {
     pub topic: TopicIndex,
     pub partition: u32,
     pub is_replicated: bool,
@@ -78,7 +78,7 @@ pub struct Destination {
 
 /// Where the pool has sent a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placement {
+pub(crate) struct Placement {
     pub generation: u32,
     /// The position of the producer in the pool. Earlier producers are preferred.
     pub member: usize,
@@ -88,7 +88,7 @@ pub struct Placement {
 
 /// Why the pool has not sent a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotSent {
+pub(crate) enum NotSent {
     /// Records that are in flight must be acknowledged first, of the same partition or on the same connection.
     PartitionBusy,
     /// The pool has no proven producer, or the producer has returned this error.
@@ -122,7 +122,7 @@ impl PoolMember {
 
 impl ProducerPool {
     /// Adds the first producer to an empty pool. It accepts records as soon as it is proven.
-    pub fn open(
+    pub(crate) fn open(
         &mut self,
         producer: Box<dyn RecordProducer>,
         generation: u32,
@@ -134,13 +134,13 @@ impl ProducerPool {
     }
 
     /// Closes all producers. Their remaining records are reported as failed.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.members.drain(..).for_each(|member| member.producer.close());
         self.partitions.close_all();
     }
 
     /// Closes all producers but the first. Their remaining records are reported as failed.
-    pub fn close_additional(&mut self) {
+    pub(crate) fn close_additional(&mut self) {
         for member in self.members.drain(self.members.len().min(1)..) {
             member.producer.close();
             self.resizes = self.resizes.wrapping_add(1);
@@ -148,7 +148,7 @@ impl ProducerPool {
     }
 
     /// Makes each partition be opened again. Failed records are not counted off, so this must follow every drain.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.partitions.close_all();
         for member in &mut self.members {
             member.in_flight = 0;
@@ -156,30 +156,30 @@ impl ProducerPool {
         }
     }
 
-    pub fn producers(&self) -> impl Iterator<Item = &dyn RecordProducer> {
+    pub(crate) fn producers(&self) -> impl Iterator<Item = &dyn RecordProducer> {
         self.members.iter().map(|member| &*member.producer)
     }
 
-    pub fn is_first(&self, generation: u32) -> bool {
+    pub(crate) fn is_first(&self, generation: u32) -> bool {
         self.members.first().is_some_and(|first| first.generation == generation)
     }
 
     /// Returns since when the first producer has waited for an acknowledgement.
-    pub fn first_silent_since(&self) -> Option<Instant> {
+    pub(crate) fn first_silent_since(&self) -> Option<Instant> {
         self.members.first().filter(|first| first.in_flight > 0).map(|first| first.silent_since)
     }
 
     /// Returns the number of producers that accept new partitions.
-    pub fn active_count(&self) -> usize {
+    pub(crate) fn active_count(&self) -> usize {
         self.members.iter().filter(|member| member.state == MemberState::Active).count()
     }
 
     /// Returns since when the producer that has waited longest for an acknowledgement has had none.
-    pub fn silent_since(&self) -> Option<Instant> {
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.members.iter().filter(|member| member.in_flight > 0).map(|member| member.silent_since).min()
     }
 
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         ticket: usize,
         record: &Record,
@@ -245,7 +245,7 @@ impl ProducerPool {
     }
 
     /// Flushes the producers that have new records, as far as the limiter permits.
-    pub fn flush(&mut self, limiter: &mut FlushLimiter, now: Instant) {
+    pub(crate) fn flush(&mut self, limiter: &mut FlushLimiter, now: Instant) {
         for member in self.members.iter_mut().filter(|member| member.new_records > 0) {
             let brokers = member.connections.keys().flatten().count() as u32;
             if limiter.admits(std::mem::take(&mut member.new_records), brokers, now) {
@@ -255,7 +255,12 @@ impl ProducerPool {
     }
 
     /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.
-    pub fn on_delivery(&mut self, id: PartitionId, report: &DeliveredReport, now: Instant) -> Option<PartitionId> {
+    pub(crate) fn on_delivery(
+        &mut self,
+        id: PartitionId,
+        report: &DeliveredReport,
+        now: Instant,
+    ) -> Option<PartitionId> {
         let member = self.members.iter_mut().find(|member| member.generation == report.generation)?;
         let partition = self.partitions.get_mut(id.0, id.1);
         member.in_flight = member.in_flight.saturating_sub(1);
@@ -274,19 +279,19 @@ impl ProducerPool {
     }
 
     /// Whether the pool should get another producer now, to reach `size`.
-    pub fn wants_producer(&self, size: usize, now: Instant) -> bool {
+    pub(crate) fn wants_producer(&self, size: usize, now: Instant) -> bool {
         let is_recent =
             |member: &PoolMember| matches!(member.state, MemberState::Starting(at) if now < at + START_EVERY);
         self.members.iter().filter(|member| member.state != MemberState::Retiring).count() < size
             && !self.members.iter().any(is_recent)
     }
 
-    pub fn add(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, now: Instant) {
+    pub(crate) fn add(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, now: Instant) {
         self.members.push(PoolMember::new(producer, generation, requests, MemberState::Starting(now), now));
     }
 
     /// Closes the new producers that cannot be used, and returns the reason for one of them.
-    pub fn close_failed_starts(&mut self, now: Instant) -> Option<FailedProof> {
+    pub(crate) fn close_failed_starts(&mut self, now: Instant) -> Option<FailedProof> {
         let mut failure = None;
         let has_failed = |member: &mut PoolMember| {
             let MemberState::Starting(since) = member.state else { return false };
@@ -299,7 +304,7 @@ impl ProducerPool {
     }
 
     /// Retires the producers beyond `size`, closes the retired ones that are idle, and activates the new ones.
-    pub fn resize(&mut self, size: usize, now: Instant) {
+    pub(crate) fn resize(&mut self, size: usize, now: Instant) {
         if self.members.len() == size && self.active_count() == size {
             return;
         }

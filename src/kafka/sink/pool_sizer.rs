@@ -26,7 +26,7 @@ const PROBATION: Duration = Duration::from_secs(60);
 const GROWTH_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
 /// Enlarges the pool while requests queue, and closes producers that are hardly used.
-pub struct PoolSizer {
+pub(crate) struct PoolSizer {
     size: usize,
     max: usize,
     resized_at: Instant,
@@ -63,7 +63,7 @@ impl Sample {
 }
 
 impl PoolSizer {
-    pub fn new(max: usize, now: Instant) -> PoolSizer {
+    pub(crate) fn new(max: usize, now: Instant) -> PoolSizer {
         PoolSizer {
             size: 1,
             max,
@@ -78,7 +78,7 @@ impl PoolSizer {
     }
 
     /// Counts a record. Without replicas, a broker answers too quickly for more connections to repay their cost.
-    pub fn on_send(&mut self, placement: Placement, is_replicated: bool) {
+    pub(crate) fn on_send(&mut self, placement: Placement, is_replicated: bool) {
         if let Some(share) = self.shares.get_mut(placement.member) {
             *share += 1;
         }
@@ -88,7 +88,7 @@ impl PoolSizer {
 
     /// Reduces the pool to `size` after a failure or throttling. If the pool has grown recently, that may be the cause,
     /// so it does not grow again for a while.
-    pub fn fall_back(&mut self, size: usize, now: Instant) {
+    pub(crate) fn fall_back(&mut self, size: usize, now: Instant) {
         if self.probation_ends.take().is_some() {
             self.no_growth_before = now + backoff(GROWTH_BACKOFF, self.failed_probations);
             self.failed_probations = self.failed_probations.saturating_add(1);
@@ -97,7 +97,7 @@ impl PoolSizer {
     }
 
     /// Returns the size that the pool should have. `active` is the number of producers that it uses now.
-    pub fn size(&mut self, active: usize, is_throttled: bool, now: Instant) -> usize {
+    pub(crate) fn size(&mut self, active: usize, is_throttled: bool, now: Instant) -> usize {
         if self.probation_ends.take_if(|end| now >= *end).is_some() {
             self.failed_probations = 0;
         }

@@ -39,7 +39,7 @@ const CONNECT_WITHIN: (Duration, Duration) = (Duration::from_secs(10), Duration:
 const WORKING_WITHIN: Duration = Duration::from_secs(3);
 
 /// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
-pub struct Producers {
+pub(crate) struct Producers {
     pool: ProducerPool,
     sizer: PoolSizer,
     linger: Duration,
@@ -70,7 +70,7 @@ pub struct Producers {
 
 /// The result of an attempt to produce a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SendResult {
+pub(crate) enum SendResult {
     InFlight {
         partition: u32,
         generation: u32,
@@ -83,7 +83,7 @@ pub enum SendResult {
 }
 
 impl Producers {
-    pub fn new(config: &Settings, now: Instant) -> Producers {
+    pub(crate) fn new(config: &Settings, now: Instant) -> Producers {
         Producers {
             pool: ProducerPool::default(),
             sizer: PoolSizer::new(config.kafka.max_producers, now),
@@ -105,7 +105,7 @@ impl Producers {
     }
 
     /// Closes all producers, and starts a pool of one.
-    pub fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
+    pub(crate) fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
         self.close();
         self.sizer.fall_back(1, Instant::now());
         let kind = if self.isolated_left > 0 {
@@ -130,7 +130,7 @@ impl Producers {
         Ok((client.producer(kind, self.last_generation)?, self.last_generation))
     }
 
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.kind = None;
         self.connecting_since = None;
         self.spares_first = false;
@@ -142,13 +142,13 @@ impl Producers {
     }
 
     /// Sets the cluster that all producers must reach.
-    pub fn require_cluster(&mut self, id: &str) {
+    pub(crate) fn require_cluster(&mut self, id: &str) {
         self.pool.cluster.set(id);
     }
 
     /// Checks the first producer and the oversize producer while they connect, and closes one that has failed to. Returns
     /// `None` unless that has been decided just now.
-    pub fn check_connecting(&mut self, now: Instant) -> Option<Result<(), FailedProof>> {
+    pub(crate) fn check_connecting(&mut self, now: Instant) -> Option<Result<(), FailedProof>> {
         let since = self.connecting_since?;
         let cluster = &self.pool.cluster;
         let oversize = self.oversize.as_ref().map(|(producer, _)| &**producer);
@@ -170,7 +170,7 @@ impl Producers {
     }
 
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
-    pub fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
+    pub(crate) fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
         let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
         if let Some(failure) = self.pool.close_failed_starts(now) {
             let why = match failure {
@@ -195,23 +195,23 @@ impl Producers {
         self.pool.resize(size, now);
     }
 
-    pub fn pool_size(&self) -> usize {
+    pub(crate) fn pool_size(&self) -> usize {
         self.pool.active_count()
     }
 
     /// Resets the pool after a drain, so that a partition whose first record was rejected no longer waits for it.
-    pub fn on_drained(&mut self) {
+    pub(crate) fn on_drained(&mut self) {
         self.pool.reset();
     }
 
-    pub fn purge_queues(&self) {
+    pub(crate) fn purge_queues(&self) {
         // A purge leaves a gap in a producer's sequence numbers, so a spared producer delivers its queue.
         self.pool.producers().skip(self.spares_first.into()).for_each(RecordProducer::purge_queue);
         self.oversize.iter().for_each(|(producer, _)| producer.purge_queue());
     }
 
     /// Whether there are additional producers, and the first one works.
-    pub fn can_spare_first(&self, now: Instant) -> bool {
+    pub(crate) fn can_spare_first(&self, now: Instant) -> bool {
         self.pool.producers().count() > 1
             && self.pool.producers().next().is_some_and(|first| first.fatal_error().is_none())
             && self.pool.first_silent_since().is_none_or(|since| now < since + WORKING_WITHIN)
@@ -219,31 +219,31 @@ impl Producers {
     }
 
     /// Decides whether the drain that begins now leaves the first producer running.
-    pub fn spare_first(&mut self, now: Instant) {
+    pub(crate) fn spare_first(&mut self, now: Instant) {
         self.spares_first = self.can_spare_first(now);
     }
 
     /// Notes a failed record. The first producer is not spared if it was its own, or if the cause concerns all producers.
-    pub fn on_failure(&mut self, generation: u32, concerns_all: bool) {
+    pub(crate) fn on_failure(&mut self, generation: u32, concerns_all: bool) {
         self.spares_first &= !concerns_all && !self.pool.is_first(generation);
     }
 
-    pub fn stop_sparing_first(&mut self) {
+    pub(crate) fn stop_sparing_first(&mut self) {
         self.spares_first = false;
     }
 
     /// Stops sparing the first producer if it still has records in flight, because all other records wait for them.
-    pub fn stop_waiting_for_first(&mut self) {
+    pub(crate) fn stop_waiting_for_first(&mut self) {
         self.spares_first &= self.pool.first_silent_since().is_none();
     }
 
     /// Closes the producers that a drain replaces.
-    pub fn close_drained(&mut self) {
+    pub(crate) fn close_drained(&mut self) {
         if self.spares_first { self.pool.close_additional() } else { self.close() }
     }
 
     /// Ends a drain by reducing the pool to its first producer. Returns false if that one must be replaced, too.
-    pub fn keep_first(&mut self, now: Instant) -> bool {
+    pub(crate) fn keep_first(&mut self, now: Instant) -> bool {
         let is_spared = std::mem::take(&mut self.spares_first);
         if is_spared {
             self.pool.close_additional();
@@ -254,29 +254,35 @@ impl Producers {
         is_spared && self.fatal_error().is_none()
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.kind.is_some()
     }
 
-    pub fn are_outdated(&self) -> bool {
+    pub(crate) fn are_outdated(&self) -> bool {
         self.pool.producers().any(RecordProducer::is_outdated)
     }
 
-    pub fn fatal_error(&self) -> Option<Code> {
+    pub(crate) fn fatal_error(&self) -> Option<Code> {
         self.pool.producers().find_map(RecordProducer::fatal_error)
     }
 
     /// Returns since when one of the pool's producers has waited for an acknowledgement.
-    pub fn silent_since(&self) -> Option<Instant> {
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.pool.silent_since()
     }
 
     /// Returns false while a record that must be alone is in flight. `idle` means that no record is in flight.
-    pub fn accept_records(&self, idle: bool) -> bool {
+    pub(crate) fn accept_records(&self, idle: bool) -> bool {
         (idle || self.isolated_left == 0) && self.oversize_in_flight.is_none()
     }
 
-    pub fn send(&mut self, ticket: usize, record: &Record, destination: Destination, now: Instant) -> SendResult {
+    pub(crate) fn send(
+        &mut self,
+        ticket: usize,
+        record: &Record,
+        destination: Destination,
+        now: Instant,
+    ) -> SendResult {
         let Destination { topic, partition, is_replicated } = destination;
         match self.pool.send(ticket, record, destination, now) {
             Ok(placement) => {
@@ -288,14 +294,14 @@ impl Producers {
         }
     }
 
-    pub fn flush_if_quiet(&mut self, now: Instant) {
+    pub(crate) fn flush_if_quiet(&mut self, now: Instant) {
         if let Some(limiter) = &mut self.flushes {
             self.pool.flush(limiter, now);
         }
     }
 
     /// Fails if the producer cannot be created.
-    pub fn send_oversize(
+    pub(crate) fn send_oversize(
         &mut self,
         ticket: usize,
         record: &Record,
@@ -316,12 +322,12 @@ impl Producers {
     }
 
     /// Returns false if the report is about another record.
-    pub fn on_oversize_report(&mut self, ticket: usize, generation: u32) -> bool {
+    pub(crate) fn on_oversize_report(&mut self, ticket: usize, generation: u32) -> bool {
         self.oversize_in_flight.take_if(|own| *own == (ticket, generation)).is_some()
     }
 
     /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.
-    pub fn on_delivery(
+    pub(crate) fn on_delivery(
         &mut self,
         record: &PendingRecord,
         report: &DeliveredReport,
@@ -334,12 +340,12 @@ impl Producers {
     }
 
     /// Turns isolation on or off. The change takes full effect with the next restart.
-    pub fn set_isolation(&mut self, isolate: bool) {
+    pub(crate) fn set_isolation(&mut self, isolate: bool) {
         self.isolated_left = if isolate { ISOLATED_DELIVERIES } else { 0 };
     }
 
     /// Counts a delivery, and returns whether it was the last one in isolation.
-    pub fn delivery_ends_isolation(&mut self) -> bool {
+    pub(crate) fn delivery_ends_isolation(&mut self) -> bool {
         let last = self.isolated_left == 1;
         self.isolated_left = self.isolated_left.saturating_sub(1);
         last
@@ -347,11 +353,11 @@ impl Producers {
 
     /// Whether the producer stays usable after a poison record. An isolating producer does, so that many poison records
     /// do not cost a restart each.
-    pub fn survives_poison(&self) -> bool {
+    pub(crate) fn survives_poison(&self) -> bool {
         self.kind == Some(ProducerFailureMode::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
     }
 
-    pub fn was_alone_in_batch(&self, record: &Record) -> bool {
+    pub(crate) fn was_alone_in_batch(&self, record: &Record) -> bool {
         match self.kind {
             _ if injected_bug!(BlamesTheBatch) => true,
             Some(ProducerFailureMode::Gapless { batch_size, .. }) => wire_size(record) >= batch_size,

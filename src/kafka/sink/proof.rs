@@ -12,11 +12,11 @@ use crate::kafka::cluster::other_cluster;
 
 /// The cluster that producers must reach. No producer is proven until it is known.
 #[derive(Default)]
-pub struct RequiredCluster(Option<String>);
+pub(crate) struct RequiredCluster(Option<String>);
 
 /// Why a producer is closed before it has had a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FailedProof {
+pub(crate) enum FailedProof {
     OtherCluster(Diagnosis),
     /// No broker has responded in time, or the producer has a fatal error.
     NotConnected,
@@ -24,11 +24,11 @@ pub enum FailedProof {
 
 impl RequiredCluster {
     /// Only the first call has an effect.
-    pub fn set(&mut self, id: &str) {
+    pub(crate) fn set(&mut self, id: &str) {
         self.0.get_or_insert_with(|| id.to_owned());
     }
 
-    pub fn is_reached_by(&self, producer: &dyn RecordProducer) -> bool {
+    pub(crate) fn is_reached_by(&self, producer: &dyn RecordProducer) -> bool {
         match (self.0.as_deref(), producer.cluster_id()) {
             (Some(required), Some(reached)) => required == reached || injected_bug!(TrustsAnyCluster),
             _ => injected_bug!(TrustsAnUnconnectedProducer),
@@ -37,7 +37,7 @@ impl RequiredCluster {
 
     /// Returns why a producer that was created at `since` must be closed. Returns `None` if it is proven, or may still
     /// become so.
-    pub fn failure(
+    pub(crate) fn failure(
         &self,
         producer: &dyn RecordProducer,
         since: Instant,

@@ -21,7 +21,7 @@ const FALLBACK_BATCH_SIZE: usize = 64_000;
 
 /// The metadata and the errors of every topic that the sink has seen.
 #[derive(Default)]
-pub struct Topics {
+pub(crate) struct Topics {
     /// The list is indexed by [`TopicIndex`], and never shrinks.
     list: Vec<Topic>,
     ids: BTreeMap<Arc<str>, TopicIndex>,
@@ -64,7 +64,7 @@ struct TopicFailure {
 
 /// Why a topic accepts no record now.
 #[derive(Debug, PartialEq, Eq)]
-pub enum TopicUnavailable {
+pub(crate) enum TopicUnavailable {
     /// Its metadata is requested, or it has failed and is tried again later. Other topics continue.
     NotReady,
     /// Its new partition count waits until nothing is in flight.
@@ -74,15 +74,15 @@ pub enum TopicUnavailable {
 }
 
 impl Topics {
-    pub fn new(config: &Settings) -> Topics {
+    pub(crate) fn new(config: &Settings) -> Topics {
         Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
     }
 
-    pub fn name(&self, id: TopicIndex) -> Arc<str> {
+    pub(crate) fn name(&self, id: TopicIndex) -> Arc<str> {
         self.list[id.0 as usize].name.clone()
     }
 
-    pub fn id(&mut self, name: &Arc<str>) -> TopicIndex {
+    pub(crate) fn id(&mut self, name: &Arc<str>) -> TopicIndex {
         if let Some(id) = self.ids.get(name) {
             return *id;
         }
@@ -92,12 +92,12 @@ impl Topics {
         id
     }
 
-    pub fn max_message_bytes(&self, id: TopicIndex) -> Option<usize> {
+    pub(crate) fn max_message_bytes(&self, id: TopicIndex) -> Option<usize> {
         self.list[id.0 as usize].info()?.max_message_bytes
     }
 
     /// Returns the topic's metadata if records may go to it now, and requests the metadata if necessary.
-    pub fn ready(
+    pub(crate) fn ready(
         &mut self,
         id: TopicIndex,
         idle: bool,
@@ -130,7 +130,7 @@ impl Topics {
         Err(TopicUnavailable::NotReady)
     }
 
-    pub fn on_delivery(&mut self, id: TopicIndex) {
+    pub(crate) fn on_delivery(&mut self, id: TopicIndex) {
         let topic = &mut self.list[id.0 as usize];
         if topic.failure.take().is_some() {
             tracing::info!(topic = &*topic.name, "the topic {:?} accepts records again", topic.name);
@@ -139,16 +139,22 @@ impl Topics {
     }
 
     /// Notes that no record waits for the topic any more.
-    pub fn on_unused(&mut self, id: TopicIndex) {
+    pub(crate) fn on_unused(&mut self, id: TopicIndex) {
         self.failing.remove(&id);
     }
 
     /// Notes that no record waits for any topic.
-    pub fn on_release(&mut self) {
+    pub(crate) fn on_release(&mut self) {
         self.failing.clear();
     }
 
-    pub fn on_response(&mut self, id: TopicIndex, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
+    pub(crate) fn on_response(
+        &mut self,
+        id: TopicIndex,
+        info: Result<TopicInfo, TopicProblem>,
+        idle: bool,
+        now: Instant,
+    ) {
         let topic = &mut self.list[id.0 as usize];
         _ = if info.is_ok() { self.unresolved.remove(&id) } else { self.unresolved.insert(id) };
         match (info, topic.info()) {
@@ -159,14 +165,14 @@ impl Topics {
     }
 
     /// Notes that a record has failed because of its topic.
-    pub fn block(&mut self, name: &Arc<str>, problem: TopicProblem, now: Instant) {
+    pub(crate) fn block(&mut self, name: &Arc<str>, problem: TopicProblem, now: Instant) {
         let id = self.id(name);
         self.failing.insert(id);
         self.on_response(id, Err(problem), false, now);
     }
 
     /// Notes that a broker has rejected a batch. The topic's size limit may have been lowered, so it is read again.
-    pub fn on_batch_rejected(&mut self, id: TopicIndex, too_large: bool) {
+    pub(crate) fn on_batch_rejected(&mut self, id: TopicIndex, too_large: bool) {
         let limit_unknown = self.list[id.0 as usize].info().is_some_and(|info| info.max_message_bytes.is_none());
         if too_large && limit_unknown && self.batch_size > FALLBACK_BATCH_SIZE {
             self.batch_size = FALLBACK_BATCH_SIZE;
@@ -183,7 +189,7 @@ impl Topics {
     }
 
     /// Applies the deferred partition counts. No record may be in flight.
-    pub fn apply_partition_counts(&mut self) {
+    pub(crate) fn apply_partition_counts(&mut self) {
         for topic in &mut self.list {
             if let Some(info) = topic.deferred.take() {
                 topic.update(info);
@@ -192,18 +198,18 @@ impl Topics {
     }
 
     /// Whether any topic waits for a response or a retry.
-    pub fn has_unresolved(&self) -> bool {
+    pub(crate) fn has_unresolved(&self) -> bool {
         let mut states = self.unresolved.iter().map(|id| self.list[id.0 as usize].state);
         states.any(|state| matches!(state, TopicState::Requested | TopicState::RetryAt(_)))
     }
 
     /// Returns one of the failed topics for which records wait.
-    pub fn blocked(&self) -> Option<BlockedTopic> {
+    pub(crate) fn blocked(&self) -> Option<BlockedTopic> {
         self.failing.iter().find_map(|id| self.describe(*id))
     }
 
     /// Returns the failed topics that the cluster has rejected for at least `patience`.
-    pub fn refusing(&self, patience: Duration) -> Vec<BlockedTopic> {
+    pub(crate) fn refusing(&self, patience: Duration) -> Vec<BlockedTopic> {
         let is_due = |id: &&TopicIndex| {
             self.list[id.0 as usize].refused_since().is_some_and(|since| since.elapsed() >= patience)
         };

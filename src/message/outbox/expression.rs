@@ -9,14 +9,14 @@ use std::fmt;
 
 /// A parsed column expression, which consists of a source and the filters that are applied to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expression {
+pub(crate) struct Expression {
     pub source: ValueSource,
     pub filters: Vec<Filter>,
 }
 
 /// The part of a row that an expression selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ValueSource {
+pub(crate) enum ValueSource {
     /// The whole row as a JSON object, written `*`.
     Row,
     Column {
@@ -29,7 +29,7 @@ pub enum ValueSource {
 
 /// One step of a JSON path, like the operand of the Postgres operator `->`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PathStep {
+pub(crate) enum PathStep {
     Member(String),
     /// An array element, counted from 0.
     Element(usize),
@@ -39,7 +39,7 @@ pub enum PathStep {
 
 /// A transformation that follows a `|` in an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Filter {
+pub(crate) enum Filter {
     Last,
     Lower,
     Snake,
@@ -80,7 +80,7 @@ pub enum ExpressionError {
 }
 
 impl Expression {
-    pub fn parse(text: &str) -> Result<Expression, ExpressionError> {
+    pub(crate) fn parse(text: &str) -> Result<Expression, ExpressionError> {
         let (source, filters) = split_filters(text);
         let filters = filters.map_or(Ok(Vec::new()), |filters| filters.split('|').map(Filter::parse).collect())?;
         let source = source.trim();

@@ -16,7 +16,10 @@ use super::field::plain;
 struct MemberName<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// Calls `each` with the fields of an object, in order and including repeated names.
-pub fn for_each_member<'a>(json: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a RawValue)) -> serde_json::Result<()> {
+pub(crate) fn for_each_member<'a>(
+    json: &'a [u8],
+    each: impl FnMut(Cow<'a, str>, &'a RawValue),
+) -> serde_json::Result<()> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     deserializer.deserialize_map(MemberVisitor(each))?;
     deserializer.end()
@@ -42,7 +45,7 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de RawValue)> Visitor<'de> for MemberVisitor
 
 /// Evaluates a path like the Postgres operators `->` and `->>`. As in Postgres, the last of two fields with the same
 /// name applies.
-pub fn member(json: &Bytes, path: &[PathStep], as_json: bool) -> Result<Option<Bytes>, serde_json::Error> {
+pub(crate) fn member(json: &Bytes, path: &[PathStep], as_json: bool) -> Result<Option<Bytes>, serde_json::Error> {
     find(json, path)?.map_or(Ok(None), |found| value_bytes(json, found, as_json))
 }
 
@@ -58,7 +61,7 @@ fn find<'a>(json: &'a [u8], path: &[PathStep]) -> serde_json::Result<Option<&'a 
 
 /// Returns the text of `value`, which must be a slice of `json`. Unless `as_json` is set, a string loses its quotes and
 /// null becomes `None`.
-pub fn value_bytes(json: &Bytes, value: &RawValue, as_json: bool) -> serde_json::Result<Option<Bytes>> {
+pub(crate) fn value_bytes(json: &Bytes, value: &RawValue, as_json: bool) -> serde_json::Result<Option<Bytes>> {
     let text = value.get();
     let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).filter(|_| !as_json);
     Ok(Some(match quoted {

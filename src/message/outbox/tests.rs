@@ -7,12 +7,12 @@ use super::*;
 use crate::config::{Columns, Outbox, Preset};
 use crate::pgoutput::{Column, Relation};
 
-pub const TEXT: u32 = 25;
-pub const BYTEA: u32 = 17;
+pub(crate) const TEXT: u32 = 25;
+pub(crate) const BYTEA: u32 = 17;
 
-pub const WALPOST: [&str; 9] =
+pub(crate) const WALPOST: [&str; 9] =
     ["id", "message_id", "aggregate_type", "aggregate_id", "event_type", "topic", "payload", "headers", "created_at"];
-pub const LARAVEL: [&str; 10] = [
+pub(crate) const LARAVEL: [&str; 10] = [
     "id",
     "message_id",
     "aggregate_type",
@@ -24,7 +24,7 @@ pub const LARAVEL: [&str; 10] = [
     "created_at",
     "published_at",
 ];
-pub const LARAVEL_TOPIC: [&str; 10] = [
+pub(crate) const LARAVEL_TOPIC: [&str; 10] = [
     "id",
     "message_id",
     "topic",
@@ -36,15 +36,15 @@ pub const LARAVEL_TOPIC: [&str; 10] = [
     "published_at",
     "created_at",
 ];
-pub const DEBEZIUM: [&str; 5] = ["id", "aggregatetype", "aggregateid", "type", "payload"];
+pub(crate) const DEBEZIUM: [&str; 5] = ["id", "aggregatetype", "aggregateid", "type", "payload"];
 
-pub fn relation(names: &[&str]) -> Relation {
+pub(crate) fn relation(names: &[&str]) -> Relation {
     let columns = names.iter().map(|name| Column { name: (*name).to_owned(), type_oid: TEXT, key: false }).collect();
     Relation { oid: 16385, schema: "public".to_owned(), name: "outbox_messages".to_owned(), columns }
 }
 
 /// Builds a row with these values, and NULL in every other column.
-pub fn row(relation: &Relation, values: &[(&str, &[u8])]) -> Row {
+pub(crate) fn row(relation: &Relation, values: &[(&str, &[u8])]) -> Row {
     let mut frame = Vec::new();
     let values = relation.columns.iter().map(|column| match values.iter().find(|(name, _)| *name == column.name) {
         None => Value::Null,
@@ -433,7 +433,7 @@ fn every_reason_has_a_label_of_its_own() {
 }
 
 /// Generates tables from a mix of meaningful and meaningless column names.
-pub fn any_relation() -> impl Strategy<Value = Relation> {
+pub(crate) fn any_relation() -> impl Strategy<Value = Relation> {
     let names = [&WALPOST[..], &LARAVEL_TOPIC, &DEBEZIUM, &["body", "ключ", ""]].concat();
     let column = (prop::sample::select(names), prop::sample::select(vec![TEXT, BYTEA]))
         .prop_map(|(name, type_oid)| Column { name: name.to_owned(), type_oid, key: false });
@@ -446,7 +446,7 @@ pub fn any_relation() -> impl Strategy<Value = Relation> {
 }
 
 /// Generates rows of a table with nearly valid values.
-pub fn any_row(relation: Relation) -> impl Strategy<Value = Row> {
+pub(crate) fn any_row(relation: Relation) -> impl Strategy<Value = Row> {
     let value = prop_oneof![
         Just(None),
         vec(any::<u8>(), 0..20).prop_map(Some),

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// Converts `2026-12-17 13:18:20.5+00`, with or without the zone, to `2026-12-17T13:18:20.5Z`. Returns `None` for
 /// infinity and for years outside 1 to 9999, which RFC 3339 cannot represent. A time that is already in RFC 3339, as
 /// in a logical message, is converted to UTC.
-pub fn rfc3339(printed: &[u8]) -> Option<Bytes> {
+pub(crate) fn rfc3339(printed: &[u8]) -> Option<Bytes> {
     if printed.get(10) == Some(&b'T') {
         let time: jiff::Timestamp = str::from_utf8(printed).ok()?.parse().ok()?;
         return Some(time.to_string().into());

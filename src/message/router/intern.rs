@@ -11,7 +11,7 @@ const KEPT_BYTES: usize = 256;
 
 /// A bounded cache of shared names.
 #[derive(Debug, Default)]
-pub struct InternedNames {
+pub(crate) struct InternedNames {
     kept: HashSet<Arc<str>>,
     /// The most recently used name, because rows of the same kind tend to arrive together.
     last: Option<Arc<str>>,
@@ -19,7 +19,7 @@ pub struct InternedNames {
 
 impl InternedNames {
     /// Returns the shared copy if the name is cached.
-    pub fn known(&mut self, name: &str) -> Option<Arc<str>> {
+    pub(crate) fn known(&mut self, name: &str) -> Option<Arc<str>> {
         match &self.last {
             Some(last) if **last == *name => Some(Arc::clone(last)),
             _ => {
@@ -31,7 +31,7 @@ impl InternedNames {
     }
 
     /// Returns the shared copy, and creates it if necessary.
-    pub fn intern(&mut self, name: &str) -> Arc<str> {
+    pub(crate) fn intern(&mut self, name: &str) -> Arc<str> {
         if let Some(known) = self.known(name) {
             return known;
         }

@@ -4,7 +4,7 @@
 use crate::config::Partitioner;
 
 /// Hashes a key. Its partition is the result modulo the topic's number of partitions.
-pub fn hash(partitioner: Partitioner, key: &[u8]) -> u32 {
+pub(crate) fn hash(partitioner: Partitioner, key: &[u8]) -> u32 {
     match partitioner {
         Partitioner::Murmur2 => murmur2(key),
         Partitioner::Crc32 => crc32(key),
@@ -13,7 +13,7 @@ pub fn hash(partitioner: Partitioner, key: &[u8]) -> u32 {
 }
 
 /// Computes MurmurHash2 and clears the sign bit, as Java's producer does.
-pub fn murmur2(key: &[u8]) -> u32 {
+pub(crate) fn murmur2(key: &[u8]) -> u32 {
     const MULTIPLIER: u32 = 0x5bd1_e995;
     const SEED: u32 = 0x9747_b28c;
     // Java's length is an int, and no key is longer.
@@ -37,7 +37,7 @@ pub fn murmur2(key: &[u8]) -> u32 {
 }
 
 /// Computes zlib's CRC-32, which librdkafka's partitioners `consistent` and `consistent_random` (its default) use.
-pub fn crc32(key: &[u8]) -> u32 {
+pub(crate) fn crc32(key: &[u8]) -> u32 {
     const TABLE: [u32; 256] = crc32_table();
     let step = |crc: u32, byte: &u8| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8;
     !key.iter().fold(u32::MAX, step)
@@ -61,7 +61,7 @@ const fn crc32_table() -> [u32; 256] {
 }
 
 /// Computes the absolute value of the signed 32-bit FNV-1a hash, as Sarama's default and librdkafka's `fnv1a` do.
-pub fn fnv1a(key: &[u8]) -> u32 {
+pub(crate) fn fnv1a(key: &[u8]) -> u32 {
     let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     (key.iter().fold(0x811c_9dc5, step) as i32).unsigned_abs()
 }

@@ -7,14 +7,14 @@ use super::topic;
 
 /// A parsed topic template. Its columns are checked later, when a relation is bound.
 #[derive(Clone, Debug)]
-pub struct Template {
+pub(crate) struct Template {
     text: String,
     parts: Vec<TemplatePart>,
 }
 
 /// A literal or a placeholder in a topic template.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TemplatePart {
+pub(crate) enum TemplatePart {
     Literal(String),
     /// The name of a field or a column.
     Column(String),
@@ -52,7 +52,7 @@ pub enum TemplateProblem {
 }
 
 impl Template {
-    pub fn parse(text: &str) -> Result<Template, TemplateError> {
+    pub(crate) fn parse(text: &str) -> Result<Template, TemplateError> {
         let wrong = |position, problem| TemplateError { template: text.to_owned(), position, problem };
         let mut parts = Vec::new();
         let mut literal = String::new();
@@ -103,7 +103,7 @@ impl Template {
         Ok(Template { text: text.to_owned(), parts })
     }
 
-    pub fn parts(&self) -> &[TemplatePart] {
+    pub(crate) fn parts(&self) -> &[TemplatePart] {
         &self.parts
     }
 }

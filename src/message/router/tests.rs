@@ -8,10 +8,11 @@ use crate::config::{Headers, Outbox, Preset};
 use crate::message::outbox::tests::{DEBEZIUM, LARAVEL_TOPIC, WALPOST, any_relation, any_row, relation, row};
 use crate::units::Lsn;
 
-pub const TOKEN: PositionToken = PositionToken { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
+pub(crate) const TOKEN: PositionToken =
+    PositionToken { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
 const TOKEN_TEXT: &str = "1750000000-00000016B374D848-00000002";
 
-pub fn config() -> Settings {
+pub(crate) fn config() -> Settings {
     Settings::default()
 }
 

@@ -40,7 +40,7 @@ pub fn check(name: &[u8]) -> Result<&str, BadTopicName> {
 }
 
 /// Returns the index and the value of the first byte that a topic name cannot contain.
-pub fn first_bad_byte(name: &[u8]) -> Option<(usize, u8)> {
+pub(crate) fn first_bad_byte(name: &[u8]) -> Option<(usize, u8)> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     name.iter().copied().enumerate().find(|(_, byte)| !allowed(*byte))
 }

@@ -9,7 +9,7 @@ use std::fmt::Write;
 use super::*;
 use crate::pgoutput::Value;
 
-pub const SERVERS: [(u32, &str); 6] = [
+pub(crate) const SERVERS: [(u32, &str); 6] = [
     (14, include_str!("../../../tests/fixtures/pgoutput/pg14.txt")),
     (15, include_str!("../../../tests/fixtures/pgoutput/pg15.txt")),
     (16, include_str!("../../../tests/fixtures/pgoutput/pg16.txt")),
@@ -24,7 +24,7 @@ const EXPECTED: &str = include_str!("../../../tests/fixtures/pgoutput/expected.t
 const WITH_EMPTY_TRANSACTIONS: u32 = 14;
 
 /// The recorded messages of one server by scenario.
-pub fn scenarios(recorded: &str) -> BTreeMap<&str, Vec<Vec<u8>>> {
+pub(crate) fn scenarios(recorded: &str) -> BTreeMap<&str, Vec<Vec<u8>>> {
     let mut scenarios: BTreeMap<&str, Vec<Vec<u8>>> = BTreeMap::new();
     let mut current = "";
     for line in recorded.lines().filter(|line| !line.is_empty()) {

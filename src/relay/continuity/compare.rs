@@ -21,7 +21,7 @@ const OVERTAKES: &str =
     "a key's new records would go to another partition, and could be consumed before its earlier ones";
 
 /// Whether walpost has written the record, as far as its headers tell.
-pub fn is_own(config: &Settings, record: &ConsumedRecord) -> bool {
+pub(crate) fn is_own(config: &Settings, record: &ConsumedRecord) -> bool {
     record.header(&config.headers.token).is_some_and(|token| token.parse::<PositionToken>().is_ok())
         || record
             .header(&config.headers.origin)
@@ -29,7 +29,7 @@ pub fn is_own(config: &Settings, record: &ConsumedRecord) -> bool {
 }
 
 /// Whether a header only describes the connector that wrote it.
-pub fn is_of_debezium(header: &str) -> bool {
+pub(crate) fn is_of_debezium(header: &str) -> bool {
     header.starts_with("__debezium.")
 }
 
@@ -70,7 +70,7 @@ fn proof(config: &Settings, sample: &TopicSample) -> MismatchSeverity {
 }
 
 /// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
-pub fn placement(config: &Settings, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
+pub(crate) fn placement(config: &Settings, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
     let keys = placed_keys(config, sample);
     let partitions = sample.partitions;
     let own = config.route.partitioner;

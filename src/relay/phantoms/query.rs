@@ -16,7 +16,7 @@ use crate::store::failovers::{self, Failover, FailoverHistory};
 
 /// Why Postgres could not describe a failover.
 #[derive(Debug, thiserror::Error)]
-pub enum FailoverError {
+pub(crate) enum FailoverError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error(transparent)]
@@ -25,7 +25,7 @@ pub enum FailoverError {
     NoFork(u32),
 }
 
-pub async fn query(
+pub(crate) async fn query(
     client: &Client,
     connector: &Connector,
     config: &Arc<Outbox>,
@@ -77,7 +77,7 @@ async fn has_topic_column(client: &Client, config: &Table) -> Option<bool> {
 }
 
 /// Returns a pattern for all topics that a valid template can produce.
-pub fn pattern(template: &str) -> Option<Regex> {
+pub(crate) fn pattern(template: &str) -> Option<Regex> {
     let literals = Vec::from_iter(template.split(['{', '}']).step_by(2).map(regex_lite::escape));
     Regex::new(&format!("^{}$", literals.join(".*"))).ok()
 }

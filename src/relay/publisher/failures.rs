@@ -21,7 +21,7 @@ use crate::store::receipts::UnsentReason;
 /// A row that cannot be converted to a record, with the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("a row cannot be published: {description}: {poison}")]
-pub struct PoisonRow {
+pub(crate) struct PoisonRow {
     description: String,
     poison: PoisonError,
     message_id: Option<Bytes>,
@@ -29,11 +29,11 @@ pub struct PoisonRow {
 }
 
 impl PoisonRow {
-    pub fn unreadable(description: String, message_id: Option<Bytes>, poison: PoisonError) -> Box<PoisonRow> {
+    pub(crate) fn unreadable(description: String, message_id: Option<Bytes>, poison: PoisonError) -> Box<PoisonRow> {
         Box::new(PoisonRow { description, poison, message_id, message: None })
     }
 
-    pub fn unroutable(message: &OutboxMessage, poison: PoisonError) -> Box<PoisonRow> {
+    pub(crate) fn unroutable(message: &OutboxMessage, poison: PoisonError) -> Box<PoisonRow> {
         let description = message.describe();
         let message_id = Some(message.message_id.clone());
         Box::new(PoisonRow { description, poison, message_id, message: Some(message.clone()) })
@@ -42,7 +42,7 @@ impl PoisonRow {
 
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Returns the effective `on_poison`, which is `stop` if parking is configured but unavailable.
-    pub fn policy(&self) -> OnPoison {
+    pub(crate) fn policy(&self) -> OnPoison {
         match self.config.on_poison {
             OnPoison::Park if !self.parking.enabled => OnPoison::Stop,
             policy => policy,
@@ -196,7 +196,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Stops accepting rows. If this is called more than once, the first cause is reported.
-    pub fn stop(&mut self, cause: Diagnosis) {
+    pub(crate) fn stop(&mut self, cause: Diagnosis) {
         self.stopped.get_or_insert(cause);
     }
 

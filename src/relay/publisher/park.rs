@@ -137,7 +137,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Parks a row in the queue of its whole table.
-    pub fn park_with_table(
+    pub(crate) fn park_with_table(
         &mut self,
         row: &Row,
         position: StreamPosition,
@@ -208,7 +208,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     ///
     /// A message waits while an earlier record of its topic and key is in flight. If that one were refused too, and the
     /// process died between the two commits, the later one could be retried first.
-    pub fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
+    pub(crate) fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
         self.parking.next_batch(|ticket, message| {
             let must_wait = match message.scope().filter(|_| message.state != ParkingCause::Waiting) {
                 None => false,
@@ -228,7 +228,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Corrects the size of the parked table. Returns whether that has made space after the limits were reached.
-    pub fn on_parked_size(&mut self, size: ParkedSize) -> bool {
+    pub(crate) fn on_parked_size(&mut self, size: ParkedSize) -> bool {
         let queues = &mut self.parking.queues;
         let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
         queues.resize(size.messages, size.bytes);
@@ -236,7 +236,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Settles the rows of the batch that was committed, and returns their number.
-    pub fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) -> u64 {
+    pub(crate) fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) -> u64 {
         let tickets = self.parking.on_committed(added, flushed);
         let count = tickets.len() as u64;
         for ticket in tickets {

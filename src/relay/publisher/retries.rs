@@ -75,7 +75,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// While the table is more than half full, or the queue of a whole table is emptied, reading continues until it has
     /// parked half as many messages as the last round removed. The queues then shrink, and rows of other keys do not
     /// wait.
-    pub fn retries_come_first(&self) -> bool {
+    pub(crate) fn retries_come_first(&self) -> bool {
         let queues = &self.parking.queues;
         let limits = self.config.parked;
         let retries = &self.retries;
@@ -85,12 +85,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
-    pub fn retry_before_reading(&mut self) {
+    pub(crate) fn retry_before_reading(&mut self) {
         self.retries.parked_first = true;
     }
 
     /// Advances the round. Returns what the control connection must do for it.
-    pub fn retry_parked(&mut self, read_state: &ReadState, now: Instant) -> Option<ControlConnectionRequest> {
+    pub(crate) fn retry_parked(&mut self, read_state: &ReadState, now: Instant) -> Option<ControlConnectionRequest> {
         if self.stopped.is_some() {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
@@ -144,7 +144,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Begins a round with the result of a poll.
-    pub fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
+    pub(crate) fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
         self.retries.parked_first &= !messages.is_empty();
@@ -281,7 +281,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Ends the round after its outcome has been committed.
-    pub fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
+    pub(crate) fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
         self.retries.phase = RetryPhase::Idle;
         self.retries.allowance = i64::try_from(removed.messages / 2).unwrap_or(i64::MAX);
         // After any progress there may be more.

@@ -61,7 +61,7 @@ pub(super) fn transient(kind: ErrorKind, reason: impl Into<String>, remedy: &str
 }
 
 /// Reports that another session is reading the slot.
-pub fn held(slot: &str, holder: &str) -> StartBlocked {
+pub(crate) fn held(slot: &str, holder: &str) -> StartBlocked {
     StartBlocked::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
 }
 

@@ -17,7 +17,7 @@ use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// The reasons why `http.tls_certificate` and `http.tls_key` cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum TlsFileError {
+pub(crate) enum TlsFileError {
     #[error("http.tls_key is set, but http.tls_certificate is not: set it to the certificate file")]
     NoCertificate,
     #[error("{what} {} cannot be used ({why}): it must be a PEM file that this user can read{more}", path.display())]

@@ -37,7 +37,7 @@ pub(super) async fn resolve(client: &Client, config: &Outbox) -> Result<Outbox, 
 
 /// Returns the settings with the current tables, or `None` if nothing has changed. An unchanged table keeps its
 /// [`ListedTable`].
-pub async fn refresh(client: &Client, config: &Outbox) -> Result<Option<Outbox>, QueryError> {
+pub(crate) async fn refresh(client: &Client, config: &Outbox) -> Result<Option<Outbox>, QueryError> {
     find(client, config, &config.list).await
 }
 
@@ -126,7 +126,7 @@ fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, wat
 
 /// Does what [`super::store`] does for each table and stores the settings, without a statement for an unchanged match of
 /// a pattern.
-pub async fn store_all(
+pub(crate) async fn store_all(
     client: &Client,
     config: &Outbox,
     tables: &[InspectedTable],

@@ -24,7 +24,11 @@ pub(super) struct StoredSettings {
 }
 
 /// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
-pub async fn store_settings(client: &Client, config: &Outbox, writer: DefinitionWriter) -> Result<(), QueryError> {
+pub(crate) async fn store_settings(
+    client: &Client,
+    config: &Outbox,
+    writer: DefinitionWriter,
+) -> Result<(), QueryError> {
     let own = &config.record_settings;
     let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
     // A relay of an earlier release may be running with settings that this process was not given.
@@ -48,7 +52,7 @@ pub async fn store_settings(client: &Client, config: &Outbox, writer: Definition
 pub(super) type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
 
 /// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
-pub async fn complete(client: &Client, config: &Settings) -> Result<Settings, QueryError> {
+pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Settings, QueryError> {
     let state = &config.record_settings;
     let mut config = config.clone();
     if state.stored_use == StoredSettingsUse::Replace || state.comparison.is_some() {

@@ -30,12 +30,17 @@ impl FinishedSweep {
 }
 
 /// Returns the id up to which the table has been swept with these settings.
-pub async fn swept_to(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<i64>, QueryError> {
+pub(crate) async fn swept_to(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<i64>, QueryError> {
     let stored = super::read(client, config, Some(table)).await?.filter(|(oid, _)| *oid == table.oid);
     Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(config)).map(|sweep| sweep.last_id))
 }
 
-pub async fn set_swept_to(client: &Client, config: &Table, table: &TableFacts, id: i64) -> Result<(), QueryError> {
+pub(crate) async fn set_swept_to(
+    client: &Client,
+    config: &Table,
+    table: &TableFacts,
+    id: i64,
+) -> Result<(), QueryError> {
     let sweep = serde_json::json!({ "sweep": FinishedSweep::new(config, id) }).to_string();
     let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &sweep];
     query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)

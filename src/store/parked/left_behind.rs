@@ -24,7 +24,7 @@ use crate::units::counted;
 
 /// A slot that has parked messages but no checkpoint, because it was torn down or replaced.
 #[derive(Clone, Debug)]
-pub struct FormerSlot {
+pub(crate) struct FormerSlot {
     pub slot: String,
     pub messages: u64,
 }
@@ -33,7 +33,7 @@ pub struct FormerSlot {
 type ParkedKey = (Option<Vec<u8>>, String, Vec<i64>);
 
 /// Lists the former slots of all outboxes in the database. The list is empty if the role cannot read the tables.
-pub async fn all(client: &Client) -> Result<Vec<FormerSlot>, QueryError> {
+pub(crate) async fn all(client: &Client) -> Result<Vec<FormerSlot>, QueryError> {
     match query::checkpoint(client, "read").all::<(String, i64)>(statement!(parked_moves, left_behind), &[]).await {
         Err(error) if error.is_absent() => Ok(Vec::new()),
         found => {
@@ -43,12 +43,12 @@ pub async fn all(client: &Client) -> Result<Vec<FormerSlot>, QueryError> {
 }
 
 /// Lists the former slots of the outbox whose configured slot is `outbox`.
-pub async fn of_outbox(client: &Client, outbox: &str) -> Result<Vec<FormerSlot>, QueryError> {
+pub(crate) async fn of_outbox(client: &Client, outbox: &str) -> Result<Vec<FormerSlot>, QueryError> {
     Ok(all(client).await?.into_iter().filter(|former| is_slot_of(outbox, &former.slot)).collect())
 }
 
 /// Hands on the messages of all former slots of the outbox.
-pub async fn inherit(client: &Client, config: &Outbox, outbox: &str) -> Result<(), QueryError> {
+pub(crate) async fn inherit(client: &Client, config: &Outbox, outbox: &str) -> Result<(), QueryError> {
     for FormerSlot { slot, .. } in of_outbox(client, outbox).await? {
         hand_on(client, config, outbox, &slot).await?;
     }
@@ -57,7 +57,7 @@ pub async fn inherit(client: &Client, config: &Outbox, outbox: &str) -> Result<(
 
 /// Moves each message of slot `from` to the open shard of its key, or to the slot of an unsharded outbox. There it
 /// precedes all rows that the slot has yet to send.
-pub async fn hand_on(client: &Client, config: &Outbox, outbox: &str, from: &str) -> Result<(), QueryError> {
+pub(crate) async fn hand_on(client: &Client, config: &Outbox, outbox: &str, from: &str) -> Result<(), QueryError> {
     let layout = shard_layout::read(client, outbox).await?;
     let mut slots: Vec<&str> = layout.in_state(ShardState::Open).map(|shard| shard.slot.as_str()).collect();
     if slots.is_empty() {

@@ -30,14 +30,19 @@ pub(super) type RowsByMessageId = HashMap<String, Vec<EvaluatedRow>>;
 
 impl MappedOutbox {
     /// Returns `None` if the table does not exist or does not match the settings.
-    pub async fn find(client: &Client, config: &Table) -> Result<Option<MappedOutbox>, QueryError> {
+    pub(crate) async fn find(client: &Client, config: &Table) -> Result<Option<MappedOutbox>, QueryError> {
         let Ok(name) = TableName::parse(&config.own.name) else { return Ok(None) };
         let Some(table) = catalog::table(client, &name).await?.found().cloned() else { return Ok(None) };
         Ok(columns::mapping(config, &table).ok().map(|mapping| MappedOutbox { table, mapping }))
     }
 
     /// Evaluates `expression` for the rows with these message ids. Returns `None` if they cannot be read.
-    pub async fn evaluate(&self, client: &Client, expression: &str, message_ids: &[&str]) -> Option<RowsByMessageId> {
+    pub(crate) async fn evaluate(
+        &self,
+        client: &Client,
+        expression: &str,
+        message_ids: &[&str],
+    ) -> Option<RowsByMessageId> {
         let MappedOutbox { table, mapping } = self;
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         // A comparison in the column's own type can use an index, but the ids of other tables may not be valid in it.

@@ -14,7 +14,7 @@ use crate::postgres::query::Json;
 
 /// The parked messages of some slots, by their message ids.
 #[derive(Clone, Debug, Default)]
-pub struct ParkedRows(HashMap<String, Vec<Candidate>>);
+pub(crate) struct ParkedRows(HashMap<String, Vec<Candidate>>);
 
 /// A parked message that has a given message id.
 #[derive(Clone, Debug)]
@@ -26,14 +26,14 @@ struct Candidate {
 
 /// Computes the digest of a record's topic, key and value, or of the columns of a row that has no record.
 /// `statement!(parked, contents)` computes the same value.
-pub fn content_digest(parts: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn content_digest(parts: &[&[u8]]) -> Vec<u8> {
     let mut digest = Sha256::new();
     parts.iter().for_each(|part| digest.update(&openssl::sha::sha256(part)));
     digest.finish().to_vec()
 }
 
 impl ParkedRows {
-    pub async fn read(client: &Client, slots: &[String]) -> Result<ParkedRows, QueryError> {
+    pub(crate) async fn read(client: &Client, slots: &[String]) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
         for (id, content, Json(identity)) in super::read(client).all(statement!(parked, contents), &[&slots]).await? {
             rows.0.entry(id).or_default().push(Candidate { identity, content });
@@ -43,7 +43,11 @@ impl ParkedRows {
 
     /// Returns whether a row is parked. `describe` returns its identity and the digests of the forms in which it could
     /// have been parked. A parked message without an identity stands for only one row.
-    pub fn take(&mut self, message_id: &[u8], describe: impl FnOnce() -> (Option<RowIdentity>, Vec<Vec<u8>>)) -> bool {
+    pub(crate) fn take(
+        &mut self,
+        message_id: &[u8],
+        describe: impl FnOnce() -> (Option<RowIdentity>, Vec<Vec<u8>>),
+    ) -> bool {
         let Some(candidates) = str::from_utf8(message_id).ok().and_then(|id| self.0.get_mut(id)) else { return false };
         let (identity, contents) = describe();
         let is_this_row = |parked: &Candidate| match &parked.content {

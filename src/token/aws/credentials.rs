@@ -27,7 +27,7 @@ const DEPTH_MAX: usize = 16;
 type Lookup = Result<Option<Credential>, Diagnosis>;
 
 /// Loads the credentials from the first configured source. This blocks.
-pub fn load(server_region: &str) -> Result<Credentials, Diagnosis> {
+pub(crate) fn load(server_region: &str) -> Result<Credentials, Diagnosis> {
     if let Some(found) = environment()? {
         return Ok(for_signing(found));
     }

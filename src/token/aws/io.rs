@@ -26,14 +26,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the credential providers of `reqsign`.
-pub struct CredentialClient {
+pub(crate) struct CredentialClient {
     runtime: tokio::runtime::Runtime,
     context: Context,
     io: CredentialIo,
 }
 
 impl CredentialClient {
-    pub fn new(profiles: &Profiles) -> std::result::Result<CredentialClient, Diagnosis> {
+    pub(crate) fn new(profiles: &Profiles) -> std::result::Result<CredentialClient, Diagnosis> {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| Diagnosis::new(format!("cannot start a runtime: {error}"), ""))?;
         let ca_bundle = profiles.setting("ca_bundle").or_else(|| variable("SSL_CERT_FILE"));
@@ -42,11 +42,11 @@ impl CredentialClient {
         Ok(CredentialClient { runtime, context: context.with_http_send(io.clone()).with_crypto(io.clone()), io })
     }
 
-    pub fn context(&self) -> &Context {
+    pub(crate) fn context(&self) -> &Context {
         &self.context
     }
 
-    pub fn fetch(
+    pub(crate) fn fetch(
         &self,
         provider: &dyn ProvideCredentialDyn<Credential = Credential>,
     ) -> std::result::Result<Option<Credential>, String> {

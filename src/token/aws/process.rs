@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::subprocess::output_limited;
 use crate::token::external::without_secrets;
 
-pub fn run(command: &str) -> Result<Credential, String> {
+pub(crate) fn run(command: &str) -> Result<Credential, String> {
     let words = shlex::split(command).unwrap_or_default();
     let (program, arguments) = words.split_first().ok_or("credential_process is not a valid command line")?;
     let output = output_limited(Command::new(program).args(arguments));

@@ -10,29 +10,29 @@ use crate::diagnosis::Diagnosis;
 use crate::files::{SETTINGS_BYTES_MAX, read_limited};
 
 /// The settings of one profile in one file.
-pub type Section = HashMap<String, String>;
+pub(crate) type Section = HashMap<String, String>;
 
 /// A profile's sections. They are kept apart, because an access key and its session token must come from one file.
 #[derive(Default)]
-pub struct Profile {
+pub(crate) struct Profile {
     pub config: Section,
     pub credentials: Section,
 }
 
 impl Profile {
-    pub fn get(&self, key: &str) -> Option<&str> {
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.credentials.get(key).or_else(|| self.config.get(key)).map(String::as_str)
     }
 }
 
 /// All profiles, and the name of the one that the environment selects.
-pub struct Profiles {
+pub(crate) struct Profiles {
     by_name: HashMap<String, Profile>,
     selected: String,
 }
 
 impl Profiles {
-    pub fn read() -> Result<Profiles, Diagnosis> {
+    pub(crate) fn read() -> Result<Profiles, Diagnosis> {
         let mut by_name = HashMap::from([("default".to_owned(), Profile::default())]);
         for (header, section) in read_file("AWS_CONFIG_FILE", "~/.aws/config")? {
             let name = header.strip_prefix("profile ").map(|name| name.trim().trim_matches(['"', '\'']));
@@ -49,17 +49,17 @@ impl Profiles {
         Ok(profiles)
     }
 
-    pub fn selected(&self) -> &str {
+    pub(crate) fn selected(&self) -> &str {
         &self.selected
     }
 
-    pub fn named(&self, name: &str) -> Result<&Profile, Diagnosis> {
+    pub(crate) fn named(&self, name: &str) -> Result<&Profile, Diagnosis> {
         let remedy = "correct AWS_PROFILE or source_profile, or name the profile's file in AWS_CONFIG_FILE";
         self.by_name.get(name).ok_or_else(|| Diagnosis::new(format!("the AWS profile {name:?} was not found"), remedy))
     }
 
     /// Returns the variable `AWS_KEY`, or else the setting `key` of the selected profile.
-    pub fn setting(&self, key: &str) -> Option<String> {
+    pub(crate) fn setting(&self, key: &str) -> Option<String> {
         let in_profile = || self.by_name.get(&self.selected)?.get(key).map(str::to_owned);
         variable(&format!("AWS_{}", key.to_ascii_uppercase())).or_else(in_profile)
     }

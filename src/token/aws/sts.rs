@@ -10,7 +10,7 @@ use reqsign_aws_core::{Credential, StaticCredentialProvider};
 use reqsign_core::{Context, Error, SignRequest, Signer};
 
 /// Returns a signer that acts as the principal of `source`.
-pub fn signer(context: &Context, region: &str, source: Credentials) -> Signer<Credential> {
+pub(crate) fn signer(context: &Context, region: &str, source: Credentials) -> Signer<Credential> {
     let keys = StaticCredentialProvider::new(source.access_key_id(), source.secret_access_key());
     Signer::new(context.clone(), keys, HeaderSigner { region: region.to_owned(), source })
 }

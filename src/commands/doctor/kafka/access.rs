@@ -11,7 +11,7 @@ use crate::kafka::rights::{TopicAccess, TopicPermissions};
 
 const NAME: &str = "kafka.rights";
 /// The name that stands for a future topic in requests. This topic is never created.
-pub const SAMPLE: &str = "walpost-doctor";
+pub(crate) const SAMPLE: &str = "walpost-doctor";
 
 /// An ACL that walpost needs on its topics, with the consequence of lacking it.
 struct RequiredAcl {
@@ -44,7 +44,7 @@ const REQUIRED_ACLS: [RequiredAcl; 3] = [
 ];
 
 /// The topic names that `route.topic` can produce.
-pub struct TopicPattern<'a> {
+pub(crate) struct TopicPattern<'a> {
     /// The part of the template before its first column.
     pub prefix: &'a str,
     /// Whether the template contains no column.
@@ -52,7 +52,11 @@ pub struct TopicPattern<'a> {
 }
 
 /// Checks the ACLs on existing topics.
-pub fn of_topics(config: &Settings, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<CheckResult> {
+pub(crate) fn of_topics(
+    config: &Settings,
+    names: &TopicPattern<'_>,
+    topics: &[(Arc<str>, TopicAccess)],
+) -> Vec<CheckResult> {
     let commands = AdminCommands::new(config);
     let lacks = |right: &RequiredAcl| {
         let lacking =
@@ -72,7 +76,7 @@ pub fn of_topics(config: &Settings, names: &TopicPattern<'_>, topics: &[(Arc<str
 
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
 /// access to a topic that does not exist.
-pub fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
+pub(crate) fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
     let template = &config.main.topic;
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         CheckResult::fail(
@@ -88,7 +92,7 @@ pub fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: TopicAccess)
 }
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
-pub fn to_create(config: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
+pub(crate) fn to_create(config: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
     let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
         later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });

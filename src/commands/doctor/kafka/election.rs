@@ -10,13 +10,13 @@ const WHY: &str = "if the in-sync replicas of a partition fail together, a repli
                    the leader, and those records are lost";
 
 /// A topic reports the brokers' default unless it has its own value.
-pub fn of_topic(config: &Settings, topic: &str, info: &TopicInfo) -> Option<CheckResult> {
+pub(crate) fn of_topic(config: &Settings, topic: &str, info: &TopicInfo) -> Option<CheckResult> {
     let remedy = AdminCommands::new(config).set(topic, &format!("{UNCLEAN_ELECTION}=false"));
     info.unclean_election.then(|| CheckResult::warn(NAME, format!("{topic}: {UNCLEAN_ELECTION} is true"), WHY, remedy))
 }
 
 /// Checks the topics that do not exist yet. `is_default` asks the brokers.
-pub fn of_future_topics(config: &Settings, is_default: impl FnOnce() -> bool) -> Option<CheckResult> {
+pub(crate) fn of_future_topics(config: &Settings, is_default: impl FnOnce() -> bool) -> Option<CheckResult> {
     let (saw, remedy) = match config.topics.create {
         TopicsCreate::Create { .. } => {
             config.topics.config.get(UNCLEAN_ELECTION).filter(|value| value.trim().eq_ignore_ascii_case("true"))?;

@@ -31,7 +31,7 @@ pub(super) struct RecordDifference {
 
 impl RecordDifference {
     /// Returns whether the records differ only in the formatting of the same JSON.
-    pub fn is_spelling(&self) -> bool {
+    pub(crate) fn is_spelling(&self) -> bool {
         self.remedy == SAME_JSON
     }
 }

@@ -16,7 +16,7 @@ pub(super) const BYTES_MAX: u64 = 4 << 30;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const PARTITIONS_AT_ONCE: usize = 500;
 
-pub type PartitionRanges = BTreeMap<Partition, Range<i64>>;
+pub(crate) type PartitionRanges = BTreeMap<Partition, Range<i64>>;
 
 pub(super) struct LimitedReader<'a> {
     pub consumer: &'a Consumer,
@@ -29,7 +29,7 @@ pub(super) struct LimitedReader<'a> {
 
 impl LimitedReader<'_> {
     /// Passes each record in `ranges` to `visit`. The records of a partition are in order.
-    pub fn read(
+    pub(crate) fn read(
         &mut self,
         ranges: &PartitionRanges,
         mut visit: impl FnMut(ConsumedRecord),

@@ -44,7 +44,11 @@ pub(super) enum ColumnType {
 
 impl ColumnType {
     /// Returns `None` for a type that walpost does not convert.
-    pub fn of(type_oid: u32, description: Option<&ColumnDescription>, format: &ConnectFormat) -> Option<ColumnType> {
+    pub(crate) fn of(
+        type_oid: u32,
+        description: Option<&ColumnDescription>,
+        format: &ConnectFormat,
+    ) -> Option<ColumnType> {
         if let Some(labels) = description.and_then(|it| it.labels.as_ref()) {
             return Some(ColumnType::Enum(labels.join(",")));
         }
@@ -83,17 +87,17 @@ impl ColumnType {
         })
     }
 
-    pub fn is_point_in_time(&self) -> bool {
+    pub(crate) fn is_point_in_time(&self) -> bool {
         matches!(self, ColumnType::Timestamp(_) | ColumnType::ZonedTimestamp(_))
     }
 
     /// Returns whether the value is the text that Postgres prints.
-    pub fn keeps_text(&self) -> bool {
+    pub(crate) fn keeps_text(&self) -> bool {
         matches!(self, ColumnType::Integer(_) | ColumnType::Text | ColumnType::Logical(_) | ColumnType::Enum(_))
     }
 
     /// For some types, `StringConverter` writes the address of a Java object or a time in the worker's time zone.
-    pub fn can_be_written_by(&self, converter: Converter) -> bool {
+    pub(crate) fn can_be_written_by(&self, converter: Converter) -> bool {
         use ColumnType::{Bytes, Date, Decimal, Timestamp};
         match converter {
             Converter::Bytes => *self == Bytes,
@@ -231,7 +235,11 @@ pub(super) struct TypedColumn {
 }
 
 impl TypedColumn {
-    pub fn new(reader: Option<FieldReader>, column_type: ColumnType, description: Option<&ColumnDescription>) -> Self {
+    pub(crate) fn new(
+        reader: Option<FieldReader>,
+        column_type: ColumnType,
+        description: Option<&ColumnDescription>,
+    ) -> Self {
         let mut schema = Schema { optional: !description.is_some_and(|it| it.not_null), ..column_type.schema() };
         let default = description.and_then(|it| column_type.default_text(&it.base_type, it.default.as_ref()?));
         let default = default.map(|text| with_scale(text, description.and_then(precision_and_scale)));
@@ -242,17 +250,17 @@ impl TypedColumn {
         TypedColumn { reader, column_type, default: default.filter(|_| schema.default.is_some()), schema }
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.reader.as_ref().map_or("", |reader| reader.name())
     }
 
     /// Returns the column's text in `row`, or its default.
-    pub fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
+    pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         let text = self.reader.as_ref().map_or(Ok(None), |reader| reader.text(row))?;
         Ok(text.or_else(|| self.default.clone().map(Bytes::from)))
     }
 
-    pub fn value<'a>(&self, text: Option<&'a [u8]>) -> Result<Value<'a>, String> {
+    pub(crate) fn value<'a>(&self, text: Option<&'a [u8]>) -> Result<Value<'a>, String> {
         let Some(text) = text else { return Ok(Value::Null) };
         let value = str::from_utf8(text).ok().and_then(|text| self.column_type.value(text));
         value.ok_or_else(|| format!("column \"{}\" has the value {}", self.name(), QuotedBytes(text)))

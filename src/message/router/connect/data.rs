@@ -23,7 +23,7 @@ pub(super) enum Value<'a> {
 }
 
 impl Value<'_> {
-    pub fn as_text(&self) -> Option<&str> {
+    pub(crate) fn as_text(&self) -> Option<&str> {
         if let Value::Text(text) = self { Some(text) } else { None }
     }
 }
@@ -58,7 +58,7 @@ pub(super) enum SchemaType {
 
 impl Schema {
     /// Creates an optional schema without a name.
-    pub fn of(schema_type: SchemaType) -> Schema {
+    pub(crate) fn of(schema_type: SchemaType) -> Schema {
         Schema {
             schema_type,
             optional: true,
@@ -71,14 +71,14 @@ impl Schema {
     }
 
     /// Creates the schema of one of Debezium's or Connect's logical types.
-    pub fn logical(schema_type: SchemaType, name: &str) -> Schema {
+    pub(crate) fn logical(schema_type: SchemaType, name: &str) -> Schema {
         Schema { name: Some(name.to_owned()), version: Some(1), ..Schema::of(schema_type) }
     }
 }
 
 impl SchemaType {
     /// Returns the name that `JsonConverter` writes.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             SchemaType::Boolean => "boolean",
             SchemaType::Int16 => "int16",

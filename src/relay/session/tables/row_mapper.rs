@@ -27,11 +27,17 @@ pub(in crate::relay::session) struct RowMapper {
 }
 
 impl RowMapper {
-    pub fn new(known: KnownTables, epoch: u64) -> RowMapper {
+    pub(crate) fn new(known: KnownTables, epoch: u64) -> RowMapper {
         RowMapper { mappings: StreamMappings::new(known), epoch, early_warned_at: None }
     }
 
-    pub fn publish(&mut self, row: &Row, position: StreamPosition, publisher: &mut StreamPublisher, now: Instant) {
+    pub(crate) fn publish(
+        &mut self,
+        row: &Row,
+        position: StreamPosition,
+        publisher: &mut StreamPublisher,
+        now: Instant,
+    ) {
         let config = publisher.config();
         let metrics = publisher.observer().metrics;
         let renamed = self.mappings.renamed(row);
