@@ -2,8 +2,9 @@
 //! This module returns values and logs. It never prints, prompts or chooses an exit code.
 //!
 //! A [`RecoveryKind`] says who has asked. `decision` has the rules, without I/O. `plan` collects their facts, and selects
-//! the rows with `rows` and `former_tables`. `execute` changes the checkpoint and the slot, and publishes. A relay
-//! enters through `automatic` if its slot is lost, and through `first_rows` if it has started before its tables existed.
+//! the rows with `rows`, `former_tables` and `earlier_rows`. `execute` changes the checkpoint and publishes, with the
+//! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
+//! `first_rows` if it has started before its tables existed.
 //!
 //! # Backfills
 //!
@@ -18,25 +19,31 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::timeout;
+
 use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
+use crate::operations::slot_admin::{FIRST_PROGRESS, NEXT_PROGRESS};
 use crate::operations::{connect, slot_admin};
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
-use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
+use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
 pub(crate) mod automatic;
 mod decision;
+mod earlier_rows;
 mod execute;
 pub(crate) mod first_rows;
 mod former_tables;
 mod kind;
+mod new_slot;
 mod plan;
+mod progress;
 mod replaced;
 mod rows;
 
@@ -92,15 +99,19 @@ impl<'a> Recovery<'a> {
     /// Counts the rows of a plan without publishing them. No transaction stays open afterwards.
     pub(crate) async fn count(&self, plan: &RecoveryPlan) -> Fallible<RowCounts> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
-        for rows in plan.tables() {
-            rows.open(&mut reader).await?;
-            let mut source = ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?;
+        let progress = self.stored_progress(plan).await?;
+        for rows in plan.tables().filter(|rows| progress.as_ref().is_none_or(|progress| !progress.is_done(&rows.table)))
+        {
+            reader.begin().await.map_err(replication_failed)?;
+            rows.lock(&mut reader).await?;
+            let mut source = rows.open(&mut publisher, &mut reader).await?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
+            reader.end().await.map_err(replication_failed)?;
         }
         Ok(publisher.tally)
     }
 
-    /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see
+    /// Returns a publisher that has loaded the parked messages, and a reader. For `requeue`, see
     /// [`TablePublisher::load_parked`].
     async fn open(&self, plan: &RecoveryPlan, requeue: Option<&Outbox>) -> Fallible<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.kind.is_backfill() {
@@ -119,8 +130,7 @@ impl<'a> Recovery<'a> {
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));
         publisher.load_parked(&self.control, store, requeue).await?;
-        let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
-        reader.begin().await.map_err(replication_failed)?;
+        let reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         Ok((publisher, reader))
     }
 
@@ -132,4 +142,21 @@ impl<'a> Recovery<'a> {
 fn replication_failed(error: ConnectError) -> Failure {
     let kind = FailureKind::of_reconnection(&error);
     Failure::from(error).with_kind(kind).context("the replication connection failed")
+}
+
+fn try_again<T>(reason: impl Into<String>) -> Fallible<T> {
+    Err(Failure::new(FailureKind::Temporary, reason, "run this command again"))
+}
+
+/// Runs a statement and logs while it is waiting, because Postgres does not report a wait for a lock.
+async fn log_lock_wait<T>(object: &str, statement: impl Future<Output = T>) -> T {
+    let mut statement = std::pin::pin!(statement);
+    let mut pause = FIRST_PROGRESS;
+    loop {
+        match timeout(pause, &mut statement).await {
+            Ok(result) => return result,
+            Err(_) => tracing::info!("waiting for a lock on {object}"),
+        }
+        pause = NEXT_PROGRESS;
+    }
 }

@@ -47,10 +47,12 @@ FROM (WITH RECURSIVE tree AS (SELECT $1::oid AS oid
       SELECT bool_or(pg_relation_filenode(oid) = $2::oid) IS TRUE FROM tree) storage (is_same_file)
 
 -- name: has_deletions
--- Returns whether rows were ever deleted from a table. A promoted server has no statistics, but an empty table that has
--- pages once had rows. $1 the table's oid.
-WITH RECURSIVE walpost_tree AS (SELECT $1::oid AS oid
-    UNION SELECT i.inhrelid FROM walpost_tree JOIN pg_inherits i ON i.inhparent = walpost_tree.oid)
-SELECT sum(pg_stat_get_tuples_deleted(oid)) > 0
-    OR sum(pg_relation_size(oid)) > 0 AND NOT EXISTS (SELECT FROM outbox_messages)
-FROM walpost_tree
+-- Returns whether the server has counted a deletion from a table. $1 the table's oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT sum(pg_stat_get_tuples_deleted(oid)) > 0 FROM tree
+
+-- name: forget_attempts
+-- Resets the number of unfinished attempts, and keeps their cause. $1 slot.
+UPDATE walpost.checkpoint SET notes = jsonb_set(notes, '{recovery,attempts,1}', '0')
+WHERE slot_name = $1::text AND jsonb_typeof(notes #> '{recovery,attempts}') = 'array'
+  AND set_config('synchronous_commit', 'off', true) IS NOT NULL

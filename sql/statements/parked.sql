@@ -55,6 +55,10 @@ WITH record AS MATERIALIZED (
 )
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM asked WHERE is_open IS NULL) FROM added
 
+-- name: next_ordinal
+-- Returns the ordinal that follows the messages of one commit. $1 slot, $2 its LSN.
+SELECT coalesce(max(ordinal) + 1, 0) FROM walpost.parked_messages WHERE slot_name = $1::text AND commit_lsn = $2::text::pg_lsn
+
 -- name: flushed
 -- Returns the WAL flush position, which is after everything that was committed before this statement.
 SELECT pg_current_wal_flush_lsn()::text
@@ -213,7 +217,11 @@ WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8
 -- name: contents
 -- Lists the parked messages, newest first, each with its message id, the digest of its record or of its columns, and its
 -- identity. A large value that stayed in the outbox has no digest. $1 slots. If the table lacks the column
--- row_identity, the name refers to the NULL on the left.
+-- row_identity, the name refers to the NULL on the left. The first message of each queue also has its topic and key.
+WITH heads AS (
+    SELECT DISTINCT ON (slot_name, topic, key) id FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[])
+    ORDER BY slot_name, topic, key, system_identifier = (SELECT system_identifier::text FROM pg_control_system()),
+             commit_lsn, ordinal, id)
 SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
     SELECT message_id,
            CASE WHEN value IS NULL AND strpos(row::text, '"in_table"') > 0 THEN NULL
@@ -221,5 +229,6 @@ SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
                 THEN sha256(sha256(convert_to(row::text, 'UTF8')))
                 ELSE sha256(sha256(convert_to(topic, 'UTF8')) || sha256(coalesce(key, '')) || sha256(coalesce(value, '')))
            END,
-           coalesce(row_identity::text, 'null')
+           coalesce(row_identity::text, 'null'),
+           CASE WHEN id IN (TABLE heads) THEN topic END, CASE WHEN id IN (TABLE heads) THEN key END
     FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[]) ORDER BY id DESC) parked

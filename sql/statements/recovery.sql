@@ -65,6 +65,7 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
            'generated', a.attgenerated,
            'sequence', made_of.oid IN (20, 21, 23) AND (
                a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, d.adrelid) LIKE '%nextval(%', false)),
+           'clock', made_of.oid = 1184 AND pg_get_expr(d.adbin, d.adrelid) IS NOT DISTINCT FROM 'clock_timestamp()',
            'pooled', EXISTS (
                SELECT FROM pg_sequence s JOIN pg_depend link
                    ON link.classid = 'pg_class'::regclass AND link.objid = s.seqrelid
@@ -88,6 +89,14 @@ WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 -- The conditions include the comparison with the horizon from `rows_at_risk` in catalog.sql.
 SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
 
+-- name: is_earlier
+-- A condition on a row of the outbox. An epoch is the Unix time at which it began.
+row_key < first_id
+AND (age(xmin) >= (SELECT age(f.xmin) FROM walpost.first_rows f
+                   WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid AND age(f.xmin) >= 0)) IS NOT TRUE
+AND (row_created_at > (SELECT to_timestamp(min(c.epoch)) FROM walpost.checkpoint c
+                       WHERE c.slot_name IN (slot_names))) IS NOT TRUE
+
 -- name: ids_are_out_of_order
 -- Whether, for some key, both the transaction and the creation time say that a row is older than the one with the next
 -- lower id.
@@ -100,6 +109,10 @@ SELECT EXISTS (
 -- name: next_transaction
 -- The id that the next transaction gets, or a later one.
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text
+
+-- name: has_ended
+-- Whether a transaction and all older ones have ended. $1 its id.
+SELECT pg_snapshot_xmin(pg_current_snapshot()) > $1::text::xid8
 
 -- name: storage
 -- Returns the file node of the table and of each partition or child. A rewritten or truncated table gets a new file, in

@@ -46,6 +46,9 @@ pub struct RecoverArgs {
     /// Skip rows that have the published mark (columns.published_at); use this only if nothing but a relay sets it
     #[arg(long)]
     pub unmarked_only: bool,
+    /// Skip the rows from before the slot that look unpublished only because they were updated
+    #[arg(long, conflicts_with = "all_rows")]
+    pub skip_earlier: bool,
     /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE
     #[arg(long, value_name = "ACTION")]
     pub filtered_rows: Option<FilteredRows>,
@@ -86,12 +89,19 @@ impl BackfillArgs {
 
 impl RecoverArgs {
     pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let RecoverArgs { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only, filtered_rows } = *self;
+        let RecoverArgs { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only, skip_earlier, filtered_rows } =
+            *self;
         let filtered_rows = filtered_rows.map(|action| match action {
             FilteredRows::Skip => FilteredRowsPolicy::Skip,
             FilteredRows::Publish => FilteredRowsPolicy::Publish,
         });
-        let kind = RecoveryKind::Operator(OperatorChoices { all_rows, after_pg_upgrade, unmarked_only, filtered_rows });
+        let kind = RecoveryKind::Operator(OperatorChoices {
+            all_rows,
+            after_pg_upgrade,
+            unmarked_only,
+            skip_earlier,
+            filtered_rows,
+        });
         RecoveryCommand { kind, dry_run, yes, json }.run(config, console).await
     }
 }
@@ -155,8 +165,8 @@ impl RecoveryCommand {
             let slot = &config.postgres.slot;
             let command = self.kind.holder().as_str();
             tracing::warn!(
-                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which starts \
-                 over and may publish duplicates"
+                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which may \
+                 publish duplicates"
             );
         }
         match result? {
@@ -175,6 +185,9 @@ impl RecoveryCommand {
             return console.confirm(slot, action);
         }
         let tally = recovery.count(plan).await?;
+        if let Some(history) = recovery.history_at_risk(plan).await? {
+            tracing::warn!("{history}");
+        }
         if self.json && self.dry_run {
             return self.print_json(config, &plan.reason, Some((plan, &tally)), None, console);
         }

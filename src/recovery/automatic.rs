@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::execute::Recovered;
 use super::plan::RecoveryPlan;
-use super::rows::changing_columns;
+use super::rows::{TableRowSelection, changing_columns};
 use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
@@ -33,17 +33,37 @@ use crate::units::counted;
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The checks may read a whole table, so a refusal stands for twenty times their duration, within these bounds.
 const REFUSAL_LASTS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(3600));
+/// The pause after a temporary failure doubles from the first value to the second.
+const RETRY_AFTER: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 /// The server releases the lock within half a minute if the relay's machine disappears, and a standby can then continue.
 const KEEPALIVES: &str = "SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3";
 
 /// Returns the hook for one relay.
 pub(crate) fn hook() -> Box<dyn RecoveryHook> {
-    Box::new(AutomaticRecovery { refusal: None })
+    Box::new(AutomaticRecovery::default())
 }
 
+#[derive(Default)]
 struct AutomaticRecovery {
-    /// The last refusal that was expensive to find, with the checkpoint's epoch and the time at which it expires.
-    refusal: Option<(String, i64, Instant)>,
+    last_failure: Option<FailedAttempt>,
+    /// Whether the stored number of attempts includes a temporary failure of this process.
+    owes_reset: bool,
+}
+
+/// The outcome of an attempt, which stands until its pause has passed or the checkpoint has another epoch.
+struct FailedAttempt {
+    outcome: RecoveryOutcome,
+    epoch: i64,
+    at: Instant,
+    pause: Duration,
+}
+
+fn outcome_of(error: &Failure) -> RecoveryOutcome {
+    if error.kind().is_retryable() {
+        RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
+    } else {
+        RecoveryOutcome::Refused(error.to_string())
+    }
 }
 
 impl From<RecoveryRefusal> for Failure {
@@ -54,19 +74,21 @@ impl From<RecoveryRefusal> for Failure {
 
 impl RecoveryHook for AutomaticRecovery {
     fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
-        Box::pin(async move {
-            match self.attempt(config, telemetry).await {
-                Ok(outcome) => outcome,
-                Err(error) if error.kind().is_retryable() => {
-                    RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
-                }
-                Err(error) => RecoveryOutcome::Refused(error.to_string()),
-            }
-        })
+        Box::pin(async move { self.attempt(config, telemetry).await.unwrap_or_else(|error| outcome_of(&error)) })
     }
 }
 
 impl AutomaticRecovery {
+    /// Resets the stored number of attempts after a temporary failure, which must never need an operator.
+    async fn reset_attempts(&mut self, client: &Client, slot: &str) -> Fallible {
+        if self.owes_reset {
+            let reset = query::checkpoint(client, "write");
+            query::within(reset.execute(statement!(notes, forget_attempts), &[&slot])).await?;
+            self.owes_reset = false;
+        }
+        Ok(())
+    }
+
     async fn attempt(&mut self, config: &Outbox, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
         if config.auto_recover == AutoRecover::Never {
             return Ok(RecoveryOutcome::NotApplicable);
@@ -81,6 +103,7 @@ impl AutomaticRecovery {
         if is_in_progress && let Ok(Some(holder)) = recovery::lock_holder(control, slot).await {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} is being recovered by {holder}")));
         }
+        self.reset_attempts(control, slot).await?;
         let Some((cause, _)) = find_cause(control, connector, config, &database).await? else {
             // Another process may have repaired the slot since the relay looked at it.
             let is_repaired =
@@ -91,9 +114,9 @@ impl AutomaticRecovery {
         if let Some(holder) = database.slot_holder().filter(|_| !is_in_progress) {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} needs a recovery, but is held by {holder}")));
         }
-        self.refusal.take_if(|(_, epoch, until)| *epoch != checkpoint.epoch || *until <= Instant::now());
-        if let Some((because, ..)) = &self.refusal {
-            return Ok(RecoveryOutcome::Refused(because.clone()));
+        self.last_failure.take_if(|failure| failure.epoch != checkpoint.epoch);
+        if let Some(failure) = self.last_failure.as_ref().filter(|failure| failure.at.elapsed() < failure.pause) {
+            return Ok(failure.outcome.clone());
         }
 
         let mut sink = start_sink(config)?;
@@ -110,11 +133,23 @@ impl AutomaticRecovery {
                     "walpost has replaced slot {slot}, and has published {} from the table, which may include duplicates",
                     counted(rows, "row")
                 );
+                if let Some(warning) = recovered.plan.unknown_order() {
+                    tracing::warn!("{warning}");
+                }
             }
-            Err(error) if error.kind().is_retryable() || !has_kafka => return Err(error),
+            Err(error) if !has_kafka => return Err(error),
             Err(error) => {
-                let until = Instant::now() + (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1);
-                self.refusal = Some((error.to_string(), checkpoint.epoch, until));
+                let pause = if error.kind().is_retryable() {
+                    self.last_failure.as_ref().map_or(RETRY_AFTER.0, |last| (last.pause * 2).min(RETRY_AFTER.1))
+                } else {
+                    (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1)
+                };
+                let outcome = outcome_of(&error);
+                self.last_failure = Some(FailedAttempt { outcome, epoch: checkpoint.epoch, at: Instant::now(), pause });
+                // A permanent error must keep counting, because each attempt may publish the same rows again.
+                self.owes_reset = error.kind().is_retryable();
+                // If the connection is lost, the next attempt does this.
+                let _ = self.reset_attempts(&recovery.control, slot).await;
                 return Err(error);
             }
         }
@@ -203,7 +238,11 @@ impl Recovery<'_> {
                 "",
             ));
         }
-        self.plan().await?;
+        if let Work::Rows(plan) = self.plan().await?
+            && let Some(history) = self.history_at_risk(&plan).await?
+        {
+            return Err(Failure::diagnosed(FailureKind::Decision, history));
+        }
         // Not every platform of the server supports these settings.
         let _ = self.control.batch_execute(KEEPALIVES).await;
         self.execute(sink).await
@@ -217,14 +256,27 @@ impl Recovery<'_> {
         };
         notes::write(&self.control, &self.config.postgres.slot, RecoveryNote::KEY, &note.with_attempt(cause)).await?;
         telemetry.connected(Target::Postgres, ConnectionStatus::connected());
-        let remedy = "no action is needed, because walpost is publishing those rows from the table";
-        telemetry.set_state(State::Recovering, plan.reason.clone(), remedy);
+        self.show_progress(plan, plan.tables().count());
         Ok(())
     }
 
-    /// Fails if rows were deleted while an automatic recovery was waiting for its snapshot.
-    pub(super) async fn require_rows(&self) -> Fallible {
-        let reason = if self.kind.relay().is_some() { missing_rows(&self.control, self.config).await? } else { None };
+    /// Shows in a relay's status how many tables are left.
+    pub(super) fn show_progress(&self, plan: &RecoveryPlan, tables_left: usize) {
+        let Some(telemetry) = self.kind.relay() else { return };
+        let source = match plan.tables().count() {
+            1 => "the table".to_owned(),
+            tables => format!("the tables ({} of {tables} are complete)", tables - tables_left),
+        };
+        let remedy = format!("no action is needed, because walpost is publishing those rows from {source}");
+        telemetry.set_state(State::Recovering, plan.reason.clone(), remedy);
+    }
+
+    /// Fails if rows were deleted while an automatic recovery was waiting for a table's snapshot.
+    pub(super) async fn require_rows(&self, rows: &TableRowSelection) -> Fallible {
+        if self.kind.relay().is_none() {
+            return Ok(());
+        }
+        let reason = LastRowWatch::new(&rows.config, &rows.table).missing_rows(&self.control).await?;
         reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
     }
 
@@ -233,7 +285,14 @@ impl Recovery<'_> {
     pub(super) async fn yield_to_migrations(&self, reader: Option<i32>) -> Fallible<Infallible> {
         let Some(pid) = self.kind.relay().and(reader) else { return std::future::pending().await };
         let locks = query::read(&self.control, "pg_locks");
-        while locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await?.is_none() {
+        loop {
+            match locks.first::<bool>(statement!(recovery, end_if_blocking), &[&pid]).await {
+                Ok(Some(_)) => break,
+                Ok(None) => {}
+                // The publisher shares the session, and is about to roll back a transaction that has failed.
+                Err(error) if error.sqlstate() == Some("25P02") => {}
+                Err(error) => return Err(error.into()),
+            }
             sleep(Duration::from_millis(250)).await;
         }
         Err(Failure::new(FailureKind::Temporary, "another session needed an exclusive lock on the table", ""))

@@ -1,40 +1,32 @@
-//! Performs a recovery. It takes the lock, sets the checkpoint's state to `recovering`, and drops the old slot. It then
-//! creates a slot in a transaction, publishes the rows at risk that this transaction sees, waits for Kafka, and writes
-//! the new checkpoint.
+//! Performs a recovery. It takes the lock, sets the checkpoint's state to `recovering`, and replaces the slot. It then
+//! publishes the rows at risk of one table after another, waits for Kafka, and writes the new checkpoint.
 //!
-//! The transaction's snapshot corresponds to the slot's consistent point. A row that committed before that point is
-//! read from the table, and a later row comes through the slot. The checkpoint keeps the old horizon until the last
-//! step, so an interrupted recovery starts over. It can duplicate rows, but it cannot lose any.
+//! The checkpoint keeps the old horizon until the last step, so an interrupted recovery can duplicate rows, but it
+//! cannot lose any.
 //!
 //! Rows that are older than an intact slot need no new slot: see [`SlotHandling`].
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-
+use super::new_slot::Snapshots;
 use super::plan::RecoveryPlan;
-use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, replication_failed};
-use crate::catalog::{fingerprint, slot};
+use super::rows::TableRowSelection;
+use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, try_again};
+use crate::catalog::fingerprint;
 use crate::diagnosis::ErrorChainText as _;
-use crate::failure::{Failure, FailureKind, Fallible};
+use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
 use crate::operations::shards;
-use crate::operations::slot_admin::{
-    CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
-};
+use crate::operations::slot_admin::lock;
 use crate::relay::receipts::ReceiptPolicy;
-use crate::relay::resume_state::TAKEOVER_DELAY;
-use crate::relay::table_publisher::{RowCounts, ValidatedTable};
-use crate::store::backlog;
-use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
+use crate::relay::table_publisher::{RowCounts, TablePublisher};
+use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
+use crate::store::{backlog, notes};
 use crate::store::{definition, interval, table_list};
+use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
 use crate::units::Lsn;
-
-const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A completed recovery.
 pub(crate) struct Recovered {
@@ -60,6 +52,9 @@ impl Recovery<'_> {
         let (tally, consistent_point) = self.publish(&plan, sink).await?;
         let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(&plan, lsn).await?) } else { None };
         self.is_unfinished.set(false);
+        if plan.slot == SlotHandling::Replace {
+            self.forget_progress().await?;
+        }
         if plan.at_risk == RowsAtRisk::All {
             self.forget_older_rows().await?;
         }
@@ -72,43 +67,87 @@ impl Recovery<'_> {
         definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
+        let mut progress = self.stored_progress(plan).await?;
+        let is_done =
+            |rows: &TableRowSelection| progress.as_ref().is_some_and(|progress| progress.is_done(&rows.table));
+        let tables = Vec::from_iter(plan.tables().filter(|rows| !is_done(rows)));
         // Invalid settings and missing privileges must be detected before the slot is dropped.
-        let mut sources = Vec::new();
-        for rows in plan.tables() {
-            sources.push((rows, ValidatedTable::new(&rows.config, &rows.table, &rows.relation)?));
-            log_lock_wait("the table", rows.open(&mut reader)).await?;
+        for rows in tables.iter().filter(|_| progress.is_none()) {
+            rows.check(&mut reader).await?;
         }
         let pid = reader.pid();
-        let consistent_point = match plan.slot {
-            SlotHandling::Leave => None,
+        let (consistent_point, snapshots) = match plan.slot {
+            SlotHandling::Leave => (None, Snapshots::OfEachTable),
             SlotHandling::Keep => {
                 self.begin(plan).await?;
-                Some(plan.checkpoint.confirmed_lsn)
+                (Some(plan.checkpoint.confirmed_lsn), Snapshots::OfEachTable)
             }
             SlotHandling::Replace => {
                 plan.warn_about_lost_tables();
-                reader.end().await.map_err(replication_failed)?;
                 self.begin_attempt(plan).await?;
                 self.begin(plan).await?;
-                let created = tokio::select! {
+                let (current, snapshots) = tokio::select! {
                     Err(error) = self.yield_to_migrations(pid) => return Err(error),
-                    created = self.recreate_slot(plan, &mut reader) => created?,
+                    prepared = self.prepare_slot(plan, progress.take(), &mut reader) => prepared?,
                 };
-                self.require_rows().await?;
-                Some(created)
+                (Some(progress.insert(current).consistent_point()), snapshots)
             }
         };
-        publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn));
-        for (rows, source) in &mut sources {
-            rows.open(&mut reader).await?;
-            tokio::select! {
-                Err(error) = self.yield_to_migrations(pid) => return Err(error),
-                published = publisher.publish(source, &mut reader, sink) => published?,
-                Err(error) = self.watch_slot(consistent_point) => return Err(error),
+        publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
+        let stores_last_rows = plan.at_risk != RowsAtRisk::All && notes::is_available(&self.control).await?;
+        let publishing = async {
+            for (index, rows) in tables.iter().enumerate() {
+                self.show_progress(plan, tables.len() - index);
+                publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.config, &rows.table));
+                let rows_before = publisher.tally.rows;
+                self.publish_table(plan, rows, snapshots, &mut publisher, &mut reader, sink).await?;
+                if let Some(progress) = &mut progress {
+                    progress.complete(&self.control, &rows.table, publisher.tally.rows > rows_before).await?;
+                }
+            }
+            Fallible::Ok(())
+        };
+        tokio::select! {
+            Err(error) = self.yield_to_migrations(pid) => return Err(error),
+            Err(error) = self.watch_slot(consistent_point) => return Err(error),
+            published = publishing => published?,
+        }
+        if snapshots == Snapshots::OfTheSlot {
+            reader.end().await.map_err(replication_failed)?;
+        }
+        Ok((publisher.tally, consistent_point))
+    }
+
+    async fn publish_table(
+        &self,
+        plan: &RecoveryPlan,
+        rows: &TableRowSelection,
+        snapshots: Snapshots,
+        publisher: &mut TablePublisher<'_>,
+        reader: &mut TableReader,
+        sink: &mut KafkaSink,
+    ) -> Fallible {
+        if snapshots == Snapshots::OfEachTable {
+            reader.begin().await.map_err(replication_failed)?;
+            rows.lock(reader).await?;
+            if plan.slot != SlotHandling::Leave {
+                self.wait_for_standby(plan).await?;
             }
         }
-        reader.end().await.map_err(replication_failed)?;
-        Ok((publisher.tally, consistent_point))
+        self.require_rows(rows).await?;
+        let mut source = rows.open(publisher, reader).await?;
+        publisher.publish(&mut source, reader, sink).await?;
+        if snapshots == Snapshots::OfEachTable {
+            reader.end().await.map_err(replication_failed)?;
+        }
+        Ok(())
+    }
+
+    /// A snapshot can show commits that a synchronous standby lacks. This later commit waits until it has them.
+    pub(super) async fn wait_for_standby(&self, plan: &RecoveryPlan) -> Fallible {
+        let commit = recovery::begin(&self.control, &plan.checkpoint, self.kind.holder());
+        let is_own = log_lock_wait("walpost.checkpoint", commit).await?;
+        if is_own { Ok(()) } else { try_again("the checkpoint was changed by another process") }
     }
 
     /// Ends the warnings about rows from before the slot, except for those that still need an operator's decision.
@@ -191,93 +230,6 @@ impl Recovery<'_> {
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
     }
 
-    /// Recreates the slot, and returns its consistent point. `reader` stays in the slot's snapshot, with a lock on each
-    /// table.
-    async fn recreate_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> Fallible<Lsn> {
-        let control = &self.control;
-        let name = &self.config.postgres.slot;
-        let takeover_at = Instant::now() + TAKEOVER_DELAY;
-        self.drop_slot(plan).await?;
-        let mut storages = Vec::new();
-        for rows in plan.tables() {
-            storages.push((rows, recovery::storage(control, rows.table.oid).await?));
-        }
-        reader.begin().await.map_err(replication_failed)?;
-        let pid = reader.pid();
-        let report = |line: String| tracing::info!("{line}");
-        let created =
-            wait_for_creation(name, reader.create_slot(name), Some(control), pid, CREATION_TIMEOUT, report).await?;
-        let lsn = created.map_err(replication_failed)?;
-        tracing::info!(
-            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be \
-             streamed"
-        );
-        for (rows, before) in storages {
-            log_lock_wait("the table", rows.open(reader)).await?;
-            // A table that was rewritten between the snapshot and the lock looks empty in the snapshot.
-            if recovery::rewritten(&before, &recovery::storage(control, rows.table.oid).await?) {
-                let table = rows.table.sql();
-                let by = "ALTER TABLE, VACUUM FULL, CLUSTER or TRUNCATE";
-                return try_again(format!("table {table} was rewritten (by {by}) while the slot was being created"));
-            }
-        }
-        // The snapshot can show commits that are still waiting for a synchronous standby. This later one waits too.
-        log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
-        if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
-            tracing::info!(
-                "waiting up to {} s for requests that the previous relay may have left in flight",
-                TAKEOVER_DELAY.as_secs()
-            );
-            sleep_until(takeover_at).await;
-        }
-        Ok(lsn)
-    }
-
-    /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
-    async fn drop_slot(&self, plan: &RecoveryPlan) -> Fallible {
-        let name = &self.config.postgres.slot;
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while let Some(existing) = slot::facts(&self.control, name).await? {
-            match require_free(Some(&existing)) {
-                Err(_) if plan.checkpoint.state == LastHolderState::Recovering && Instant::now() < deadline => {
-                    sleep(Duration::from_millis(200)).await;
-                }
-                Err(held) => return Err(held.into()),
-                Ok(()) => match slot::drop(&self.control, name).await {
-                    // undefined_object is expected, because a slot disappears if its recovery is killed while creating
-                    // it.
-                    Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
-                    _ => {
-                        tracing::info!("slot {name}: dropped the old slot");
-                        break;
-                    }
-                },
-            }
-        }
-        Ok(())
-    }
-
-    /// Watches the new slot, if there is one, and returns an error as soon as it becomes unusable.
-    async fn watch_slot(&self, consistent_point: Option<Lsn>) -> Fallible<Infallible> {
-        let Some(consistent_point) = consistent_point else { return std::future::pending().await };
-        loop {
-            sleep(SLOT_CHECK_INTERVAL).await;
-            self.check_slot(consistent_point).await?;
-        }
-    }
-
-    async fn check_slot(&self, consistent_point: Lsn) -> Fallible {
-        let name = &self.config.postgres.slot;
-        let slot = slot::facts(&self.control, name).await?;
-        let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
-            None => "dropped",
-            Some((Some(why), _)) => &format!("invalidated by Postgres ({why}: {})", slot::invalidation_advice(why)),
-            Some((None, lsn)) if lsn != Some(consistent_point) => "advanced or recreated by another process",
-            Some(_) => return Ok(()),
-        };
-        try_again(format!("the new slot {name} was {fault} while rows were being published"))
-    }
-
     /// Writes the new slot's checkpoint.
     async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> Fallible<NewEpochValues> {
         let database = &plan.database;
@@ -310,22 +262,5 @@ impl Recovery<'_> {
             begun = finishing.await?;
         }
         begun.map_or_else(|| try_again("the checkpoint was changed by another process"), Ok)
-    }
-}
-
-fn try_again<T>(reason: impl Into<String>) -> Fallible<T> {
-    Err(Failure::new(FailureKind::Temporary, reason, "run this command again"))
-}
-
-/// Runs a statement and logs while it is waiting, because Postgres does not report a wait for a lock.
-async fn log_lock_wait<T>(object: &str, statement: impl Future<Output = T>) -> T {
-    let mut statement = std::pin::pin!(statement);
-    let mut pause = FIRST_PROGRESS;
-    loop {
-        match timeout(pause, &mut statement).await {
-            Ok(result) => return result,
-            Err(_) => tracing::info!("waiting for a lock on {object}"),
-        }
-        pause = NEXT_PROGRESS;
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct OperatorChoices {
     pub after_pg_upgrade: bool,
     /// Rows with the published mark are skipped.
     pub unmarked_only: bool,
+    /// Rows that precede the interval are skipped, although an UPDATE has put them at risk.
+    pub skip_earlier: bool,
     pub filtered_rows: Option<FilteredRowsPolicy>,
 }
 

@@ -12,14 +12,15 @@ use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
 use crate::config::Outbox;
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
-use crate::table::joining;
 use crate::table::last_row::LastRowWatch;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
+use crate::table::{joining, order};
 
 /// Describes which rows a recovery publishes, and why.
 pub(crate) struct RecoveryPlan {
@@ -46,6 +47,11 @@ impl RecoveryPlan {
                 self.checkpoint.confirmed_lsn
             );
         }
+    }
+
+    /// Describes the first table whose rows are ordered only by their transaction ids.
+    pub(crate) fn unknown_order(&self) -> Option<Diagnosis> {
+        self.tables().find(|rows| !rows.is_ordered).map(|rows| order::unknown_order(&rows.table))
     }
 
     /// Returns the sum of [`TableRowSelection::given_up`] for all tables.

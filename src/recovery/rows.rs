@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, replication_failed};
+use super::earlier_rows::{self, EarlierRows};
+use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, try_again};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
-use crate::config::{Table, TableState};
+use crate::config::{AfterPublish, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
 use crate::operations::outbox;
 use crate::operations::slot_admin::{refuse, refuse_if};
 use crate::pgoutput::Relation;
-use crate::postgres::{ErrorKind, query};
+use crate::postgres::{ConnectError, ErrorKind, query};
+use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::order;
@@ -32,22 +34,63 @@ pub(crate) struct TableRowSelection {
     /// The number of rows that are omitted because their messages were discarded. In a late backfill, it also includes
     /// skipped and dead-lettered messages.
     pub given_up: u64,
+    /// Whether the table has a better fact about the order of its rows than their transaction ids.
+    pub is_ordered: bool,
+    /// The selected rows that are older than the interval, if there can be any.
+    pub(super) earlier: Option<EarlierRows>,
 }
 
 impl TableRowSelection {
-    /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
-    pub(crate) async fn open(&self, reader: &mut TableReader) -> Fallible {
-        let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
-        let (ErrorKind::NotPermitted, Some(failure)) = (error.kind(), error.failure()) else {
-            return Err(replication_failed(error));
-        };
+    pub(super) fn validate(&self) -> Fallible<ValidatedTable<'_>> {
+        Ok(ValidatedTable::new(&self.config, &self.table, &self.relation)?)
+    }
+
+    /// Locks the table until the reader's transaction ends.
+    pub(super) async fn lock(&self, reader: &mut TableReader) -> Fallible {
+        let name = self.table.sql();
+        let is_same = log_lock_wait(&name, reader.lock(&self.table)).await.map_err(|error| self.unreadable(error))?;
+        if is_same { Ok(()) } else { try_again(format!("table {name} was replaced")) }
+    }
+
+    /// Fails if the settings or the privileges do not allow these rows to be published. This reads no row.
+    pub(super) async fn check(&self, reader: &mut TableReader) -> Fallible {
+        self.validate()?;
+        reader.begin().await.map_err(replication_failed)?;
+        self.lock(reader).await?;
+        reader.open(&self.select, self.relation.clone()).await.map_err(|error| self.unreadable(error))?;
+        reader.end().await.map_err(replication_failed)
+    }
+
+    /// Opens the reader's cursor on these rows, after [`TableRowSelection::lock`].
+    pub(super) async fn open(
+        &self,
+        publisher: &mut TablePublisher<'_>,
+        reader: &mut TableReader,
+    ) -> Fallible<ValidatedTable<'_>> {
+        let mut source = self.validate()?;
+        let opened = publisher.open(&mut source, reader, &self.select, self.relation.clone()).await;
+        opened.map_err(|error| self.unreadable(error))?;
+        Ok(source)
+    }
+
+    fn unreadable(&self, error: ConnectError) -> Failure {
         let table = self.table.sql();
-        let reason = format!("the role may not read all rows of {table}: {failure}");
-        let remedy = format!(
-            "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also run \
-             ALTER ROLE ... BYPASSRLS as a superuser"
-        );
-        Err(Failure::new(FailureKind::NotPermitted, reason, remedy))
+        match (error.kind(), error.sqlstate(), error.failure()) {
+            (ErrorKind::NotPermitted, _, Some(failure)) => {
+                let reason = format!("the role may not read all rows of {table}: {failure}");
+                let remedy = format!(
+                    "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also \
+                     run ALTER ROLE ... BYPASSRLS as a superuser"
+                );
+                Failure::new(FailureKind::NotPermitted, reason, remedy)
+            }
+            // The table, its schema or a column no longer has the name that the plan found.
+            (_, Some("42P01" | "3F000" | "42703"), Some(failure)) => {
+                let reason = format!("table {table} was changed during the recovery: {failure}");
+                Failure::new(FailureKind::Temporary, reason, "run this command again")
+            }
+            _ => replication_failed(error),
+        }
     }
 }
 
@@ -103,17 +146,35 @@ impl Recovery<'_> {
                 let unmarked = format!("{} IS NULL", mark.value);
                 order::of_old_rows(&self.control, table, &mapping, &columns, &unmarked).await?
             }
-            None => order::of_new_rows(&mapping, &columns),
+            None => order::of_new_rows(&self.control, &mapping, &columns).await?,
         };
         let mut given_up = 0;
         let kinds: &[UnsentKind] =
             if is_late { &[UnsentKind::Discarded, UnsentKind::Withheld] } else { &[UnsentKind::Discarded] };
         if query::read(&self.control, "walpost.unsent_messages").one(&outbox.has_unsent(kinds), &[]).await? {
             let name = table.sql();
-            let was_given_up = outbox.is_unsent(kinds);
+            let was_given_up = match config.own.after_publish {
+                AfterPublish::Mark if !is_late => outbox.is_discarded(),
+                _ => outbox.is_unsent(kinds),
+            };
             let count = format!("SELECT count(*) FROM {name} WHERE {condition} AND {was_given_up}");
             given_up = query::read(&self.control, &name).one::<i64>(&count, &[]).await?.unsigned_abs();
             condition = format!("{condition} AND NOT {was_given_up}");
+        }
+        let unmarked_only =
+            self.kind.skips_marked_rows() || config.skip_marked_rows && !row_moves::new_rows_are_marked(table);
+        let mut earlier = None;
+        if at_risk != RowsAtRisk::All
+            && let Some(is_earlier) = earlier_rows::condition(&outbox, &columns)
+        {
+            if matches!(self.kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
+                condition = format!("{condition} AND ({is_earlier}) IS NOT TRUE");
+            } else {
+                let mark = mapping.mark().filter(|_| unmarked_only).map_or("NULL", |mark| &mark.value);
+                let no_receipt = outbox.has_no_receipt(&self.control).await?;
+                earlier =
+                    Some(EarlierRows(format!("{condition} AND {is_earlier} AND {mark} IS NULL AND {no_receipt}")));
+            }
         }
         let select = RowSelection {
             table,
@@ -121,8 +182,7 @@ impl Recovery<'_> {
             condition: Some(&*condition).filter(|condition| *condition != "true"),
             order_by: order_by.as_deref(),
             mark: mapping.mark().map(|mark| mark.value.as_str()),
-            unmarked_only: self.kind.skips_marked_rows()
-                || config.skip_marked_rows && !row_moves::new_rows_are_marked(table),
+            unmarked_only,
         }
         .sql();
         Ok(TableRowSelection {
@@ -133,6 +193,8 @@ impl Recovery<'_> {
             select,
             row_filter,
             given_up,
+            is_ordered: order_by.is_some(),
+            earlier,
         })
     }
 

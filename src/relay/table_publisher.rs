@@ -1,7 +1,7 @@
 //! Feeds rows of a table to the same publisher as the stream uses, for `recover`, `backfill` and `replay`, and counts
 //! them.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,27 +19,30 @@ use crate::message::identity::IdentityReader;
 use crate::message::outbox::{Field, Mapping, is_ahead};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
-use crate::pgoutput::Relation;
+use crate::pgoutput::{Relation, Row};
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::relay::condition::STALLED_AFTER;
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
+use crate::relay::publisher::{PoisonRow, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::status::Metrics;
 use crate::store::checkpoint;
-use crate::store::parked::recognition::{ParkedRows, content_digest};
+use crate::store::parked::recognition::{ParkedRows, RowDescription, content_digest};
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::reference::row_of_table_to_json;
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
+use crate::table::last_row::{self, LastRowWatch};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
 
+mod counts;
+
+pub(crate) use counts::RowCounts;
+
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// The maximum number of topics whose rows are counted separately.
-const TOPICS_MAX: usize = 1_000;
 
 /// The reason why not all rows were published. The published rows stay in Kafka, and the next attempt duplicates them.
 #[derive(Debug, thiserror::Error)]
@@ -67,71 +70,6 @@ impl From<PublishError> for Failure {
     }
 }
 
-/// Counts the outcomes of the rows that were read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RowCounts {
-    /// The rows that were converted to records. Kafka has them once publishing is complete.
-    pub rows: u64,
-    /// The rows that the settings skip.
-    pub skipped: u64,
-    /// The rows that were skipped because [`TablePublisher::to`] is their own topic.
-    pub in_own_topic: u64,
-    /// The rows that were already in `walpost.parked_messages`.
-    pub parked: u64,
-    /// The rows that were parked behind a message with their topic and key.
-    pub waiting: u64,
-    /// The rows that were newly parked or sent to the dead-letter topic.
-    pub set_aside: u64,
-    /// The number of `rows` that a polling relay has marked as published.
-    pub marked: u64,
-    /// The number of `rows` whose `available_at` is more than a minute in the future.
-    pub early: u64,
-    /// The number of rows that a dry run could not convert to records, and the error of the first one.
-    pub unsendable: u64,
-    pub first_unsendable: Option<String>,
-    /// The `id` (or message id) of the first and the last of `rows` in the last table.
-    pub first_id: Option<String>,
-    pub last_id: Option<String>,
-    pub topics: BTreeMap<Arc<str>, u64>,
-    delivered: u64,
-    delivered_bytes: u64,
-}
-
-impl RowCounts {
-    fn topic(&mut self, topic: &Arc<str>) -> &mut u64 {
-        let by_name = self.topics.contains_key(topic) || self.topics.len() < TOPICS_MAX;
-        self.topics.entry(if by_name { topic.clone() } else { "(other topics)".into() }).or_default()
-    }
-}
-
-impl PublishObserver for &mut RowCounts {
-    fn delivered(&mut self, record: DeliveredRecord, _: &KafkaSink) {
-        self.delivered += 1;
-        self.delivered_bytes += record.bytes as u64;
-    }
-
-    fn withdrawn(&mut self, topic: &Arc<str>) {
-        self.rows = self.rows.saturating_sub(1);
-        let count = self.topic(topic);
-        *count = count.saturating_sub(1);
-    }
-
-    fn skipped(&mut self) {
-        self.skipped += 1;
-    }
-
-    fn parked(&mut self, state: &ParkingCause) {
-        match state {
-            ParkingCause::Waiting => self.waiting += 1,
-            ParkingCause::Parked { .. } => self.set_aside += 1,
-        }
-    }
-
-    fn dead_lettered(&mut self) {
-        self.set_aside += 1;
-    }
-}
-
 /// A table whose columns fit its settings.
 pub(crate) struct ValidatedTable<'a> {
     config: &'a Table,
@@ -147,6 +85,24 @@ struct TableMapping {
     identity: Option<IdentityReader>,
     /// The queue of the whole table, if the slot carries several.
     scope: Option<OrderingScope>,
+}
+
+impl TableMapping {
+    fn message_id(&self, row: &Row) -> Bytes {
+        self.mapping.message(row).unwrap_or_else(|_| self.mapping.readable(row)).message_id
+    }
+
+    fn describe(&self, row: &Row, router: &mut Router, origin: TableReadingCommand) -> RowDescription {
+        let forms = [row.to_json(), row_of_table_to_json(row, None)];
+        let mut contents = Vec::from(forms.map(|columns| content_digest(&[columns.as_bytes()])));
+        if let Ok(message) = self.mapping.message(row)
+            && let Ok(PublishOrSkip::Publish(record)) = router.route_from_table(&message, row, origin)
+        {
+            let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
+            contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
+        }
+        (self.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
+    }
 }
 
 impl<'a> ValidatedTable<'a> {
@@ -189,6 +145,11 @@ pub(crate) struct TablePublisher<'a> {
     parking: ParkingBuffer,
     /// The rows that are omitted because they are parked.
     pub parked_rows: ParkedRows,
+    /// The number of rows that were read, and the queues that block their keys from a later row on.
+    rows_read: u64,
+    coming_queues: VecDeque<(u64, OrderingScope)>,
+    /// The table whose last row is stored together with its receipts.
+    pub last_row: Option<LastRowWatch>,
     next_row: StreamPosition,
     pub tally: RowCounts,
 }
@@ -204,6 +165,9 @@ impl<'a> TablePublisher<'a> {
             receipts: None,
             parking: ParkingBuffer::default(),
             parked_rows: ParkedRows::default(),
+            rows_read: 0,
+            coming_queues: VecDeque::new(),
+            last_row: None,
             next_row: StreamPosition::default(),
             tally: RowCounts::default(),
         }
@@ -255,9 +219,43 @@ impl<'a> TablePublisher<'a> {
     }
 
     /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and
-    /// before all that it will send.
-    pub(crate) fn park_before(&mut self, lsn: Lsn) {
+    /// before all that it will send. They follow those that an interrupted attempt has parked there.
+    pub(crate) async fn park_before(&mut self, lsn: Lsn) -> Result<(), QueryError> {
         self.next_row.commit_lsn = Lsn(lsn.0.saturating_sub(1));
+        if let Some((client, store)) = &self.store {
+            self.next_row = store.next_position(client, self.next_row.commit_lsn).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens the reader's cursor. If messages are parked, a first pass finds the row with which each queue begins,
+    /// because the earlier rows of its key must not wait behind it.
+    pub(crate) async fn open(
+        &mut self,
+        source: &mut ValidatedTable<'_>,
+        reader: &mut TableReader,
+        select: &str,
+        relation: Arc<Relation>,
+    ) -> Result<(), ConnectError> {
+        if !self.parked_rows.has_heads() {
+            return reader.open(select, relation).await;
+        }
+        reader.open_for_two_passes(select, relation).await?;
+        let mut number = self.rows_read;
+        while !reader.is_at_end() {
+            reader.fetch().await?;
+            while let Some(TableRow { row, .. }) = reader.row().await? {
+                number += 1;
+                let describe = || source.layout.describe(&row, &mut source.router, self.origin);
+                if let Some(scope) = self.parked_rows.head_of(&source.layout.message_id(&row), describe)
+                    && self.parking.queues.has(scope)
+                {
+                    self.parking.queues.open(scope);
+                    self.coming_queues.push_back((number, scope.clone()));
+                }
+            }
+        }
+        reader.rewind().await
     }
 
     /// Counts the rows that `reader` has open, without publishing them.
@@ -267,8 +265,8 @@ impl<'a> TablePublisher<'a> {
         reader: &mut TableReader,
     ) -> Result<(), ConnectError> {
         let mut tally = self.take_tally(source);
-        let parking = take(&mut self.parking);
-        let queues = &parking.queues;
+        let mut parking = take(&mut self.parking);
+        let queues = &mut parking.queues;
         while !reader.is_at_end() {
             reader.fetch().await?;
             while let Some(row) = reader.row().await? {
@@ -360,9 +358,11 @@ impl<'a> TablePublisher<'a> {
         }
     }
 
-    async fn write_receipts(&self) -> Result<(), QueryError> {
+    async fn write_receipts(&mut self) -> Result<(), QueryError> {
         let Some((client, store, _)) = &self.receipts else { return Ok(()) };
-        store.flush(client).await
+        let settled = store.queue.take_settled();
+        last_row::store(client, self.last_row.as_mut_slice(), &settled).await?;
+        store.write(client, settled).await
     }
 
     fn take_tally(&mut self, source: &mut ValidatedTable<'_>) -> RowCounts {
@@ -403,9 +403,15 @@ impl<'a> TablePublisher<'a> {
         TableRow { row, marked }: &TableRow,
         layout: &TableMapping,
         router: &mut Router,
-        queues: &ParkedQueues,
+        queues: &mut ParkedQueues,
         tally: &mut RowCounts,
     ) -> TableRowRouting {
+        self.rows_read += 1;
+        if self.coming_queues.front().is_some_and(|(first_row, _)| *first_row == self.rows_read)
+            && let Some((_, scope)) = self.coming_queues.pop_front()
+        {
+            queues.hold(scope, StreamPosition::default());
+        }
         let id_or = |fallback: &[u8]| {
             let id = layout.id_column.and_then(|column| row.text(column));
             String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
@@ -415,18 +421,7 @@ impl<'a> TablePublisher<'a> {
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // The row is published from the parked table after the messages that are ahead of it.
-        let describe = || {
-            let forms = [row.to_json(), row_of_table_to_json(row, None)];
-            let mut contents = Vec::from(forms.map(|columns| content_digest(&[columns.as_bytes()])));
-            if let Ok(Ok(PublishOrSkip::Publish(record))) =
-                message.as_ref().map(|message| router.route_from_table(message, row, self.origin))
-            {
-                let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
-                contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
-            }
-            (layout.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
-        };
-        if self.parked_rows.take(&id, describe) {
+        if self.parked_rows.take(&id, || layout.describe(row, router, self.origin)) {
             tally.parked += 1;
             return TableRowRouting::LeftOut;
         }

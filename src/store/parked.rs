@@ -149,6 +149,12 @@ impl ParkedStore {
         Ok((added, write(client).one(statement!(parked, flushed), &[]).await?))
     }
 
+    /// Returns the position after the messages that are parked with this commit LSN.
+    pub(crate) async fn next_position(&self, client: &Client, commit_lsn: Lsn) -> Result<StreamPosition, QueryError> {
+        let ordinal = read(client).one(statement!(parked, next_ordinal), &[&self.slot, &commit_lsn]).await?;
+        Ok(position((commit_lsn, ordinal)))
+    }
+
     /// Writes the outcome. Returns the size of the deleted messages and, from the same transaction, which of their
     /// queues are empty.
     pub async fn settle(

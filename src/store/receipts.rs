@@ -17,7 +17,7 @@ use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::{self, setup_plan};
 use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
-use crate::message::identity::{KeyValues, RowIdentity, RowKey};
+use crate::message::identity::{IdentityColumns, KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
@@ -140,6 +140,23 @@ struct QueuedReceipts {
     is_failing: bool,
 }
 
+/// The last rows and the unwritten receipts of a [`ReceiptQueue`] at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct SettledRows {
+    pub last_rows: BTreeMap<u32, RowKey>,
+    batches: VecDeque<Arc<ReceiptBatch>>,
+}
+
+impl SettledRows {
+    /// Returns the key of a table's newest receipt. Cleanup cannot have used that receipt yet.
+    pub(crate) fn newest_receipt(&self, table: &IdentityColumns) -> Option<&[u8]> {
+        let is_of_table =
+            |columns: &ReceiptColumns| columns.table_oid == table.table_oid && columns.key == table.names();
+        let batch = self.batches.iter().rfind(|batch| is_of_table(&batch.columns))?;
+        batch.keys.last().map(KeyValues::as_slice)
+    }
+}
+
 /// Receipts and unsent messages that are not committed yet. Clones share their content.
 #[derive(Clone, Debug, Default)]
 pub struct ReceiptQueue(Arc<(Mutex<QueuedReceipts>, Notify)>);
@@ -198,9 +215,15 @@ impl ReceiptQueue {
         self.lock().last_rows.insert(key.columns().table_oid, key);
     }
 
-    /// Returns the last rows that were set since the previous call.
-    pub fn take_last_rows(&self) -> Vec<RowKey> {
-        take(&mut self.lock().last_rows).into_values().collect()
+    pub fn forget_last_rows(&self) {
+        self.lock().last_rows.clear();
+    }
+
+    /// Closes the open batches, and describes the rows that have been settled since the previous call.
+    pub(crate) fn take_settled(&self) -> SettledRows {
+        let queued = &mut *self.lock();
+        queued.closed.extend(queued.open.drain(..).map(Arc::new));
+        SettledRows { last_rows: take(&mut queued.last_rows), batches: queued.closed.clone() }
     }
 
     /// Waits until a full batch is ready to be written. This is cancel safe.
@@ -226,12 +249,13 @@ impl ReceiptStore {
     /// Commits what is queued. If the server rejects receipts, they stay in the queue and this still succeeds, because
     /// a missing receipt only leaves a row in the table. After an error, no checkpoint may be written.
     pub async fn flush(&self, client: &Client) -> Result<(), QueryError> {
+        self.write(client, self.queue.take_settled()).await
+    }
+
+    /// Like [`ReceiptStore::flush`], but leaves the receipts that were queued after `settled`.
+    pub(crate) async fn write(&self, client: &Client, settled: SettledRows) -> Result<(), QueryError> {
         self.flush_unsent(client).await?;
-        let batches = {
-            let queued = &mut *self.queue.lock();
-            queued.closed.extend(queued.open.drain(..).map(Arc::new));
-            queued.closed.clone()
-        };
+        let batches = settled.batches;
         if batches.is_empty() {
             return Ok(());
         }

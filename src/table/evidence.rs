@@ -298,7 +298,7 @@ impl InspectedOutbox {
 
 /// Returns the SQL expression for a row's creation time. Returns `None` if the table has none, or stores it as a number
 /// of unknown unit.
-pub(super) fn created_at(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+pub(crate) fn created_at(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     let column = mapping.column(Field::CreatedAt).and_then(|index| table.columns.get(index));
     let is_time = column.is_none_or(|column| matches!(column.value_type_oid, DATE | TIMESTAMP | TIMESTAMPTZ));
     mapping.sql(Field::CreatedAt).filter(|_| is_time).map(|time| format!("{time}::timestamptz"))

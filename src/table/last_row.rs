@@ -20,6 +20,7 @@ use crate::names::quote_ident;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::notes;
+use crate::store::receipts::SettledRows;
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
@@ -120,8 +121,7 @@ impl LastRowWatch {
         let name = self.table.sql();
         let table = query::read(client, &name);
         let Some(row) = stored(client, std::slice::from_ref(self)).await?.pop().flatten() else {
-            let statement = self.sql(statement!(notes, has_deletions), &LastRow::default());
-            let has_deletions: bool = table.one_with(QUICK, &statement, &[&self.table.oid]).await?;
+            let has_deletions: bool = table.one(statement!(notes, has_deletions), &[&self.table.oid]).await?;
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
         };
         let statement = self.sql(statement!(notes, is_accounted_for), &row);
@@ -161,21 +161,25 @@ pub(crate) async fn expect_cleanup(client: &Client, tables: &mut [LastRowWatch])
     Ok(())
 }
 
-/// Stores the last rows of some of a slot's tables. This must precede the receipts of these rows.
-pub(crate) async fn store(client: &Client, tables: &mut [LastRowWatch], keys: &[RowKey]) -> Result<(), QueryError> {
+/// Stores the last rows of a slot's tables. This must precede the receipts of `settled`.
+pub(crate) async fn store(
+    client: &Client,
+    tables: &mut [LastRowWatch],
+    settled: &SettledRows,
+) -> Result<(), QueryError> {
     let (mut oids, mut rows) = (Vec::new(), Vec::new());
-    for key in keys {
-        let Some(watch) = tables
-            .iter_mut()
-            .find(|watch| watch.table.oid == key.columns().table_oid && watch.identity == *key.columns())
-        else {
-            continue;
-        };
-        let row =
-            LastRow { key_columns: watch.identity.signature(), key: hex::encode(key.values()), ..LastRow::default() };
-        // A single lookup can miss a row that cleanup has just deleted, or whose commit is not visible yet.
+    for watch in tables.iter_mut() {
+        // A row gets its receipt before it becomes the last row, if an earlier row is still in flight.
+        let deletes_at_once = watch.deletes_after == Some(Duration::ZERO);
+        let with_receipt = if deletes_at_once { settled.newest_receipt(&watch.identity) } else { None };
+        let last = settled.last_rows.get(&watch.table.oid).filter(|key| watch.identity == *key.columns());
+        let Some(key) = with_receipt.or(last.map(RowKey::values)) else { continue };
+        let row = LastRow { key_columns: watch.identity.signature(), key: hex::encode(key), ..LastRow::default() };
+        // A single lookup can miss a duplicate that cleanup has deleted, or a row whose commit is not visible yet.
         let found = watch.look_up(client, &row).await?;
-        let due_at = found.or(std::mem::replace(&mut watch.previous_due_at, found));
+        let due_at = found.or(watch.previous_due_at);
+        let may_be_cleaned_up = deletes_at_once && with_receipt.is_none();
+        watch.previous_due_at = if may_be_cleaned_up { due_at } else { found };
         oids.push(watch.table.oid);
         rows.push(serde_json::json!(LastRow { due_at, ..row }).to_string());
     }

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::catalog::TableFacts;
+use crate::names::quote_literal;
 use crate::pgoutput::{Relation, Row, Value};
 use crate::postgres::Connector;
 use crate::postgres::connect_error::ConnectError;
@@ -121,10 +123,41 @@ impl TableReader {
     /// Opens a cursor for `select`, and closes any previous one. The statement must return the columns of `relation`,
     /// optionally followed by one boolean. Fails if the role may not read the table.
     pub async fn open(&mut self, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
+        self.declare("NO SCROLL", select, relation).await
+    }
+
+    /// Like [`TableReader::open`], but allows [`TableReader::rewind`].
+    pub(crate) async fn open_for_two_passes(
+        &mut self,
+        select: &str,
+        relation: Arc<Relation>,
+    ) -> Result<(), ConnectError> {
+        self.declare("SCROLL", select, relation).await
+    }
+
+    /// Returns from the end to the first row. If Postgres has sorted the rows, it does not read the table again.
+    pub(crate) async fn rewind(&mut self) -> Result<(), ConnectError> {
+        self.connection.simple_query(&format!("MOVE ABSOLUTE 0 IN {CURSOR}")).await?;
+        if let Some(cursor) = &mut self.cursor {
+            cursor.state = FetchState::Idle;
+        }
+        Ok(())
+    }
+
+    /// Locks a table with its partitions, and only then takes the snapshot if the transaction has none, because a table
+    /// that is rewritten after a snapshot looks empty in it. Returns false if the name now belongs to another table.
+    pub(crate) async fn lock(&mut self, table: &TableFacts) -> Result<bool, ConnectError> {
+        let name = table.sql();
+        self.connection.simple_query(&format!("LOCK TABLE {name} IN ACCESS SHARE MODE")).await?;
+        let is_same = format!("SELECT 1 WHERE {}::regclass = {}::oid", quote_literal(&name), table.oid);
+        Ok(!self.connection.simple_query(&is_same).await?.is_empty())
+    }
+
+    async fn declare(&mut self, scroll: &str, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
         if self.cursor.take().is_some() {
             self.connection.simple_query(&format!("CLOSE {CURSOR}")).await?;
         }
-        let declare = format!("DECLARE {CURSOR} NO SCROLL CURSOR FOR {select}");
+        let declare = format!("DECLARE {CURSOR} {scroll} CURSOR FOR {select}");
         self.connection.simple_query(&declare).await?;
         self.cursor = Some(Cursor { relation, state: FetchState::Idle, taken: 0 });
         Ok(())

@@ -34,11 +34,11 @@ pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";
 /// Returns the condition for rows that this transaction or a later one has written. It compares ages, because 32-bit
 /// ids wrap around.
 ///
-/// A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions. Old rows therefore have ages
-/// far below zero. The newest rows can have slightly negative ages, if the session took its own id before they were
-/// written.
+/// A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions, and then approaches zero again.
+/// No visible row is really newer than the statement's snapshot, so that is the upper bound.
 pub fn written_since(horizon: u64) -> String {
-    format!("age(xmin) BETWEEN -100000000 AND age('{horizon}'::xid8::xid)")
+    let newest = "(SELECT age(pg_snapshot_xmax(pg_current_snapshot())::xid))";
+    format!("age(xmin) BETWEEN {newest} AND age('{horizon}'::xid8::xid)")
 }
 
 /// Returns the condition for the rows at risk: those written since the horizon, and all rows of a child table that was
@@ -153,6 +153,8 @@ pub struct StreamedColumn {
     pub sequence: bool,
     /// Whether its sequence hands out ids in blocks, so that they do not follow the order of the inserts.
     pub pooled: bool,
+    /// Whether its default is the time of the insert itself, as opposed to the start of the transaction.
+    pub clock: bool,
 }
 
 /// Reads all columns of the table.

@@ -68,7 +68,7 @@ impl InspectedOutbox {
     }
 
     /// Returns an SQL condition that is true if the row's message was discarded, even if cleanup has marked the row since.
-    pub(super) fn is_discarded(&self) -> String {
+    pub(crate) fn is_discarded(&self) -> String {
         let is_marked = self.mapping.mark().map_or("false".to_owned(), |mark| format!("{} IS NOT NULL", mark.value));
         self.is_listed(&[UnsentKind::Discarded], &is_marked)
     }

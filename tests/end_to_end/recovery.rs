@@ -2,6 +2,8 @@
 
 mod automatic;
 mod former_tables;
+mod histories;
+mod many_tables;
 mod readable_slot;
 mod recover;
 mod replay;

@@ -9,7 +9,7 @@ use super::{ResumeFacts, ResumeVerdict, judge, other_database};
 use crate::catalog::checkpoint::HoldingCommand;
 use crate::config::AutoRecover;
 
-/// The number of recoveries without streaming in between, after which the relay waits for an operator.
+/// The number of recoveries in a row that may end in a crash or a permanent error, before the relay waits for an operator.
 pub const ATTEMPTS_MAX: u32 = 5;
 
 /// The event that made a slot unusable.
@@ -37,7 +37,8 @@ impl RecoveryCause {
 pub struct RecoveryNote {
     /// The digest of the hosts, ports and database with which that relay was configured.
     pub address: String,
-    /// The cause and the number of the automatic recoveries that have begun since then.
+    /// The cause and the number of the automatic recoveries that have begun since then. A temporary failure resets
+    /// the number.
     pub attempts: Option<(RecoveryCause, u32)>,
 }
 

@@ -4,16 +4,17 @@
 use super::hosts::{self, Host, OtherHosts};
 use super::promotion::{self, Primary, SlotCopy};
 use super::{CheckResult, CheckSeverity, standby};
-use crate::catalog::Inspection;
 use crate::catalog::history::auto_recovery::{self, RecoveryNote};
 use crate::catalog::history::timelines;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::FAILOVER_SLOTS;
+use crate::catalog::{self, Inspection};
 use crate::config::{AutoRecover, Outbox, Settings};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::recovery::automatic;
 use crate::store::notes;
+use crate::table::order;
 use crate::units::Lsn;
 
 /// The connection to the primary, and the facts that were already read from it.
@@ -43,6 +44,9 @@ pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>
         _ => "the missing rows would have to be recovered from the table",
     };
     checks.extend(recovery);
+    if can_stream {
+        checks.extend(recovery_order(input).await?);
+    }
     if !server.provider().promotes_standbys() && others.standbys.is_empty() {
         return Ok(checks);
     }
@@ -77,6 +81,23 @@ async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
         ),
         Err(error) => CheckResult { remedy: error.diagnosis.remedy, ..CheckResult::skip(name, error.diagnosis.reason) },
     }
+}
+
+/// Warns if a recovery would not know the order of a table's rows. Of the matches of a pattern, only the first is checked.
+async fn recovery_order(input: &FailoverInput<'_>) -> Result<Option<CheckResult>, QueryError> {
+    let mut tables = input.config.tables();
+    tables.dedup_by_key(|table| table.listed.entry);
+    for table in catalog::inspect_tables(input.session, input.inspection.version, tables).await? {
+        let Ok(mapping) = catalog::columns::mapping(&table.config, &table.facts) else { continue };
+        let columns = crate::table::recovery::columns(input.session, table.facts.oid).await?;
+        if order::of_new_rows(input.session, &mapping, &columns).await?.is_none() {
+            let warning = order::unknown_order(&table.facts);
+            let why =
+                "after a lost slot, the rows are sorted by their transaction ids, which is not the order of commits";
+            return Ok(Some(CheckResult::warn("slot.recovery_order", warning.reason, why, warning.remedy)));
+        }
+    }
+    Ok(None)
 }
 
 /// Rewords the failed check of the slot's position if a relay would attempt a recovery by itself.

@@ -203,6 +203,9 @@ impl RecoveryCommand {
                  the rows that are in the table now, unless they have a receipt or you pass --include-earlier"
             )?;
         }
+        if let Some(warning) = plan.unknown_order().filter(|_| !self.kind.is_backfill()) {
+            writeln!(out, "warning: {warning}")?;
+        }
         let caveat = match self.kind.is_backfill() {
             true => "a row is duplicated if the polling relay published it but stopped before marking it",
             false => "rows that were already deleted from the table cannot be recovered",

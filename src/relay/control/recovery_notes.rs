@@ -4,10 +4,11 @@ use super::table_watch::is_unchanged;
 use crate::catalog::InspectedTable;
 use crate::catalog::history::auto_recovery::RecoveryNote;
 use crate::config::Outbox;
-use crate::message::identity::RowKey;
+use crate::postgres::query::within;
 use crate::postgres::{Client, QueryError};
 use crate::relay::phantoms::TopicNoteWriter;
 use crate::store::notes;
+use crate::store::receipts::{ReceiptStore, SettledRows};
 use crate::table::last_row::{self, LastRowWatch};
 
 /// Writes the notes of one session.
@@ -40,8 +41,20 @@ impl RecoveryNoteWriter {
         self.tables.extend(changed.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)));
     }
 
+    /// Writes the last rows, and then the receipts that were queued at the same moment.
+    pub(super) async fn write_with_receipts(
+        &mut self,
+        client: &Client,
+        receipts: Option<&ReceiptStore>,
+    ) -> Result<(), QueryError> {
+        let Some(receipts) = receipts else { return Ok(()) };
+        let settled = receipts.queue.take_settled();
+        within(self.write(client, &settled)).await?;
+        within(receipts.write(client, settled)).await
+    }
+
     /// Notes that this relay is streaming, unless that is already done, and stores these last rows.
-    pub(super) async fn write(&mut self, client: &Client, last_rows: &[RowKey]) -> Result<(), QueryError> {
+    pub(super) async fn write(&mut self, client: &Client, settled: &SettledRows) -> Result<(), QueryError> {
         if let Some(note) = &self.unwritten {
             if !notes::write(client, &self.slot, RecoveryNote::KEY, note).await? {
                 return Ok(());
@@ -50,6 +63,6 @@ impl RecoveryNoteWriter {
             last_row::expect_cleanup(client, &mut self.tables).await?;
         }
         self.topics.write(client, &self.slot).await?;
-        last_row::store(client, &mut self.tables, last_rows).await
+        last_row::store(client, &mut self.tables, settled).await
     }
 }

@@ -21,7 +21,7 @@ use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore, RequestWatch};
-use crate::store::receipts::{ReceiptQueue, ReceiptStore};
+use crate::store::receipts::{ReceiptQueue, ReceiptStore, SettledRows};
 use crate::store::{leader, shard_layout};
 use crate::units::Lsn;
 
@@ -285,7 +285,7 @@ impl ControlWorker {
                 }
                 (ControlConnectionRequest::Settle(outcome), Some(store)) => {
                     // The receipts of these messages may still be queued.
-                    self.write_receipts(session).await?;
+                    self.notes.write_with_receipts(session, self.receipts.as_ref()).await?;
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = within(store.settle(session, outcome, self.receipts.as_ref())).await?;
                     self.uncertain = before;
@@ -312,15 +312,7 @@ impl ControlWorker {
 
     /// Writes what must be stored about the settled rows before a checkpoint passes them.
     async fn write_settled(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        if let Some(receipts) = &self.receipts {
-            within(self.notes.write(session, &receipts.queue.take_last_rows())).await?;
-        }
-        self.write_receipts(session).await
-    }
-
-    async fn write_receipts(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        let Some(receipts) = &self.receipts else { return Ok(()) };
-        Ok(within(receipts.flush(session)).await?)
+        Ok(self.notes.write_with_receipts(session, self.receipts.as_ref()).await?)
     }
 
     /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped tables
@@ -434,7 +426,7 @@ impl ControlWorker {
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
         self.emit(ControlConnectionEvent::Rows(rows));
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
-            within(self.notes.write(session, &[])).await?;
+            within(self.notes.write(session, &SettledRows::default())).await?;
             within(self.status.poll(session, &self.slot)).await?;
         }
         within(self.connectors.poll(session)).await?;

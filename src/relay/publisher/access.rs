@@ -60,7 +60,7 @@ impl<'a, O> Publisher<'a, O> {
     }
 
     /// Borrows the three components that are needed to route and count a row before it is published.
-    pub(crate) fn routing(&mut self) -> (&mut Router, &ParkedQueues, &mut O) {
-        (&mut *self.router, &self.parking.queues, &mut self.observer)
+    pub(crate) fn routing(&mut self) -> (&mut Router, &mut ParkedQueues, &mut O) {
+        (&mut *self.router, &mut self.parking.queues, &mut self.observer)
     }
 }

@@ -100,7 +100,7 @@ impl SessionStarter {
             notes: RecoveryNoteWriter::new(&self.config, &plan.tables, address, topics),
         };
         // These rows may belong to a history that this server does not have.
-        self.receipts.take_last_rows();
+        self.receipts.forget_last_rows();
         if self.until_caught_up && self.goal.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.goal.until = Some(catalog::identity(&control).await?.flush_lsn);

@@ -11,6 +11,7 @@ use tokio_postgres::Client;
 use crate::message::identity::RowIdentity;
 use crate::postgres::QueryError;
 use crate::postgres::query::Json;
+use crate::store::parked_queues::OrderingScope;
 
 /// The parked messages of some slots, by their message ids.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +23,20 @@ struct Candidate {
     identity: Option<RowIdentity>,
     /// The [`content_digest`], or `None` if the value stayed in the outbox.
     content: Option<Vec<u8>>,
+    /// The queue that begins with this message.
+    head_of: Option<Box<OrderingScope>>,
+}
+
+/// The identity of a row, and the digests of the forms in which it could have been parked.
+pub(crate) type RowDescription = (Option<RowIdentity>, Vec<Vec<u8>>);
+
+impl Candidate {
+    fn matches(&self, (identity, contents): &RowDescription) -> bool {
+        match &self.content {
+            Some(content) => contents.contains(content) && (self.identity.is_none() || self.identity == *identity),
+            None => self.identity.is_some() && self.identity == *identity,
+        }
+    }
 }
 
 /// Computes the digest of a record's topic, key and value, or of the columns of a row that has no record.
@@ -35,26 +50,35 @@ pub(crate) fn content_digest(parts: &[&[u8]]) -> Vec<u8> {
 impl ParkedRows {
     pub(crate) async fn read(client: &Client, slots: &[String]) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        for (id, content, Json(identity)) in super::read(client).all(statement!(parked, contents), &[&slots]).await? {
-            rows.0.entry(id).or_default().push(Candidate { identity, content });
+        let messages = super::read(client).all(statement!(parked, contents), &[&slots]).await?;
+        for (id, content, Json(identity), topic, key) in messages {
+            let head_of = Option::zip(topic, key).map(super::scope).map(Box::new);
+            rows.0.entry(id).or_default().push(Candidate { identity, content, head_of });
         }
         Ok(rows)
     }
 
-    /// Returns whether a row is parked. `describe` returns its identity and the digests of the forms in which it could
-    /// have been parked. A parked message without an identity stands for only one row.
-    pub(crate) fn take(
-        &mut self,
+    /// Returns whether the first message of some queue has not been taken.
+    pub(crate) fn has_heads(&self) -> bool {
+        self.0.values().flatten().any(|parked| parked.head_of.is_some())
+    }
+
+    /// Returns the queue that begins with this row's message.
+    pub(crate) fn head_of(
+        &self,
         message_id: &[u8],
-        describe: impl FnOnce() -> (Option<RowIdentity>, Vec<Vec<u8>>),
-    ) -> bool {
+        describe: impl FnOnce() -> RowDescription,
+    ) -> Option<&OrderingScope> {
+        let candidates = self.0.get(str::from_utf8(message_id).ok()?)?;
+        let row = describe();
+        candidates.iter().rfind(|parked| parked.matches(&row))?.head_of.as_deref()
+    }
+
+    /// Returns whether a row is parked. A parked message without an identity stands for only one row.
+    pub(crate) fn take(&mut self, message_id: &[u8], describe: impl FnOnce() -> RowDescription) -> bool {
         let Some(candidates) = str::from_utf8(message_id).ok().and_then(|id| self.0.get_mut(id)) else { return false };
-        let (identity, contents) = describe();
-        let is_this_row = |parked: &Candidate| match &parked.content {
-            Some(content) => contents.contains(content) && (parked.identity.is_none() || parked.identity == identity),
-            None => parked.identity.is_some() && parked.identity == identity,
-        };
+        let row = describe();
         // Rows are read in roughly the order in which they were parked, and the oldest candidate is last.
-        candidates.iter().rposition(is_this_row).map(|index| candidates.remove(index)).is_some()
+        candidates.iter().rposition(|parked| parked.matches(&row)).map(|index| candidates.remove(index)).is_some()
     }
 }

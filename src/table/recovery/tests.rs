@@ -102,7 +102,8 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
         unmarked_only: false,
     };
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \
-                     WHERE age(xmin) BETWEEN -100000000 AND age('757'::xid8::xid) ORDER BY id";
+                     WHERE age(xmin) BETWEEN (SELECT age(pg_snapshot_xmax(pg_current_snapshot())::xid)) \
+                     AND age('757'::xid8::xid) ORDER BY id";
     assert_eq!(selection.sql(), statement);
     let all = RowSelection { condition: None, order_by: None, ..selection.clone() };
     assert!(
@@ -126,6 +127,7 @@ fn rows_that_the_publication_omits_are_not_read() {
         generated,
         sequence: false,
         pooled: false,
+        clock: false,
     };
     let columns = [
         streamed("id", GeneratedKind::No),

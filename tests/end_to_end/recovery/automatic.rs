@@ -146,24 +146,35 @@ fn a_standby_completes_the_recovery_of_a_killed_relay_and_the_command_waits_for_
 }
 
 #[test]
-fn a_recovery_yields_to_a_migration_and_is_not_repeated_forever() {
+fn a_recovery_yields_to_any_number_of_migrations_but_a_crash_loop_ends() {
     let postgres = Postgres::start_major(17);
     let mut outbox = with_dropped_slot(&postgres, &[]);
     let topic = outbox.name.clone();
-    // Three attempts have already failed. The others wait for a topic.
-    outbox
-        .sql
-        .execute("update walpost.checkpoint set notes = jsonb_set(notes, '{recovery,attempts}', '[\"dropped\", 3]')");
-    let relay = outbox.set("TOPICS_CREATE", "never").set("TOPIC", &format!("{topic}.missing")).walpost("run").spawn();
-    for attempt in 1..=2 {
+    let crashed_four_times =
+        "update walpost.checkpoint set notes = jsonb_set(notes, '{recovery,attempts}', '[\"dropped\", 4]')";
+    outbox.sql.execute(crashed_four_times);
+    // Each attempt waits for a topic.
+    outbox.set("TOPICS_CREATE", "never").set("TOPIC", &format!("{topic}.missing"));
+    let wait_attempt = |relay: &Walpost, attempt| {
         wait_for(seconds(60), "a recovery that reads the table", || {
-            relay.log().matches("are read from the table").count() == attempt
-                && outbox.sql.is_true("select count(*) > 0 from pg_locks where relation = 'outbox_messages'::regclass")
+            relay.log().matches("publishing from the table").count() == attempt
+                && outbox.sql.is_true("select count(*) > 0 from pg_stat_activity where query like 'FETCH%'")
         });
+    };
+    let relay = outbox.walpost("run").spawn();
+    for attempt in 1..=2 {
+        wait_attempt(&relay, attempt);
         outbox.sql.execute("begin; set local lock_timeout = '2min'; lock outbox_messages; commit");
     }
-    wait_reason(&relay, "lost", "5 recoveries in a row");
-    relay.stop();
+    wait_attempt(&relay, 3);
+    assert_eq!(relay.log().matches("was created").count(), 1, "{}", relay.log());
+    relay.kill9();
+
+    outbox.sql.execute(crashed_four_times);
+    let relay = outbox.walpost("run").spawn();
+    wait_attempt(&relay, 1);
+    relay.kill9();
+    assert_waits(&outbox, "5 recoveries in a row");
     outbox.set("TOPIC", &topic).run("recover --yes");
     outbox.wait_first_arrivals("1 2 3 4");
 }
@@ -222,7 +233,7 @@ fn assert_notices_deletion(table: &str, after_publish: &str, before: &str, after
 const INSERT: &str = "insert into outbox_messages (payload) values (1)";
 
 fn insert_and_delete(outbox: &ShortPayloadOutbox) {
-    outbox.sql.execute(&format!("{INSERT}; delete from outbox_messages"));
+    outbox.sql.execute(&format!("{INSERT}; delete from outbox_messages; select pg_stat_force_next_flush()"));
 }
 
 #[test]
@@ -260,4 +271,37 @@ fn a_deletion_is_noticed_if_it_truncates_partitions_but_not_if_it_is_cleanup() {
         outbox.lose_slots();
         outbox.sql.execute(&format!("{INSERT}; truncate outbox_messages restart identity; {INSERT}"));
     });
+}
+
+#[test]
+fn updated_history_waits_for_an_operator_whose_remedy_omits_it() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "region text");
+    outbox.add("history");
+    outbox.set("AUTO_RECOVER", "always").run("setup");
+    outbox.catch_up();
+    outbox.sql.execute("insert into outbox_messages (id, payload, created_at) values (-1, 'low_id', now() + '1 min')");
+    outbox.add("new");
+    outbox.sql.execute("update outbox_messages set region = 'eu'");
+    outbox.lose_slots();
+    let error = outbox.refuses("run --until-caught-up", 100);
+    let remedy = error.split('`').find_map(|part| part.strip_prefix("walpost recover")).expect("a command");
+    outbox.run(&format!("recover {remedy} --yes"));
+    assert_eq!(outbox.published(), "low_id new");
+}
+
+#[test]
+fn neither_a_rollback_nor_the_cleanup_of_recovered_rows_counts_as_a_deletion() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("AUTO_RECOVER", "always").set("AFTER_PUBLISH", "delete").run("setup");
+    outbox.catch_up();
+    outbox.sql.execute(&format!("begin; {INSERT}; rollback"));
+    for payloads in ["", "1", "2"] {
+        outbox.lose_slots();
+        outbox.add(payloads);
+        outbox.catch_up();
+        assert_eq!(outbox.in_table("true"), "");
+    }
+    assert_eq!(outbox.published(), "1 2");
 }

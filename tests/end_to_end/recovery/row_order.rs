@@ -63,3 +63,22 @@ fn a_row_that_reuses_the_id_of_a_parked_message_is_recovered() {
     outbox.run("recover --yes");
     assert_eq!(outbox.published(), "a");
 }
+
+#[test]
+fn doctor_warns_of_a_table_without_an_order_and_its_remedy_keeps_savepoints_in_order() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table =
+        format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.run("setup");
+    outbox.catch_up();
+    let doctor = || outbox.walpost("doctor --json").output(seconds(60));
+    let remedy = doctor().check("slot.recovery_order").remedy;
+    outbox.sql.execute(remedy.split('`').nth(1).expect("a statement"));
+    assert!(!doctor().stdout.contains("slot.recovery_order"));
+    outbox.lose_slots();
+    let insert = "insert into outbox_messages (payload) values";
+    outbox.sql.execute(&format!("begin; savepoint a; {insert} (1); release a; {insert} (2); commit"));
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "1 2");
+}

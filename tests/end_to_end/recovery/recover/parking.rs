@@ -213,3 +213,29 @@ fn a_row_that_cannot_be_read_is_parked_once_and_under_its_id() {
         assert_eq!(parked, outbox.sql.rows("select message_id::text from outbox_messages"));
     }
 }
+
+#[test]
+fn a_published_row_is_not_queued_behind_its_successor_and_a_discarded_one_stays_discarded() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    postgres.waive_audit("\"large ", "the message is discarded");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    let add = |payload| {
+        outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, payload) values ('large', {payload})"));
+    };
+    add(1);
+    outbox.add_too_large();
+    add(2);
+    outbox.catch_up();
+    add(3);
+    outbox.lose_slots();
+    outbox.run("recover --all-rows --yes");
+    outbox.run("parked discard --all --yes");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 1 2 3");
+
+    assert_eq!(outbox.in_table("published_at is null"), "");
+    outbox.lose_slots();
+    outbox.run("recover --all-rows --yes");
+    assert_eq!(outbox.published(), "1 1 2 3 1 2 3");
+}

@@ -131,7 +131,7 @@ fn a_missing_held_or_foreign_slot_is_refused() {
 
 /// A rewritten table appears empty to an older snapshot. The recovery must not conclude that there are no rows.
 #[test]
-fn a_table_that_is_rewritten_while_the_slot_is_made_is_noticed() {
+fn a_table_that_is_rewritten_while_the_slot_is_made_is_read_whole() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.catch_up(seconds(40));
@@ -144,9 +144,7 @@ fn a_table_that_is_rewritten_while_the_slot_is_made_is_noticed() {
     recover.wait_log("waiting for the transactions that are open", seconds(40));
     sql.execute("alter table outbox_messages add more bigserial");
     open.execute("commit");
-    assert_eq!(recover.wait_exit(seconds(60)), 75, "{}", recover.log_tail());
-    assert!(recover.log().contains("rewritten"), "{}", recover.log_tail());
-    assert_eq!(recovered(&fixture)["rows"], 200);
+    assert_eq!(recover.wait_exit(seconds(60)), 0, "{}", recover.log_tail());
     assert_rows_flow(&fixture, kafka);
     kafka.verify(&workload, &expected).assert_exactly_once();
 }

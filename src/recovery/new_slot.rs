@@ -1,0 +1,178 @@
+//! Replaces the slot, and chooses snapshots that leave no hole between the tables and the stream.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::progress::Progress;
+use super::{RECOVER, RELEASE_TIMEOUT, Recovery, RecoveryPlan, replication_failed, try_again};
+use crate::catalog::slot;
+use crate::failure::Fallible;
+use crate::operations::slot_admin::{CREATION_TIMEOUT, require_free, wait_for_creation};
+use crate::postgres::query;
+use crate::relay::resume_state::TAKEOVER_DELAY;
+use crate::store::checkpoint::LastHolderState;
+use crate::table::reader::TableReader;
+use crate::table::recovery::{self, TableStorage};
+use crate::units::Lsn;
+
+const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const VISIBILITY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Several tables share one transaction only up to this number of tables and partitions, which is the default of
+/// `max_locks_per_transaction`.
+const SHARED_LOCKS_MAX: usize = 64;
+
+/// The snapshots in which the tables are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Snapshots {
+    /// The reader is in the new slot's snapshot, and has locked all tables. No row comes from both sources.
+    OfTheSlot,
+    /// Each table gets its own, later snapshot. The stream duplicates the rows that have committed in between.
+    OfEachTable,
+}
+
+impl Recovery<'_> {
+    /// Replaces the slot, unless an interrupted attempt has left `progress`, and waits until rows may be published.
+    pub(super) async fn prepare_slot(
+        &self,
+        plan: &RecoveryPlan,
+        progress: Option<Progress>,
+        reader: &mut TableReader,
+    ) -> Fallible<(Progress, Snapshots)> {
+        let takeover_at = Instant::now() + TAKEOVER_DELAY;
+        let (progress, snapshots) = match progress {
+            Some(progress) => {
+                tracing::info!("slot {}: continuing the interrupted recovery", self.config.postgres.slot);
+                (progress, Snapshots::OfEachTable)
+            }
+            None => self.replace_slot(plan, reader).await?,
+        };
+        match snapshots {
+            Snapshots::OfTheSlot => self.wait_for_standby(plan).await?,
+            Snapshots::OfEachTable => self.report_wait(self.wait_until_visible(), reader.pid()).await??,
+        }
+        if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
+            tracing::info!(
+                "waiting up to {} s for requests that the previous relay may have left in flight",
+                TAKEOVER_DELAY.as_secs()
+            );
+            sleep_until(takeover_at).await;
+        }
+        Ok((progress, snapshots))
+    }
+
+    async fn replace_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> Fallible<(Progress, Snapshots)> {
+        let name = &self.config.postgres.slot;
+        let pid = reader.pid();
+        self.drop_slot(plan).await?;
+        if let Some(before) = self.lockable_storage(plan).await? {
+            reader.begin().await.map_err(replication_failed)?;
+            match self.report_wait(reader.create_slot(name), pid).await? {
+                Ok(lsn) => {
+                    let progress = self.begin_progress(plan, lsn).await?;
+                    return Ok((progress, self.lock_all(plan, &before, reader).await?));
+                }
+                // Beside many savepoints or rollbacks, the slot's snapshot is "too large".
+                Err(error) if error.sqlstate() == Some("40001") => reader.end().await.map_err(replication_failed)?,
+                Err(error) => return Err(replication_failed(error)),
+            }
+        }
+        let session = self.connector.sql(RECOVER).await?;
+        let creation = slot::create(&session, plan.database.version, name, CREATION_TIMEOUT);
+        let lsn = self.report_wait(creation, pid).await??;
+        Ok((self.begin_progress(plan, lsn).await?, Snapshots::OfEachTable))
+    }
+
+    /// Returns the files of all tables, or `None` if one transaction should not lock so many.
+    async fn lockable_storage(&self, plan: &RecoveryPlan) -> Fallible<Option<TableStorage>> {
+        let mut storage = TableStorage::new();
+        for (index, rows) in plan.tables().enumerate() {
+            storage.extend(recovery::storage(&self.control, rows.table.oid).await?);
+            if index > 0 && storage.len() > SHARED_LOCKS_MAX {
+                return Ok(None);
+            }
+        }
+        Ok(Some(storage))
+    }
+
+    /// Locks the tables in the slot's snapshot. That snapshot is given up if a table was rewritten before its lock,
+    /// because the table would look empty.
+    async fn lock_all(
+        &self,
+        plan: &RecoveryPlan,
+        before: &TableStorage,
+        reader: &mut TableReader,
+    ) -> Fallible<Snapshots> {
+        for rows in plan.tables() {
+            rows.lock(reader).await?;
+        }
+        if self.lockable_storage(plan).await?.is_some_and(|after| !recovery::rewritten(before, &after)) {
+            return Ok(Snapshots::OfTheSlot);
+        }
+        reader.end().await.map_err(replication_failed)?;
+        Ok(Snapshots::OfEachTable)
+    }
+
+    /// Waits until every later snapshot shows all commits that precede the slot. A commit that waits for a standby is in
+    /// the WAL before it is visible, and its id can be above a snapshot's `xmax`, so this takes a new id as the bound.
+    async fn wait_until_visible(&self) -> Fallible {
+        let server = query::read(&self.control, "the open transactions");
+        let bound: String = server.one("SELECT pg_current_xact_id()::text", &[]).await?;
+        while !server.one::<bool>(statement!(recovery, has_ended), &[&bound]).await? {
+            sleep(VISIBILITY_CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Logs the open transactions for which `wait` waits, apart from that of the session `reader`.
+    async fn report_wait<T>(&self, wait: impl Future<Output = T>, reader: Option<i32>) -> Fallible<T> {
+        let report = |line: String| tracing::info!("{line}");
+        wait_for_creation(&self.config.postgres.slot, wait, Some(&self.control), reader, CREATION_TIMEOUT, report).await
+    }
+
+    /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
+    async fn drop_slot(&self, plan: &RecoveryPlan) -> Fallible {
+        let name = &self.config.postgres.slot;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while let Some(existing) = slot::facts(&self.control, name).await? {
+            match require_free(Some(&existing)) {
+                Err(_) if plan.checkpoint.state == LastHolderState::Recovering && Instant::now() < deadline => {
+                    sleep(Duration::from_millis(200)).await;
+                }
+                Err(held) => return Err(held.into()),
+                Ok(()) => match slot::drop(&self.control, name).await {
+                    // undefined_object is expected, because a slot disappears if its recovery is killed while creating
+                    // it.
+                    Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
+                    _ => {
+                        tracing::info!("slot {name}: dropped the old slot");
+                        break;
+                    }
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// Watches the new slot, if there is one, and returns an error as soon as it becomes unusable.
+    pub(super) async fn watch_slot(&self, consistent_point: Option<Lsn>) -> Fallible<Infallible> {
+        let Some(consistent_point) = consistent_point else { return std::future::pending().await };
+        loop {
+            sleep(SLOT_CHECK_INTERVAL).await;
+            self.check_slot(consistent_point).await?;
+        }
+    }
+
+    pub(super) async fn check_slot(&self, consistent_point: Lsn) -> Fallible {
+        let name = &self.config.postgres.slot;
+        let slot = slot::facts(&self.control, name).await?;
+        let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
+            None => "dropped",
+            Some((Some(why), _)) => &format!("invalidated by Postgres ({why}: {})", slot::invalidation_advice(why)),
+            Some((None, lsn)) if lsn != Some(consistent_point) => "advanced or recreated by another process",
+            Some(_) => return Ok(()),
+        };
+        try_again(format!("the new slot {name} was {fault} while rows were being published"))
+    }
+}

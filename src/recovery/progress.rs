@@ -1,0 +1,131 @@
+//! Lets an interrupted recovery keep its new slot, and skip the tables that it has completed.
+//!
+//! The progress is a note in the checkpoint. It only saves work: without it, a recovery replaces the slot again and reads
+//! all tables, as earlier releases do. The note applies only while the slot is exactly as it was created.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::{OperatorChoices, Recovery, RecoveryKind, RecoveryPlan};
+use crate::catalog::TableFacts;
+use crate::failure::Fallible;
+use crate::postgres::Client;
+use crate::store::notes;
+use crate::table::recovery;
+use crate::units::Lsn;
+
+const KEY: &str = "progress";
+/// Tables without rows at risk are stored together, at this interval.
+const STORE_EVERY: Duration = Duration::from_secs(1);
+
+/// Identifies the slot that a recovery has created.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct NewSlot {
+    system_identifier: String,
+    timeline: Option<u32>,
+    /// The epoch that the recovery ends.
+    epoch: i64,
+    consistent_point: u64,
+    /// The fingerprint, if it is not the checkpoint's. After any further change, the slot may have omitted rows.
+    changed_fingerprint: Option<String>,
+}
+
+impl NewSlot {
+    fn new(plan: &RecoveryPlan, consistent_point: Lsn) -> NewSlot {
+        NewSlot {
+            system_identifier: plan.database.identity.system_identifier.clone(),
+            timeline: plan.database.identity.timeline,
+            epoch: plan.checkpoint.epoch,
+            consistent_point: consistent_point.0,
+            changed_fingerprint: plan.publication_changed().then(|| plan.database.fingerprint.clone()),
+        }
+    }
+}
+
+/// The stored form of [`Progress`].
+#[derive(Serialize, Deserialize)]
+struct ProgressNote {
+    slot: NewSlot,
+    /// A digest of the choices with which the tables were completed. Other choices give other records.
+    choices: String,
+    /// The OIDs of the completed tables.
+    done: BTreeSet<u32>,
+}
+
+/// The progress of the running recovery.
+pub(super) struct Progress {
+    slot_name: String,
+    note: ProgressNote,
+    stored_at: Instant,
+}
+
+impl Progress {
+    fn new(plan: &RecoveryPlan, note: ProgressNote) -> Progress {
+        Progress { slot_name: plan.checkpoint.slot_name.clone(), note, stored_at: Instant::now() }
+    }
+
+    pub(super) fn consistent_point(&self) -> Lsn {
+        Lsn(self.note.slot.consistent_point)
+    }
+
+    pub(super) fn is_done(&self, table: &TableFacts) -> bool {
+        self.note.done.contains(&table.oid)
+    }
+
+    /// Notes that all rows of a table are settled.
+    pub(super) async fn complete(&mut self, client: &Client, table: &TableFacts, had_rows: bool) -> Fallible {
+        self.note.done.insert(table.oid);
+        if had_rows || self.stored_at.elapsed() >= STORE_EVERY {
+            notes::write(client, &self.slot_name, KEY, &self.note).await?;
+            self.stored_at = Instant::now();
+        }
+        Ok(())
+    }
+}
+
+impl Recovery<'_> {
+    /// Returns the progress of an interrupted attempt, if its slot is intact. A backfill always starts over, because a
+    /// polling relay may have published the rows that the slot has received since.
+    pub(super) async fn stored_progress(&self, plan: &RecoveryPlan) -> Fallible<Option<Progress>> {
+        if self.kind.is_backfill() || !recovery::is_under_way(Some(&plan.checkpoint)) {
+            return Ok(None);
+        }
+        let slot = plan.database.slot.as_ref().filter(|slot| slot.lost().is_none());
+        let Some(position) = slot.and_then(|slot| slot.confirmed_flush_lsn) else { return Ok(None) };
+        let note: Option<ProgressNote> = notes::read(&self.control, &plan.checkpoint.slot_name, KEY).await?;
+        let Some(mut note) = note.filter(|note| note.slot == NewSlot::new(plan, position)) else { return Ok(None) };
+        if note.choices != self.choices() {
+            note.choices = self.choices();
+            note.done.clear();
+        }
+        Ok(Some(Progress::new(plan, note)))
+    }
+
+    /// Stores that the new slot exists.
+    pub(super) async fn begin_progress(&self, plan: &RecoveryPlan, lsn: Lsn) -> Fallible<Progress> {
+        let name = &plan.checkpoint.slot_name;
+        let note = ProgressNote { slot: NewSlot::new(plan, lsn), choices: self.choices(), done: BTreeSet::new() };
+        notes::write(&self.control, name, KEY, &note).await?;
+        tracing::info!(
+            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be \
+             streamed"
+        );
+        Ok(Progress::new(plan, note))
+    }
+
+    /// Removes the note of a completed recovery, because the relay rewrites the checkpoint's row every second.
+    pub(super) async fn forget_progress(&self) -> Fallible {
+        notes::write(&self.control, &self.config.postgres.slot, KEY, &None::<ProgressNote>).await?;
+        Ok(())
+    }
+
+    fn choices(&self) -> String {
+        let choices =
+            if let RecoveryKind::Operator(choices) = self.kind { choices } else { OperatorChoices::default() };
+        let description = format!("{choices:?} {:?}", self.config.differences_from_relay());
+        hex::encode(openssl::sha::sha256(description.as_bytes()))
+    }
+}

@@ -1,0 +1,100 @@
+//! Generates what an application, its migrations and its operators do.
+
+use kit::Random;
+
+/// The outbox and the steps of one seed.
+#[derive(Debug)]
+pub struct History {
+    pub layout: Layout,
+    pub order: OrderFact,
+    pub cleanup: (&'static str, &'static str),
+    /// Whether two workers keep overlapping transactions with many savepoints open.
+    pub has_batch_job: bool,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Layout {
+    OneTable,
+    Shards,
+    Tenants,
+}
+
+/// What Postgres knows about the order of the rows.
+#[derive(Clone, Copy, Debug)]
+pub enum OrderFact {
+    Id,
+    UnmappedSequence,
+    CommitTimestamp,
+    Clock,
+}
+
+/// The numbers select a table and a key.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    Write(Transaction, u64, u64),
+    AddColumn(u64),
+    CreateTenant,
+    /// Renames a tenant out of its pattern.
+    Suspend(u64),
+    DiscardParked,
+    Stop,
+    Kill,
+    Start,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Transaction {
+    Plain,
+    RolledBack,
+    /// A row in a savepoint precedes a row of its parent.
+    Savepoint,
+    /// The older of two transactions gets the key's lock last.
+    Crossed,
+    /// The topic rejects the second of three rows.
+    TooLarge,
+}
+
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize]
+}
+
+fn activity(random: &mut Random) -> Vec<Step> {
+    use Transaction::{Crossed, Plain, RolledBack, Savepoint, TooLarge};
+    let count = 2 + random.below(5);
+    let step = |_| match (random.below(12), random.below(3)) {
+        (0, table) => Step::AddColumn(table),
+        (1, _) => Step::CreateTenant,
+        (2, table) => Step::Suspend(table),
+        (_, table) => {
+            Step::Write(pick(random, &[Plain, RolledBack, Savepoint, Crossed, TooLarge]), table, random.below(2))
+        }
+    };
+    (0..count).map(step).collect()
+}
+
+impl History {
+    pub fn new(seed: u64) -> History {
+        use OrderFact::{Clock, CommitTimestamp, Id, UnmappedSequence};
+        let random = &mut Random::new(seed);
+        let mut steps = Vec::new();
+        for _ in 0..2 {
+            steps.extend(activity(random));
+            steps.extend(pick(random, &[None, Some(Step::DiscardParked)]));
+            steps.push(pick(random, &[Step::Stop, Step::Kill]));
+            steps.extend(activity(random));
+            steps.push(Step::Start);
+        }
+        steps.extend(activity(random));
+        let after_publish = |action| ("AFTER_PUBLISH", action);
+        let cleanups =
+            [after_publish("keep"), after_publish("mark"), after_publish("delete"), ("PRUNE_OLDER_THAN", "1d")];
+        History {
+            layout: pick(random, &[Layout::OneTable, Layout::Shards, Layout::Tenants, Layout::Tenants]),
+            order: pick(random, &[Id, UnmappedSequence, CommitTimestamp, Clock]),
+            cleanup: pick(random, &cleanups),
+            has_batch_job: random.below(4) == 0,
+            steps,
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Carries out a history on a server of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kit::*;
+
+use super::history::{History, Layout, OrderFact, Step, Transaction};
+
+const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where state = 'parked'";
+
+/// The numbers of one key's events.
+#[derive(Debug, Default, PartialEq)]
+pub struct Arrivals {
+    pub first: Vec<u64>,
+    last: u64,
+}
+
+struct Run<'a> {
+    history: &'a History,
+    postgres: &'a Postgres,
+    outbox: ShortPayloadOutbox,
+    relay: Option<Walpost>,
+    loses_slot: bool,
+    schemas: Vec<String>,
+    events: u64,
+    /// The events that must arrive.
+    owed: BTreeSet<u64>,
+    /// The event that the topic rejects. There is at most one at a time.
+    too_large: Option<u64>,
+}
+
+pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
+    let tracks_commits = matches!(history.order, OrderFact::CommitTimestamp);
+    let postgres = &Postgres::builder(MAJOR).conf(&format!("track_commit_timestamp = {tracks_commits}")).start();
+    postgres.waive_audit("too_large", "a discarded message may be cleaned up");
+    let outbox = ShortPayloadOutbox::with(postgres, "");
+    let mut run = Run {
+        history,
+        postgres,
+        outbox,
+        relay: None,
+        loses_slot,
+        schemas: Vec::new(),
+        events: 0,
+        owed: BTreeSet::new(),
+        too_large: None,
+    };
+    run.set_up();
+    if history.has_batch_job {
+        start_batch_job([postgres.sql("postgres"), postgres.sql("postgres")]);
+    }
+    history.steps.iter().for_each(|step| run.apply(*step));
+    run.finish()
+}
+
+/// The job ends with the server.
+fn start_batch_job(workers: [Sql; 2]) {
+    workers[0].execute("create table other (n int)");
+    let batch = "begin; do 'begin for n in 1..300 loop \
+                 begin insert into other values (n); exception when others then end; end loop; end'";
+    workers.iter().for_each(|worker| worker.execute(batch));
+    thread::spawn(move || {
+        for _ in workers.iter().cycle().map_while(|worker| worker.try_execute(&format!("commit; {batch}")).ok()) {
+            pace(Instant::now() + Duration::from_millis(500));
+        }
+    });
+}
+
+impl Run<'_> {
+    fn set_up(&mut self) {
+        let History { layout, cleanup, .. } = *self.history;
+        let (tables, name) = if layout == Layout::Tenants { (3, "tenant_*.outbox") } else { (1, "tenant_0.outbox") };
+        (0..tables).for_each(|_| self.create_table());
+        self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
+        self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
+        self.outbox.catch_up();
+        self.relay = Some(self.outbox.walpost("run").spawn());
+    }
+
+    fn create_table(&mut self) {
+        let columns = match self.history.order {
+            OrderFact::Id => "id bigserial primary key",
+            OrderFact::UnmappedSequence => "counter bigserial, primary key (message_id)",
+            OrderFact::CommitTimestamp => "primary key (message_id)",
+            OrderFact::Clock => "moment timestamptz default clock_timestamp(), primary key (message_id)",
+        };
+        let schema = format!("tenant_{}", self.schemas.len());
+        self.outbox.sql.execute(&format!(
+            "create schema {schema}; create table {schema}.outbox (message_id uuid not null default gen_random_uuid(), \
+             {EVENT_COLUMNS}, published_at timestamptz, {columns})"
+        ));
+        self.schemas.push(schema);
+    }
+
+    fn apply(&mut self, step: Step) {
+        let has_tenants = self.history.layout == Layout::Tenants;
+        let index = |table: u64| if has_tenants { table as usize } else { 0 };
+        match step {
+            Step::Write(transaction, table, key) => self.write(transaction, index(table), key),
+            Step::AddColumn(table) => {
+                self.outbox.sql.execute(&format!(
+                    "alter table {}.outbox add c{} int",
+                    self.schemas[index(table)],
+                    unique()
+                ));
+            }
+            Step::CreateTenant if has_tenants => {
+                self.create_table();
+                let table = self.schemas.len() - 1;
+                self.outbox
+                    .sql
+                    .execute(&format!("alter table tenant_{table}.outbox alter created_at set default now()"));
+                self.write(Transaction::Plain, table, 0);
+            }
+            Step::Suspend(table @ 1..) if has_tenants => {
+                let name = format!("suspended_{}", unique());
+                self.outbox.sql.execute(&format!("alter schema {} rename to {name}", self.schemas[index(table)]));
+                self.schemas[index(table)] = name;
+            }
+            Step::CreateTenant | Step::Suspend(_) => {}
+            Step::DiscardParked => self.discard(),
+            Step::Stop | Step::Kill => {
+                self.wait("a session", || self.is_streaming());
+                let relay = self.relay.take().expect("a relay");
+                if matches!(step, Step::Kill) { relay.kill9() } else { relay.stop() }
+            }
+            Step::Start => {
+                if self.loses_slot {
+                    self.invalidate();
+                }
+                self.relay = Some(self.outbox.walpost("run").spawn());
+            }
+        }
+    }
+
+    fn write(&mut self, transaction: Transaction, table: usize, key: u64) {
+        let numbers = [1, 2, 3].map(|offset| self.events + offset);
+        self.events += 3;
+        let schema = &self.schemas[table];
+        let [a, b, c] = numbers.map(|number| {
+            format!("insert into {schema}.outbox (aggregate_id, payload) select '{table}.{key}', '{number}'")
+        });
+        let sql = &self.outbox.sql;
+        match transaction {
+            Transaction::RolledBack => return sql.execute(&format!("begin; {a}; rollback")),
+            Transaction::Savepoint => sql.execute(&format!("begin; {a}; savepoint s; {b}; release s; {c}; commit")),
+            Transaction::Crossed => {
+                sql.execute("begin; select pg_current_xact_id()");
+                self.postgres.sql(&self.outbox.name).execute(&a);
+                sql.execute(&format!("{b}; {c}; commit"));
+            }
+            Transaction::TooLarge if self.too_large.is_none() => {
+                // A message that commits during a recovery can be parked twice, as the manual says.
+                if self.relay.is_some() {
+                    self.wait("the end of a recovery", || self.is_streaming());
+                }
+                let padding = "' too_large' || string_agg(md5(n::text), '') from generate_series(1, 500) n";
+                sql.execute(&format!("{a}; {b} || {padding}; {c}"));
+                self.too_large = Some(numbers[1]);
+            }
+            Transaction::Plain | Transaction::TooLarge => sql.execute(&format!("{a}; {b}; {c}")),
+        }
+        self.owed.extend(numbers);
+    }
+
+    fn discard(&mut self) {
+        let Some(number) = self.too_large.take() else { return };
+        self.wait("a parked message", || self.outbox.sql.is_true(HAS_PARKED));
+        self.outbox.run("parked discard --all --yes");
+        self.wait("empty queues", || self.outbox.sql.is_true("select count(*) = 0 from walpost.parked_messages"));
+        self.owed.remove(&number);
+    }
+
+    fn invalidate(&self) {
+        let sql = &self.outbox.sql;
+        let limit = |size: i32| {
+            sql.execute(&format!("alter system set max_slot_wal_keep_size = {size}"));
+            sql.execute("select pg_reload_conf()");
+        };
+        limit(0);
+        wait_for(seconds(60), "the slots to be invalidated", || {
+            sql.execute("select pg_logical_emit_message(false, 'tests', ''), pg_switch_wal()");
+            sql.execute("checkpoint");
+            sql.is_true("select bool_and(wal_status = 'lost') from pg_replication_slots")
+        });
+        limit(-1);
+    }
+
+    fn is_streaming(&self) -> bool {
+        self.outbox.sql.is_true(
+            "select bool_and(state = 'streaming' and active is true) \
+             from walpost.checkpoint left join pg_replication_slots using (slot_name)",
+        )
+    }
+
+    #[track_caller]
+    fn wait(&self, what: &str, condition: impl Fn() -> bool) {
+        let relay = self.relay.as_ref().expect("a relay");
+        wait_for(seconds(30), what, || {
+            let log = relay.log();
+            let refusal = log.lines().find(|line| line.contains("does not recover by itself"));
+            assert_eq!(refusal, None, "an operator is needed");
+            condition()
+        });
+    }
+
+    fn finish(self) -> BTreeMap<String, Arrivals> {
+        self.wait("the end of a recovery", || self.is_streaming());
+        Kafka::shared().alter_topic(&self.outbox.name, &[("max.message.bytes", "100000")]);
+        self.wait("every event", || {
+            if self.outbox.sql.is_true(HAS_PARKED) {
+                self.outbox.run("parked retry --all");
+            }
+            self.owed.is_subset(&self.read().into_values().flat_map(|arrivals| arrivals.first).collect())
+        });
+        self.relay.as_ref().expect("a relay").stop();
+        self.outbox.catch_up();
+        self.read()
+    }
+
+    fn read(&self) -> BTreeMap<String, Arrivals> {
+        let mut keys = BTreeMap::<String, Arrivals>::new();
+        for record in self.outbox.records() {
+            let [key, value] = [record.key, record.value].map(|bytes| String::from_utf8(bytes.unwrap()).unwrap());
+            let arrivals = keys.entry(key).or_default();
+            arrivals.last = value.split(' ').next().unwrap().parse().unwrap();
+            if !arrivals.first.contains(&arrivals.last) {
+                arrivals.first.push(arrivals.last);
+            }
+        }
+        keys
+    }
+}

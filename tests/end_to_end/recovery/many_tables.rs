@@ -1,0 +1,44 @@
+//! A recovery of many tables locks one table at a time, and keeps its progress.
+
+use kit::*;
+
+fn create_tenant(outbox: &ShortPayloadOutbox, name: &str) {
+    outbox.sql.execute(&format!(
+        "create schema {name}; create table {name}.outbox (id bigserial primary key, \
+         message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS}) partition by range (id)"
+    ));
+    for part in 0..40 {
+        let bounds = format!("from ({part}00) to ({}00)", part + 1);
+        outbox.sql.execute(&format!("create table {name}.p{part} partition of {name}.outbox for values {bounds}"));
+    }
+}
+
+#[test]
+fn an_interrupted_recovery_keeps_its_slot_and_its_completed_tables() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    let [topic, first, second] = ["{schema}", "tenant_a", "tenant_b"].map(|end| format!("{}.{end}", outbox.name));
+    kafka.create_topic(&first, 1, &[]);
+    create_tenant(&outbox, "tenant_a");
+    create_tenant(&outbox, "tenant_b");
+    outbox.set("TABLE", "tenant_*.outbox").set("TOPIC", &topic).set("TOPICS_CREATE", "never");
+    outbox.set("AUTO_RECOVER", "always").run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    let add =
+        |tenant, payload| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ({payload})"));
+    add("tenant_a", 1);
+    add("tenant_b", 2);
+
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_status(seconds(60), "the progress", |status| status["remedy"].as_str()?.find("1 of 2 are complete"));
+    outbox.sql.execute("begin; lock tenant_a.outbox nowait; commit");
+    relay.kill9();
+    // Only the new slot has this event.
+    add("tenant_a", 3);
+    outbox.sql.execute("delete from tenant_a.outbox where payload = '3'");
+    kafka.create_topic(&second, 1, &[]);
+    outbox.catch_up();
+    let values = kafka.read(&[&first, &second]).into_iter().filter_map(|record| record.value);
+    assert_eq!(Vec::from_iter(values), [b"1", b"3", b"2"]);
+}
