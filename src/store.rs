@@ -12,6 +12,7 @@ pub(crate) mod failovers;
 pub(crate) mod interval;
 pub(crate) mod leader;
 pub(crate) mod notes;
+pub(crate) mod owner;
 pub mod parked;
 pub mod shards;
 pub mod steps;

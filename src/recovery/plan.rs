@@ -18,9 +18,9 @@ use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, re
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
+use crate::table::joining;
 use crate::table::last_row::LastRowWatch;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
-use crate::table::{joining, order};
 
 /// Describes which rows a recovery publishes, and why.
 pub(crate) struct RecoveryPlan {
@@ -49,9 +49,9 @@ impl RecoveryPlan {
         }
     }
 
-    /// Describes the first table whose rows are ordered only by their transaction ids.
-    pub(crate) fn unknown_order(&self) -> Option<Diagnosis> {
-        self.tables().find(|rows| !rows.is_ordered).map(|rows| order::unknown_order(&rows.table))
+    /// Describes the first table whose rows have no reliable order.
+    pub(crate) fn unknown_order(&self) -> Option<&Diagnosis> {
+        self.tables().find_map(|rows| rows.order_warning.as_ref())
     }
 
     /// Returns the sum of [`TableRowSelection::given_up`] for all tables.

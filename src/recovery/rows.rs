@@ -7,6 +7,7 @@ use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, log_lock_w
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
 use crate::config::{AfterPublish, Table, TableState};
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
@@ -34,8 +35,8 @@ pub(crate) struct TableRowSelection {
     /// The number of rows that are omitted because their messages were discarded. In a late backfill, it also includes
     /// skipped and dead-lettered messages.
     pub given_up: u64,
-    /// Whether the table has a better fact about the order of its rows than their transaction ids.
-    pub is_ordered: bool,
+    /// See [`order::RecentOrder::warning`].
+    pub order_warning: Option<Diagnosis>,
     /// The selected rows that are older than the interval, if there can be any.
     pub(super) earlier: Option<EarlierRows>,
 }
@@ -137,6 +138,15 @@ impl Recovery<'_> {
             conditions.extend(outbox.scope.condition.as_ref().map(|scope| format!("({scope}) IS NOT TRUE")));
             conditions.push(outbox.has_no_receipt(&self.control).await?);
         }
+        let recent = order::of_new_rows(&self.control, config, table, &mapping, &columns).await?;
+        if at_risk != RowsAtRisk::All
+            && config.own.after_publish == AfterPublish::Mark
+            && let (Some(mark), Some(column)) = (mapping.mark(), &recent.column)
+        {
+            // Marking has renewed the xmin of such a row. Its duplicate would follow successors that are not repeated.
+            let last_settled = format!("SELECT max({column}) FROM {} WHERE NOT ({is_at_risk})", table.sql());
+            conditions.push(format!("({} IS NOT NULL AND {column} < ({last_settled})) IS NOT TRUE", mark.value));
+        }
         let mut condition = conditions.iter().map(|part| format!("({part})")).collect::<Vec<_>>().join(" AND ");
         if condition.is_empty() {
             condition.push_str("true");
@@ -146,7 +156,7 @@ impl Recovery<'_> {
                 let unmarked = format!("{} IS NULL", mark.value);
                 order::of_old_rows(&self.control, table, &mapping, &columns, &unmarked).await?
             }
-            None => order::of_new_rows(&self.control, &mapping, &columns).await?,
+            None => recent.order_by,
         };
         let mut given_up = 0;
         let kinds: &[UnsentKind] =
@@ -193,7 +203,7 @@ impl Recovery<'_> {
             select,
             row_filter,
             given_up,
-            is_ordered: order_by.is_some(),
+            order_warning: recent.warning,
             earlier,
         })
     }

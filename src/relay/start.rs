@@ -41,12 +41,12 @@ use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, State, Telemetry};
 use crate::store::checkpoint::{self};
-use crate::store::leader;
 use crate::store::parked::{Rerouting, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
+use crate::store::{leader, owner};
 use crate::units::Lsn;
 
 mod begin;
@@ -312,6 +312,11 @@ impl SessionStarter {
         let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
         let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
         let mut inspection = Inspection::read(client, &config.first(), &name).await?;
+        if inspection.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.fingerprint != inspection.fingerprint) {
+            owner::follow(client, inspection.version, config).await?;
+            // Another relay may also have followed the change since the inspection.
+            inspection = Inspection::read(client, &config.first(), &name).await?;
+        }
         self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         if let Some(problem) = inspection.misnamed_publication(client, config).await? {

@@ -6,6 +6,7 @@ use tokio_postgres::Client;
 use super::evidence::created_at;
 use super::recovery::{BY_AGE, StreamedColumn};
 use crate::catalog::TableFacts;
+use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_ident;
@@ -18,40 +19,58 @@ use crate::sql::fill;
 const BY_COMMIT: &str = "pg_xact_commit_timestamp(xmin) NULLS FIRST, \
                          CASE WHEN pg_xact_commit_timestamp(xmin) IS NOT NULL THEN cmin::text::int8 END";
 
-/// Returns the ORDER BY list for rows that were written recently, as in a recovery. `None` stands for [`BY_AGE`], which
-/// can reverse the rows of a key: see [`unknown_order`].
-pub(crate) async fn of_new_rows(
-    client: &Client,
-    mapping: &Mapping,
-    columns: &[StreamedColumn],
-) -> Result<Option<String>, QueryError> {
-    if let Some(id) = id_column(mapping, columns).filter(is_counter) {
-        return Ok(Some(quote_ident(&id.name)));
-    }
-    if let Some(counter) = columns.iter().find(is_counter) {
-        return Ok(Some(by_column(counter)));
-    }
-    let by_clock = columns.iter().find(|column| column.clock).map(by_column);
-    // Marking a row gives it the commit timestamp of the UPDATE.
-    if by_clock.is_some() && mapping.mark().is_some() {
-        return Ok(by_clock);
-    }
-    let setting = query::read(client, "track_commit_timestamp");
-    if setting.one("SELECT current_setting('track_commit_timestamp')::bool", &[]).await? {
-        let marked_first = mapping.mark().map_or(String::new(), |mark| format!("{} IS NULL, ", mark.value));
-        return Ok(Some(format!("{marked_first}{BY_COMMIT}, {}", by_clock.as_deref().unwrap_or(BY_AGE))));
-    }
-    Ok(by_clock)
+/// The order of rows that were written recently, as in a recovery.
+pub(crate) struct RecentOrder {
+    /// The ORDER BY list. `None` stands for [`BY_AGE`].
+    pub order_by: Option<String>,
+    /// The quoted column that records the order, if there is one. Unlike the other facts, it survives an UPDATE.
+    pub column: Option<String>,
+    /// This is set if the rows of a key can be reordered although their writers lock the key.
+    pub warning: Option<Diagnosis>,
 }
 
-/// Returns the warning for a table for which [`of_new_rows`] finds no order. The remedy does not rewrite the table.
-pub(crate) fn unknown_order(table: &TableFacts) -> Diagnosis {
+/// Chooses the best fact that the table has about the order of its new rows.
+pub(crate) async fn of_new_rows(
+    client: &Client,
+    config: &Table,
+    table: &TableFacts,
+    mapping: &Mapping,
+    columns: &[StreamedColumn],
+) -> Result<RecentOrder, QueryError> {
+    let recorded = |column: &StreamedColumn, order_by: String| {
+        Ok(RecentOrder { order_by: Some(order_by), column: Some(quote_ident(&column.name)), warning: None })
+    };
+    if let Some(id) = id_column(mapping, columns).filter(is_counter) {
+        return recorded(id, quote_ident(&id.name));
+    }
+    if let Some(counter) = columns.iter().find(is_counter) {
+        return recorded(counter, by_column(counter));
+    }
+    let setting = query::read(client, "track_commit_timestamp");
+    let tracks_commits: bool = setting.one("SELECT current_setting('track_commit_timestamp')::bool", &[]).await?;
+    // Marking a row gives it the commit timestamp of the UPDATE.
+    let is_marked = config.own.after_publish == AfterPublish::Mark;
+    let trusts_commits = tracks_commits && !is_marked;
+    match columns.iter().find(|column| column.clock) {
+        Some(clock) if trusts_commits => recorded(clock, format!("{BY_COMMIT}, {}", by_column(clock))),
+        Some(clock) => recorded(clock, by_column(clock)),
+        None => Ok(RecentOrder {
+            order_by: tracks_commits.then(|| format!("{BY_COMMIT}, {BY_AGE}")),
+            column: None,
+            warning: (!trusts_commits).then(|| unknown_order(table, is_marked)),
+        }),
+    }
+}
+
+/// The remedy does not rewrite the table.
+fn unknown_order(table: &TableFacts, is_marked: bool) -> Diagnosis {
     let name = table.sql();
+    let alternative = if is_marked { "" } else { ", or turn on track_commit_timestamp" };
     Diagnosis::new(
         format!("{name} does not record the order of its inserts, so a recovery can reorder the rows of a key"),
         format!(
-            "turn on track_commit_timestamp, or run `ALTER TABLE {name} ADD walpost_order timestamptz, ALTER \
-             walpost_order SET DEFAULT clock_timestamp()` as the table's owner"
+            "run `ALTER TABLE {name} ADD walpost_order timestamptz, ALTER walpost_order SET DEFAULT \
+             clock_timestamp()` as the table's owner{alternative}"
         ),
     )
 }

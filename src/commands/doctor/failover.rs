@@ -90,10 +90,9 @@ async fn recovery_order(input: &FailoverInput<'_>) -> Result<Option<CheckResult>
     for table in catalog::inspect_tables(input.session, input.inspection.version, tables).await? {
         let Ok(mapping) = catalog::columns::mapping(&table.config, &table.facts) else { continue };
         let columns = crate::table::recovery::columns(input.session, table.facts.oid).await?;
-        if order::of_new_rows(input.session, &mapping, &columns).await?.is_none() {
-            let warning = order::unknown_order(&table.facts);
-            let why =
-                "after a lost slot, the rows are sorted by their transaction ids, which is not the order of commits";
+        let order = order::of_new_rows(input.session, &table.config, &table.facts, &mapping, &columns).await?;
+        if let Some(warning) = order.warning {
+            let why = "after a lost slot, the rows come from the table, and no longer in the order of the WAL";
             return Ok(Some(CheckResult::warn("slot.recovery_order", warning.reason, why, warning.remedy)));
         }
     }

@@ -22,7 +22,7 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore, RequestWatch};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore, SettledRows};
-use crate::store::{leader, shard_layout};
+use crate::store::{leader, owner, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -376,6 +376,10 @@ impl ControlWorker {
         match answer {
             CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
+                if within(owner::has_changed(session, &self.config)).await.unwrap_or(false) {
+                    // The next session accepts the owner, and decides again which rows need receipts.
+                    return ControlConnectionEvent::CheckpointLost("the publication has a new owner".to_owned());
+                }
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
                     tracing::warn!(
                         error = error.text(),

@@ -19,10 +19,10 @@ use crate::relay::protocol::PgoutputMode;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::session::{KnownTables, SessionStart};
 use crate::store::checkpoint::{self, CheckpointWriter};
-use crate::store::development;
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
+use crate::store::{development, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -59,6 +59,7 @@ impl SessionStarter {
             if !writer.sign_on(&control, Some(&fingerprint)).await? {
                 return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
             }
+            owner::remember(&control, &self.config).await?;
             development::note(&control, &self.config).await?;
             Watches::read(&control, &self.config).await?.store(&control, &self.config, true).await?;
             if plan.inspection.checkpoint.is_none() {

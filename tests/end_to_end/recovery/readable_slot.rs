@@ -96,3 +96,35 @@ fn development_mode_adopts_a_slot_without_a_checkpoint() {
     outbox.run("run --dev --until-caught-up");
     assert_eq!(outbox.published(), "seed waiting");
 }
+
+#[test]
+fn a_new_owner_of_the_publication_needs_no_recovery_unless_its_options_differ() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (setup, table) in
+        [("setup", "outbox_messages"), ("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        let (role, url) = outbox.role(&postgres);
+        outbox.set("TABLE", table).set("PRUNE_OLDER_THAN", "90d").run(&format!("{setup} --grants {role}"));
+        let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
+        let alter = |action: &str| {
+            let statements = format!("'alter publication ' || pubname || $$ {action}$$");
+            outbox.sql.execute(&outbox.sql.value(&format!("select string_agg({statements}, ';') from pg_publication")));
+        };
+        outbox.add("1");
+        outbox.wait_horizon();
+        alter("owner to pg_monitor");
+        add_and_delete(&outbox, "2");
+        outbox.wait_horizon();
+        relay.stop();
+        alter("owner to postgres");
+        outbox.add("3");
+        outbox.catch_up();
+        outbox.run("prune --older-than 1d --yes");
+        assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("1 2 3", "1"), "{setup} {table}");
+
+        alter("owner to pg_monitor");
+        alter("set (publish = 'update')");
+        outbox.refuses("run --until-caught-up", 100);
+    }
+}

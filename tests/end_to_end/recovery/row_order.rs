@@ -82,3 +82,21 @@ fn doctor_warns_of_a_table_without_an_order_and_its_remedy_keeps_savepoints_in_o
     outbox.run("recover --yes");
     assert_eq!(outbox.published(), "1 2");
 }
+
+#[test]
+fn a_row_that_is_marked_late_is_not_repeated_after_its_successor() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("1 2");
+    outbox.wait_in_table("published_at is null", "");
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.lose_slots();
+    // The mark alone does not prove that a row was published.
+    outbox.add("3");
+    outbox.sql.execute("update outbox_messages set published_at = now() where payload <> '2'");
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "1 2 3");
+}

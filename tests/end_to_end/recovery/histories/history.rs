@@ -89,12 +89,17 @@ impl History {
         let after_publish = |action| ("AFTER_PUBLISH", action);
         let cleanups =
             [after_publish("keep"), after_publish("mark"), after_publish("delete"), ("PRUNE_OLDER_THAN", "1d")];
-        History {
+        let mut history = History {
             layout: pick(random, &[Layout::OneTable, Layout::Shards, Layout::Tenants, Layout::Tenants]),
             order: pick(random, &[Id, UnmappedSequence, CommitTimestamp, Clock]),
             cleanup: pick(random, &cleanups),
             has_batch_job: random.below(4) == 0,
             steps,
+        };
+        // Marks renew commit timestamps, so `doctor` asks for a column in this case.
+        if matches!((history.order, history.cleanup.1), (CommitTimestamp, "mark")) {
+            history.order = Clock;
         }
+        history
     }
 }
