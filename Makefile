@@ -148,9 +148,11 @@ combinations: ## cleanup with random features, faults and commands (range=1..100
 # The commits of the releases whose stored data must stay usable.
 first_release := 715cab0
 previous_release := 858526a
+latest_release := 9be9139
 upgrade: ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
 	first=$$(scripts/previous-release $(first_release)) && previous=$$(scripts/previous-release $(previous_release)) && \
-	  $(MAKE) --no-print-directory binary && WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous \
+	  latest=$$(scripts/previous-release $(latest_release)) && $(MAKE) --no-print-directory binary && \
+	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous WALPOST_TEST_LATEST=$$latest \
 	  $(cargo_test) --test end_to_end -- --ignored --test-threads $(jobs) earlier_release::
 
 torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)

@@ -143,3 +143,36 @@ fn run_side_by_side(previous: PathBuf) {
         assert_eq!(outbox.published(), "marked unmarked beside backlog large back keyless", "{setup}");
     }
 }
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn the_latest_release_runs_beside_this_one_and_takes_over_again() {
+    run_side_by_side(release("WALPOST_TEST_LATEST"));
+}
+
+#[test]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+fn either_release_completes_the_recovery_of_the_other_and_deletes_no_row_before() {
+    let postgres = Postgres::start_major(MAJOR);
+    let latest = Some(release("WALPOST_TEST_LATEST"));
+    for (begins, completes) in [(latest.clone(), None), (None, latest)] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.set("AUTO_RECOVER", "always").set("ON_POISON", "stop").use_program(begins);
+        outbox.run("setup");
+        outbox.catch_up();
+        outbox.lose_slots();
+        // The row without a payload interrupts the recovery after it has created its slot.
+        outbox.sql.execute("insert into outbox_messages default values");
+        outbox.add("2");
+        outbox.refuses("run --until-caught-up", 100);
+        assert_eq!(outbox.sql.value("select state from walpost.checkpoint"), "recovering");
+        outbox.sql.execute("update outbox_messages set payload = '1' where payload is null");
+        outbox.add("3");
+
+        outbox.use_program(completes);
+        outbox.walpost("prune --older-than 1d --yes").output(seconds(60));
+        assert_eq!(outbox.in_table("true"), "1 2 3");
+        outbox.catch_up();
+        outbox.wait_first_arrivals("1 2 3");
+    }
+}
