@@ -2,7 +2,7 @@
 //! one connection string, one TLS implementation and one set of session settings.
 //!
 //! `dsn` splits a connection string into names and values, `keys` recognizes the names, and `settings` combines them
-//! with the `PG*` variables and the defaults into a [`ConnectionConfig`]. `dial` then tries its hosts until one accepts
+//! with the `PG*` variables and the defaults into a `ConnectionConfig`. `dial` then tries its hosts until one accepts
 //! the login.
 
 use std::future::poll_fn;

@@ -99,7 +99,7 @@ impl Inspection {
         })
     }
 
-    /// Gives a slot without a checkpoint its [`publication_age::implied_checkpoint`].
+    /// Gives a slot without a checkpoint its `publication_age::implied_checkpoint`.
     pub async fn infer_checkpoint(
         &mut self,
         client: &Client,
@@ -248,7 +248,7 @@ impl Inspection {
         }))
     }
 
-    /// Checks the publication's row filter with [`row_filter::mismatch`].
+    /// Checks the publication's row filter with `row_filter::mismatch`.
     pub async fn row_filter_mismatch(&self, client: &Client, config: &Table) -> Result<Option<Diagnosis>, QueryError> {
         let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
         row_filter::mismatch(client, config, table, publication).await

@@ -36,7 +36,7 @@ pub struct TableFacts {
     pub default_partitions: Vec<String>,
     /// Tables that inherit from this one without being partitions, as time-series extensions create them.
     pub children: Vec<RelationName>,
-    /// The partition key columns that may be updated. See [`crate::catalog::row_moves`].
+    /// The partition key columns that may be updated. See `catalog::row_moves`.
     pub moving_columns: Vec<String>,
     pub columns: Vec<ColumnFacts>,
 }

@@ -3,7 +3,7 @@
 //! managed providers grant privileges in their own ways.
 //!
 //! This module gathers the facts, and each submodule turns the facts about one subject into [`CheckResult`]s. The Kafka
-//! checks are passed in as a future ([`kafka::look`]), so that the other checks can be tested without a broker.
+//! checks are passed in as a future (`kafka::look`), so that the other checks can be tested without a broker.
 
 use std::io::Write;
 use std::time::{Instant, UNIX_EPOCH};

@@ -17,7 +17,7 @@ pub(crate) struct RowCounts {
     pub rows: u64,
     /// The rows that the settings skip.
     pub skipped: u64,
-    /// The rows that were skipped because [`TablePublisher::to`] is their own topic.
+    /// The rows that were skipped because [`super::TablePublisher::to`] is their own topic.
     pub in_own_topic: u64,
     /// The rows that were already in `walpost.parked_messages`.
     pub parked: u64,

@@ -145,13 +145,13 @@ fn run_side_by_side(previous: PathBuf) {
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
 fn the_latest_release_runs_beside_this_one_and_takes_over_again() {
     run_side_by_side(release("WALPOST_TEST_LATEST"));
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
 fn either_release_completes_the_recovery_of_the_other_and_deletes_no_row_before() {
     let postgres = Postgres::start_major(MAJOR);
     let latest = Some(release("WALPOST_TEST_LATEST"));
