@@ -17,14 +17,9 @@ pub enum JvmProfile {
 impl JvmProfile {
     fn flags(self) -> &'static [&'static str] {
         match self {
-            JvmProfile::Quick => &[
-                "-XX:TieredStopAtLevel=1",
-                "-XX:CompileThresholdScaling=5",
-                "-Xshare:auto",
-                "-XX:+UseSerialGC",
-                "-XX:-UsePerfData",
-                "-Xmn96m",
-            ],
+            JvmProfile::Quick => {
+                &["-XX:TieredStopAtLevel=1", "-Xshare:auto", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xmn96m"]
+            }
             JvmProfile::Lasting => &[
                 "-server",
                 "-XX:+UseG1GC",
