@@ -1,11 +1,11 @@
 //! Notices history among the rows at risk. An UPDATE renews the transaction id of a row, so after a migration even rows
 //! from before walpost's own look unpublished. A relay neither publishes nor skips them without an operator.
 
-use super::{Recovery, RecoveryPlan};
+use super::{RECOVER, Recovery, RecoveryPlan};
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::names::{quote_ident, quote_literal};
-use crate::postgres::query;
+use crate::postgres::{Client, query};
 use crate::sql::fill;
 use crate::table::evidence::{InspectedOutbox, created_at};
 use crate::table::recovery::StreamedColumn;
@@ -35,17 +35,30 @@ pub(super) fn condition(outbox: &InspectedOutbox, columns: &[StreamedColumn]) ->
 impl Recovery<'_> {
     /// Describes the first table whose history the plan would publish.
     pub(crate) async fn history_at_risk(&self, plan: &RecoveryPlan) -> Fallible<Option<Diagnosis>> {
-        for rows in plan.tables() {
-            let Some(EarlierRows(condition)) = &rows.earlier else { continue };
-            let name = rows.table.sql();
-            let exists = format!("SELECT EXISTS (SELECT FROM {name} WHERE {condition})");
-            if query::read(&self.control, &name).one(&exists, &[]).await? {
-                return Ok(Some(Diagnosis::new(
-                    format!("rows of {name} from before the slot seem to have been updated, and now look unpublished"),
-                    "`walpost recover --skip-earlier` omits those rows, and `walpost recover` publishes them too",
-                )));
-            }
+        if plan.tables().all(|rows| rows.earlier.is_none()) {
+            return Ok(None);
         }
-        Ok(None)
+        // The search can read a long history, so it has a session that can be ended for a migration.
+        let session = self.connector.sql(RECOVER).await?;
+        let pid: i32 = query::read(&session, "the process id").one("SELECT pg_backend_pid()", &[]).await?;
+        tokio::select! {
+            Err(error) = self.yield_to_migrations(Some(pid)) => Err(error),
+            found = find_history(&session, plan) => found,
+        }
     }
+}
+
+async fn find_history(client: &Client, plan: &RecoveryPlan) -> Fallible<Option<Diagnosis>> {
+    for rows in plan.tables() {
+        let Some(EarlierRows(condition)) = &rows.earlier else { continue };
+        let name = rows.table.sql();
+        let exists = format!("SELECT EXISTS (SELECT FROM {name} WHERE {condition})");
+        if query::read(client, &name).one(&exists, &[]).await? {
+            return Ok(Some(Diagnosis::new(
+                format!("rows of {name} from before the slot seem to have been updated, and now look unpublished"),
+                "`walpost recover --skip-earlier` omits those rows, and `walpost recover` publishes them too",
+            )));
+        }
+    }
+    Ok(None)
 }
