@@ -3,10 +3,6 @@
 --
 -- The statement locks no table, so it neither waits for a migration nor deadlocks with one. pg_partition_tree() would
 -- lock every partition, and so would pg_get_expr() with a table's OID, which only a generated column requires.
---
--- moving_columns lists the partition key columns that an UPDATE may change, which would move the row to another
--- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
--- are assumed never to change, as are times and range keys that every row has from the start.
 SELECT jsonb_build_object(
     'oid', c.oid::int8,
     'schema', n.nspname,
@@ -18,44 +14,7 @@ SELECT jsonb_build_object(
     'row_security', row_security_active(c.oid),
     'estimated_rows', c.reltuples::int8,
     'has_primary_key', EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary),
-    'ancestors', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object(
-                   'oid', a.relid::oid::int8, 'schema', an.nspname, 'name', ac.relname)), '[]')
-        FROM pg_partition_ancestors(c.oid) AS a (relid)
-        JOIN pg_class ac ON ac.oid = a.relid JOIN pg_namespace an ON an.oid = ac.relnamespace
-        WHERE c.relispartition AND a.relid <> c.oid),
-    'unlogged_partitions', (
-        SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
-        FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
-            AND pc.relkind <> 'p' AND pc.relpersistence <> 'p'),
-    'foreign_partitions', (
-        SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
-        FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
-            AND pc.relkind = 'f'),
-    'default_partitions', (
-        SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
-        FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
-    'children', (
-        WITH RECURSIVE heirs AS (
-            SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
-            UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
-        SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)),
-            '[]')
-        FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
-    'moving_columns', (
-        SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
-        FROM (SELECT unnest(tree.oids) AS relid
-              UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
-        JOIN pg_partitioned_table p ON p.partrelid = part.relid
-        JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
-            AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0
-                AND d.deptype = 'i'
-        JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
-        WHERE p.partstrat <> 'h'
-          AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
-                   AND (a.attnotnull OR pg_get_expr((SELECT f.adbin FROM pg_attrdef f
-                            WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = ''), 0)
-                            NOT LIKE 'NULL::%') IS TRUE)),
+    {family}
     'columns', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
                    'name', a.attname,
@@ -80,14 +39,63 @@ SELECT jsonb_build_object(
                    ORDER BY a.attnum), '[]')
         FROM pg_attribute a
         WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped)
-)::text
+)::text, c.relkind = 'p' OR c.relispartition OR c.relhassubclass AS has_family
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
+{tree}
+WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
+
+-- name: family
+-- The fields of `table` that concern partitions and inheritance.
+--
+-- moving_columns lists the partition key columns that an UPDATE may change, which would move the row to another
+-- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
+-- are assumed never to change, as are times and range keys that every row has from the start.
+'ancestors', (
+    SELECT coalesce(jsonb_agg(jsonb_build_object(
+               'oid', a.relid::oid::int8, 'schema', an.nspname, 'name', ac.relname)), '[]')
+    FROM pg_partition_ancestors(c.oid) AS a (relid)
+    JOIN pg_class ac ON ac.oid = a.relid JOIN pg_namespace an ON an.oid = ac.relnamespace
+    WHERE c.relispartition AND a.relid <> c.oid),
+'unlogged_partitions', (
+    SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
+    FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
+        AND pc.relkind <> 'p' AND pc.relpersistence <> 'p'),
+'foreign_partitions', (
+    SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
+    FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
+        AND pc.relkind = 'f'),
+'default_partitions', (
+    SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
+    FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
+'children', (
+    WITH RECURSIVE heirs AS (
+        SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
+        UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
+    SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)),
+        '[]')
+    FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
+'moving_columns', (
+    SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
+    FROM (SELECT unnest(tree.oids) AS relid
+          UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
+    JOIN pg_partitioned_table p ON p.partrelid = part.relid
+    JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
+        AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0
+            AND d.deptype = 'i'
+    JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
+    WHERE p.partstrat <> 'h'
+      AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
+               AND (a.attnotnull OR pg_get_expr((SELECT f.adbin FROM pg_attrdef f
+                        WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = ''), 0)
+                        NOT LIKE 'NULL::%') IS TRUE)),
+
+-- name: tree
+-- The FROM item that `family` needs.
 CROSS JOIN LATERAL (
     WITH RECURSIVE part AS (
         SELECT c.oid UNION SELECT i.inhrelid FROM part JOIN pg_inherits i ON i.inhparent = part.oid)
     SELECT array_agg(part.oid) AS oids FROM part) tree
-WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 
 -- name: table_with_name
 -- $1 schema (null: use the search path), $2 name.

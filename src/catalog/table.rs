@@ -27,16 +27,22 @@ pub struct TableFacts {
     pub estimated_rows: i64,
     pub has_primary_key: bool,
     /// The partitioned ancestors of this table, if it is a partition.
+    #[serde(default)]
     pub ancestors: Vec<RelationName>,
     /// The leaf partitions that are not written to the WAL.
+    #[serde(default)]
     pub unlogged_partitions: Vec<String>,
     /// Partitions that are foreign tables. Their rows are not in this server's WAL.
+    #[serde(default)]
     pub foreign_partitions: Vec<String>,
     /// The default partitions, which receive the rows that match no other partition.
+    #[serde(default)]
     pub default_partitions: Vec<String>,
     /// Tables that inherit from this one without being partitions, as time-series extensions create them.
+    #[serde(default)]
     pub children: Vec<RelationName>,
     /// The partition key columns that may be updated. See `catalog::row_moves`.
+    #[serde(default)]
     pub moving_columns: Vec<String>,
     pub columns: Vec<ColumnFacts>,
 }
@@ -191,9 +197,9 @@ pub struct SchemaHint {
 /// differs only in letter case, that table is used, because the user probably omitted the quotes.
 pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, QueryError> {
     let read = query::read(client, "the table");
-    let by_name = statement!(catalog, table).replace("{selected}", statement!(catalog, table_with_name));
-    if let Some(facts) = read.json(&by_name, &[&table.schema, &table.name]).await? {
-        return Ok(TableLookup::Found(facts));
+    let by_name = statement!(catalog, table_with_name);
+    if let Some(facts) = describe(client, by_name, &[&table.schema, &table.name]).await?.pop() {
+        return Ok(TableLookup::Found(Box::new(facts)));
     }
     let similar =
         read.all::<(String, String, bool, bool)>(statement!(catalog, table_elsewhere), &[&table.name]).await?;
@@ -208,9 +214,9 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
         }
     }
     if let [(schema, name)] = in_other_case.as_slice()
-        && let Some(facts) = read.json(&by_name, &[schema, name]).await?
+        && let Some(facts) = describe(client, by_name, &[schema, name]).await?.pop()
     {
-        return Ok(TableLookup::Found(facts));
+        return Ok(TableLookup::Found(Box::new(facts)));
     }
     let search_path = read.one("SELECT current_setting('search_path')", &[]).await?;
     if schemas.is_empty() {
@@ -221,13 +227,20 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
 
 /// Describes those of these tables that exist, in one statement.
 pub async fn tables_with_oids(client: &Client, oids: &[u32]) -> Result<Vec<TableFacts>, QueryError> {
-    let statement = statement!(catalog, table).replace("{selected}", "c.oid = ANY ($1::oid[])");
-    Ok(query::read(client, "the tables")
-        .all(&statement, &[&oids])
-        .await?
-        .into_iter()
-        .map(|Json(table)| table)
-        .collect())
+    describe(client, "c.oid = ANY ($1::oid[])", &[&oids]).await
+}
+
+/// Planning the part about partitions and inheritance takes most of the time, so it is added only if a table needs it.
+async fn describe(client: &Client, selected: &str, params: query::Params<'_>) -> Result<Vec<TableFacts>, QueryError> {
+    let read = query::read(client, "the table");
+    let sql = |family: &str, tree: &str| {
+        statement!(catalog, table).replace("{family}", family).replace("{tree}", tree).replace("{selected}", selected)
+    };
+    let mut tables: Vec<(Json<TableFacts>, bool)> = read.all(&sql("", ""), params).await?;
+    if tables.iter().any(|(_, has_family)| *has_family) {
+        tables = read.all(&sql(statement!(catalog, family), statement!(catalog, tree)), params).await?;
+    }
+    Ok(tables.into_iter().map(|(Json(table), _)| table).collect())
 }
 
 /// Returns the table that the setting `postgres.table` names, which is part of the stored form of the checkpoint and
