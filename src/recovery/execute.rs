@@ -12,7 +12,7 @@ use super::new_slot::Snapshots;
 use super::plan::RecoveryPlan;
 use super::rows::TableRowSelection;
 use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, try_again};
-use crate::catalog::fingerprint;
+use crate::catalog::{fingerprint, members};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
@@ -238,6 +238,12 @@ impl Recovery<'_> {
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
+            let is_harmless = self.config.kind().tables_can_change()
+                && members::harmless_change(&self.control, database.version, self.config, table, None).await?.is_some();
+            if !is_harmless {
+                // The new slot may have omitted rows, even if the change is undone before the next attempt.
+                self.forget_progress().await?;
+            }
             let change = fingerprint::difference(&database.fingerprint.as_str().into(), &current);
             return try_again(format!(
                 "the publication or the table was changed while rows were being published ({change})"

@@ -116,7 +116,7 @@ impl Recovery<'_> {
         Ok(Progress::new(plan, note))
     }
 
-    /// Removes the note of a completed recovery, because the relay rewrites the checkpoint's row every second.
+    /// Removes the note, so that no later attempt relies on it and the checkpoint's row stays small.
     pub(super) async fn forget_progress(&self) -> Fallible {
         notes::write(&self.control, &self.config.postgres.slot, KEY, &None::<ProgressNote>).await?;
         Ok(())

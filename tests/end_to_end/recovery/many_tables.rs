@@ -42,3 +42,29 @@ fn an_interrupted_recovery_keeps_its_slot_and_its_completed_tables() {
     let values = kafka.read(&[&first, &second]).into_iter().filter_map(|record| record.value);
     assert_eq!(Vec::from_iter(values), [b"1", b"3", b"2"]);
 }
+
+#[test]
+fn a_completed_table_is_read_again_if_the_new_slot_has_omitted_its_rows() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    let [topic, first, second] = ["{schema}", "tenant_a", "tenant_b"].map(|end| format!("{}.{end}", outbox.name));
+    kafka.create_topic(&first, 1, &[]);
+    create_tenant(&outbox, "tenant_a");
+    create_tenant(&outbox, "tenant_b");
+    outbox.set("TABLE", "tenant_*.outbox").set("TOPIC", &topic).set("TOPICS_CREATE", "never").run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    let sql = &outbox.sql;
+    sql.execute("insert into tenant_a.outbox (payload) values (1); insert into tenant_b.outbox (payload) values (2)");
+
+    let recover = outbox.walpost("recover --yes").spawn();
+    wait_for(seconds(60), "the first table", || kafka.count(&[&first]) == 1);
+    sql.execute("alter table tenant_a.p0 set unlogged; insert into tenant_a.outbox (payload) values (3)");
+    kafka.create_topic(&second, 1, &[]);
+    assert_eq!(recover.wait_exit(seconds(60)), 75, "{}", recover.log_tail());
+    sql.execute("alter table tenant_a.p0 set logged");
+    outbox.run("recover --yes");
+    outbox.catch_up();
+    let values = kafka.read(&[&first]).into_iter().filter_map(|record| record.value);
+    assert_eq!(Vec::from_iter(values), [b"1", b"1", b"3"]);
+}
