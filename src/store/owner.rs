@@ -47,7 +47,7 @@ pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Re
     }
     tracing::warn!(
         "the publication {} has a new owner, and publishing continues; cleanup keeps the existing rows unless they have \
-         a receipt, and `walpost prune --include-earlier` deletes them",
+         a receipt (docs/recovery.md#recovering-missing-rows)",
         config.postgres.publication
     );
     Ok(())
