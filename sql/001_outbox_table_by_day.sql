@@ -11,6 +11,8 @@ CREATE TABLE outbox_messages (
     payload        jsonb,
     headers        jsonb NOT NULL DEFAULT '{}',
     created_at     timestamptz NOT NULL DEFAULT now(),              -- selects the partition; keep the default
+    inserted_by    bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
     PRIMARY KEY (id, created_at)
 ) PARTITION BY RANGE (created_at);
 COMMENT ON TABLE outbox_messages IS 'walpost: a partition for each day';
+CREATE INDEX ON outbox_messages USING brin (inserted_by, created_at) WITH (autosummarize = on);

@@ -6,6 +6,9 @@
 //! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
 //! `first_rows` if it has started before its tables existed.
 //!
+//! `old_slot` first publishes the events that only a readable slot has. A table that cannot be read gets a gap from
+//! `obstacles`, which `table_gaps` closes while the relay streams.
+//!
 //! # Backfills
 //!
 //! A backfill publishes the rows that a polling relay has left. Before the relay's first start, it replaces the slot as
@@ -15,10 +18,11 @@
 //! A late backfill is possible only while the slot has an entry in `walpost.backlogs`, which is written when walpost
 //! creates or adopts the slot. Shards have none. A backfill, a takeover or a recovery of all rows deletes the entry.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::config::{Outbox, Settings};
@@ -31,6 +35,7 @@ use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::HoldingCommand;
+use crate::store::gaps;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
@@ -42,10 +47,13 @@ pub(crate) mod first_rows;
 mod former_tables;
 mod kind;
 mod new_slot;
+mod obstacles;
+mod old_slot;
 mod plan;
 mod progress;
 mod replaced;
 mod rows;
+mod table_gaps;
 
 pub(crate) use decision::{SlotHandling, Work};
 pub(crate) use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
@@ -65,8 +73,13 @@ pub(crate) struct Recovery<'a> {
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: SqlSession,
+    /// The session of `earlier_rows`, with its process id.
+    searcher: OnceCell<(SqlSession, i32)>,
     cluster_id: Option<String>,
     is_unfinished: Cell<bool>,
+    /// Whether a table with an obstacle can get a gap, so that the others need not wait for it.
+    can_leave_gaps: bool,
+    obstacles: RefCell<obstacles::Obstacles>,
 }
 
 /// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
@@ -77,7 +90,19 @@ pub(crate) fn start_sink(config: &Settings) -> Fallible<KafkaSink> {
 impl<'a> Recovery<'a> {
     pub(crate) async fn connect(config: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(config, kind.application_name()).await?;
-        Ok(Recovery { config, kind, connector, control, cluster_id: None, is_unfinished: Cell::new(false) })
+        let can_leave_gaps =
+            config.kind().tables_can_change() && !kind.reads_all_rows() && gaps::are_available(&control).await?;
+        Ok(Recovery {
+            config,
+            kind,
+            connector,
+            control,
+            searcher: OnceCell::new(),
+            cluster_id: None,
+            is_unfinished: Cell::new(false),
+            can_leave_gaps,
+            obstacles: RefCell::default(),
+        })
     }
 
     /// Waits for Kafka. From then on, a checkpoint that belongs to another cluster is refused.
@@ -99,12 +124,11 @@ impl<'a> Recovery<'a> {
     /// Counts the rows of a plan without publishing them. No transaction stays open afterwards.
     pub(crate) async fn count(&self, plan: &RecoveryPlan) -> Fallible<RowCounts> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
-        let progress = self.stored_progress(plan).await?;
-        for rows in plan.tables().filter(|rows| progress.as_ref().is_none_or(|progress| !progress.is_done(&rows.table)))
-        {
-            reader.begin().await.map_err(replication_failed)?;
-            rows.lock(&mut reader).await?;
-            let mut source = rows.open(&mut publisher, &mut reader).await?;
+        let progress = self.stored_progress(&plan.database).await?;
+        self.screen(plan, &self.tables_left(plan, progress.as_ref())).await?;
+        for rows in self.tables_left(plan, progress.as_ref()) {
+            rows.begin(&mut reader, false).await?;
+            let mut source = rows.open(&mut publisher, &mut reader, None).await?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
             reader.end().await.map_err(replication_failed)?;
         }
@@ -119,19 +143,33 @@ impl<'a> Recovery<'a> {
         } else {
             TableReadingCommand::Recover
         });
-        publisher.metrics = self.kind.relay().map(|telemetry| &telemetry.metrics);
-        let store = ParkedStore {
+        publisher.telemetry = self.kind.relay();
+        publisher.defers_topics = self.can_leave_gaps;
+        // The initial check of the topics covered only some of the rows.
+        publisher.topic_gate =
+            self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));
+        publisher.load_parked(&self.control, self.parked_store(plan), requeue).await?;
+        let reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
+        Ok((publisher, reader))
+    }
+
+    fn parked_store(&self, plan: &RecoveryPlan) -> ParkedStore {
+        ParkedStore {
             slot: self.config.postgres.slot.clone(),
             system_identifier: plan.database.identity.system_identifier.clone(),
             epoch: plan.checkpoint.epoch,
             holder: None,
-        };
-        // The initial check of the topics covered only some of the rows.
-        publisher.topic_gate =
-            self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));
-        publisher.load_parked(&self.control, store, requeue).await?;
-        let reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
-        Ok((publisher, reader))
+        }
+    }
+
+    /// Returns the tables that this attempt has yet to read.
+    fn tables_left<'p>(
+        &self,
+        plan: &'p RecoveryPlan,
+        progress: Option<&progress::Progress>,
+    ) -> Vec<&'p rows::TableRowSelection> {
+        let is_done = |table| progress.is_some_and(|progress| progress.is_done(table));
+        plan.tables().filter(|rows| !is_done(&rows.table) && !self.has_obstacle(&rows.table)).collect()
     }
 
     fn is_first_backfill(&self, plan: &RecoveryPlan) -> bool {

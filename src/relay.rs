@@ -203,7 +203,11 @@ impl Relay {
                         shutdown: &mut self.shutdown,
                         unreadable: self.unreadable.as_ref(),
                     };
-                    let (end, result) = Session::new(context, start).run().await;
+                    let hook = self.recovery.as_deref().filter(|_| self.starter.has_gaps && !self.until_caught_up);
+                    let (end, result) = tokio::select! {
+                        ended = Session::new(context, start).run() => ended,
+                        never = recovery::close_gaps(hook, &config, &self.telemetry) => match never {},
+                    };
                     self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
                     if result.progressed {
                         self.backoff = backoff();
@@ -213,6 +217,7 @@ impl Relay {
                     self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
+                        None if has_caught_up && self.close_gaps_once().await? => Duration::ZERO,
                         None if has_caught_up => {
                             return match self.starter.table_problem.take() {
                                 Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),

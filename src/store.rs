@@ -9,6 +9,7 @@ pub(crate) mod definition;
 mod earlier_rows;
 pub(crate) mod epoch;
 pub(crate) mod failovers;
+pub(crate) mod gaps;
 pub(crate) mod interval;
 pub(crate) mod leader;
 pub(crate) mod notes;

@@ -1,10 +1,12 @@
 //! Operations on the user's outbox table: cleanup, daily partitions, marks, recovery and replay. Streaming needs none
 //! of them.
 
+pub(crate) mod added_entries;
 pub(crate) mod cleanup;
 pub(crate) mod days;
 pub(crate) mod evidence;
 pub(crate) mod find;
+pub(crate) mod inserted_by;
 pub(crate) mod joining;
 pub(crate) mod last_row;
 mod lookup;

@@ -161,3 +161,7 @@ UPDATE walpost.checkpoint
 SET kafka_cluster_id = NULL, pending_horizon = NULL, pending_lsn = NULL, state = 'signed_off', holder = NULL,
     updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state <> 'recovering'
+
+-- name: touch
+-- A commit that changes nothing, and waits for the synchronous standbys. Returns its transaction. $1 slot.
+UPDATE walpost.checkpoint SET state = state WHERE slot_name = $1::text RETURNING xmin::text::oid

@@ -10,7 +10,8 @@ ORDER BY table_oid = $3::oid DESC LIMIT 1
 SELECT table_name, table_oid, definition::text FROM walpost.definitions WHERE outbox = $1::text ORDER BY table_name
 
 -- name: write
--- The parameters of `read`, and $4 the definition. The stored settings stay in the row of postgres.table.
+-- The parameters of `read`, and $4 the definition. The stored settings stay in the row of postgres.table, and the facts
+-- about a table's past stay with its oid.
 WITH renamed AS (
     DELETE FROM walpost.definitions WHERE outbox = $1::text AND table_name <> $2::text AND table_oid = $3::oid
     RETURNING definition
@@ -18,15 +19,27 @@ WITH renamed AS (
     SELECT jsonb_build_object('settings', definition -> 'settings') AS settings
     FROM (TABLE renamed UNION ALL SELECT definition FROM walpost.definitions WHERE outbox = $1::text AND table_name = $2::text) earlier
     WHERE definition ? 'settings' LIMIT 1
+), past AS (
+    SELECT jsonb_object_agg(key, value) FROM walpost.definitions, jsonb_each(definition)
+    WHERE outbox = $1::text AND table_oid = $3::oid AND key IN ('joined', 'shortcuts')
 )
 INSERT INTO walpost.definitions AS stored
-VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb || coalesce((TABLE kept), '{}'))
+VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb || coalesce((TABLE kept), '{}') || coalesce((TABLE past), '{}'))
 ON CONFLICT (outbox, table_name) DO UPDATE SET table_oid = excluded.table_oid, definition = excluded.definition
 WHERE (stored.table_oid, stored.definition) IS DISTINCT FROM (excluded.table_oid, excluded.definition)
 
 -- name: merge
 -- $1 outbox, $2 the table's oid, $3 the fields to replace.
 UPDATE walpost.definitions SET definition = definition || $3::text::jsonb WHERE outbox = $1::text AND table_oid = $2::oid
+
+-- name: joined
+-- $1 outbox.
+SELECT table_oid, (definition -> 'joined')::text FROM walpost.definitions WHERE outbox = $1::text AND definition ? 'joined'
+
+-- name: was_served
+-- The parameters of `read`.
+SELECT EXISTS (SELECT FROM walpost.definitions
+               WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid) AND table_oid <> 0)
 
 -- name: parked_records
 -- Counts the parked messages whose key a retry does not recompute. $1 slot.

@@ -20,6 +20,20 @@ ON CONFLICT (outbox, table_oid) DO UPDATE SET row_id = excluded.row_id
 -- name: set_column
 UPDATE walpost.first_rows SET id_column = id_number WHERE outbox = outbox_name AND table_oid = outbox_oid
 
+-- name: suspend
+-- The new xmin makes the interval look younger than the partitions that have been attached since it began. Here and in
+-- the next statement, such an interval therefore stays without effect.
+UPDATE walpost.first_rows f SET row_id = unlisted FROM walpost.first_rows was
+WHERE (f.outbox, f.table_oid, was.outbox, was.table_oid) = (outbox_name, outbox_oid, outbox_name, outbox_oid)
+  AND f.row_id <> unlisted
+RETURNING json_build_object(
+    'first_id', was.row_id, 'id_column', was.id_column, 'began_by', was.xmin::text::int8,
+    'can_resume', NOT EXISTS (attached))::text
+
+-- name: resume
+UPDATE walpost.first_rows SET row_id = first_id
+WHERE outbox = outbox_name AND table_oid = outbox_oid AND row_id = unlisted AND NOT EXISTS (attached)
+
 -- name: exists
 -- $1 outbox, $2 the table's oid (null: all of them).
 SELECT EXISTS (SELECT FROM walpost.first_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid))

@@ -42,9 +42,21 @@ SET horizon = CASE WHEN horizon > $2::int8::text::xid8 THEN $2::int8::text::xid8
 WHERE slot_name = $1::text AND state <> 'recovering'
 
 -- name: oldest_writer
--- Returns the oldest transaction that has written a row, as a 64-bit id.
-SELECT pg_snapshot_xmax(s)::text::int8 + age(pg_snapshot_xmax(s)::xid) - (SELECT max(age(xmin)) FROM outbox_messages)
-FROM pg_current_snapshot() s
+-- Returns the oldest transaction that has written a row, as a 64-bit id, and some of the recent ones.
+SELECT pg_snapshot_xmax(s)::text::int8 + age(pg_snapshot_xmax(s)::xid) - oldest, coalesce(recent[:1000], '{}')
+FROM pg_current_snapshot() s,
+     (SELECT max(age(xmin)), array_agg(DISTINCT xmin::text::oid) FILTER (WHERE is_recent) FROM outbox_messages) writers (oldest, recent)
+
+-- name: was_created_with_entry
+-- Returns whether one transaction has created a table and added it to the publication. $1 publication, $2 the table's oid.
+SELECT EXISTS (SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+               JOIN pg_attribute a ON a.attrelid = r.prrelid AND a.attnum = -1 AND a.xmin = r.xmin
+               WHERE p.pubname = $1::text AND r.prrelid = $2::oid)
+
+-- name: lock_checkpoint
+-- Returns the confirmed position, unless a recovery is under way or the fingerprint has changed. $1 slot, $2 fingerprint.
+SELECT confirmed_lsn::text FROM walpost.checkpoint
+WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering' FOR UPDATE
 
 -- name: published_name
 -- Returns the current name of a table if it is in the publication. $1 publication, $2 the table's oid.

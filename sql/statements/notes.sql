@@ -25,6 +25,11 @@ SELECT jsonb_agg(coalesce((SELECT last_row FROM walpost.last_rows WHERE slot_nam
                  ORDER BY n)::text
 FROM unnest($2::oid[]) WITH ORDINALITY given (oid, n)
 
+-- name: last_row_of_any_shard
+-- $1 outbox, with which the names of its slots begin, $2 the table's oid.
+SELECT last_row::text FROM walpost.last_rows WHERE starts_with(slot_name, $1::text) AND table_oid = $2::oid
+ORDER BY last_row -> 'stored_by' DESC LIMIT 1
+
 -- name: set_due
 -- Stores when cleanup deletes a last row, unless a relay has stored another row. $1 slot, $2 the table's oid, $3 the
 -- row's key, $4 the time.

@@ -59,6 +59,10 @@ SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM aske
 -- Returns the ordinal that follows the messages of one commit. $1 slot, $2 its LSN.
 SELECT coalesce(max(ordinal) + 1, 0) FROM walpost.parked_messages WHERE slot_name = $1::text AND commit_lsn = $2::text::pg_lsn
 
+-- name: has_requests
+-- $1 slot.
+SELECT EXISTS (SELECT FROM walpost.parked_messages WHERE slot_name = $1::text AND state IN ('retry', 'discard'))
+
 -- name: flushed
 -- Returns the WAL flush position, which is after everything that was committed before this statement.
 SELECT pg_current_wal_flush_lsn()::text
@@ -161,10 +165,10 @@ WHERE (p.slot_name = ANY ($1::text[])) IS TRUE AND p.id = $2::int8
 
 -- name: wish
 -- Requests that the relay retry or discard messages. $1 slots, $2 retry or discard, $3 the ids, $4 whether to select
--- all undecided messages. Returns the ids that changed.
+-- all undecided messages apart from gaps. Returns the ids that changed.
 UPDATE walpost.parked_messages
 SET state = $2::text, updated_at = clock_timestamp()
-WHERE (slot_name = ANY ($1::text[])) IS TRUE AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked')
+WHERE (slot_name = ANY ($1::text[])) IS TRUE AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked' AND reason <> 'gap')
   AND state <> $2::text
 RETURNING id
 
@@ -218,6 +222,7 @@ WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8
 -- Lists the parked messages, newest first, each with its message id, the digest of its record or of its columns, and its
 -- identity. A large value that stayed in the outbox has no digest. $1 slots. If the table lacks the column
 -- row_identity, the name refers to the NULL on the left. The first message of each queue also has its topic and key.
+-- Unless $2 is null, only the messages with that topic are listed, from the position $3 on.
 WITH heads AS (
     SELECT DISTINCT ON (slot_name, topic, key) id FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[])
     ORDER BY slot_name, topic, key, system_identifier = (SELECT system_identifier::text FROM pg_control_system()),
@@ -231,4 +236,6 @@ SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
            END,
            coalesce(row_identity::text, 'null'),
            CASE WHEN id IN (TABLE heads) THEN topic END, CASE WHEN id IN (TABLE heads) THEN key END
-    FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[]) ORDER BY id DESC) parked
+    FROM walpost.parked_messages
+    WHERE slot_name = ANY ($1::text[]) AND ($2::text IS NULL OR topic = $2::text AND commit_lsn >= $3::text::pg_lsn)
+    ORDER BY id DESC) parked

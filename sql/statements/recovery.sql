@@ -64,8 +64,8 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
            'type_oid', made_of.oid::int8,
            'generated', a.attgenerated,
            'sequence', made_of.oid IN (20, 21, 23) AND (
-               a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, d.adrelid) LIKE '%nextval(%', false)),
-           'clock', made_of.oid = 1184 AND pg_get_expr(d.adbin, d.adrelid) IS NOT DISTINCT FROM 'clock_timestamp()',
+               a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, 0) LIKE '%nextval(%', false)),
+           'clock', made_of.oid = 1184 AND pg_get_expr(d.adbin, 0) IS NOT DISTINCT FROM 'clock_timestamp()',
            'pooled', EXISTS (
                SELECT FROM pg_sequence s JOIN pg_depend link
                    ON link.classid = 'pg_class'::regclass AND link.objid = s.seqrelid
@@ -74,7 +74,7 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
                WHERE s.seqincrement <> 1 OR s.seqcache > 1))
            ORDER BY a.attnum), '[]')::text
 FROM pg_attribute a
-LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum AND a.attgenerated = ''
 CROSS JOIN LATERAL (
     WITH RECURSIVE chain AS (
         SELECT t.oid, t.typtype, t.typbasetype FROM pg_type t WHERE t.oid = a.atttypid
@@ -92,9 +92,9 @@ SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
 -- name: is_earlier
 -- A condition on a row of the outbox. An epoch is the Unix time at which it began.
 row_key < first_id
-AND (age(xmin) >= (SELECT age(f.xmin) FROM walpost.first_rows f
-                   WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid AND age(f.xmin) >= 0)) IS NOT TRUE
-AND (row_created_at > (SELECT to_timestamp(min(c.epoch)) FROM walpost.checkpoint c
+AND (age(xmin) >= (SELECT age(began_by) FROM walpost.first_rows f
+                   WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid AND age(began_by) >= 0)) IS NOT TRUE
+AND (row_created_at > (SELECT to_timestamp(least(min(c.epoch), gap_epoch)) FROM walpost.checkpoint c
                        WHERE c.slot_name IN (slot_names))) IS NOT TRUE
 
 -- name: ids_are_out_of_order
@@ -132,3 +132,16 @@ SELECT pg_advisory_unlock(hashtextextended('walpost recover ' || $1::text, 0))
 -- Ends a session if another one is waiting for its lock on a table, and then returns a row. $1 its pid.
 SELECT pg_terminate_backend($1::int4)
 WHERE EXISTS (SELECT FROM pg_locks WHERE NOT granted AND locktype = 'relation' AND $1::int4 = ANY (pg_blocking_pids(pid)))
+
+-- name: locked_tables
+-- The tables that a migration has locked against readers, together with their partitioned ancestors.
+WITH RECURSIVE locked AS (
+    SELECT relation FROM pg_locks
+    WHERE mode = 'AccessExclusiveLock' AND locktype = 'relation'
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    UNION SELECT inhparent FROM locked JOIN pg_inherits ON inhrelid = relation)
+TABLE locked
+
+-- name: is_partition_of
+-- $1 and $2 the oids of two tables.
+SELECT $1::oid <> $2::oid AND $2::oid IN (SELECT relid FROM pg_partition_ancestors($1::oid))

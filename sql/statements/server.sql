@@ -125,3 +125,8 @@ SELECT jsonb_build_object(
                             WHERE current_setting('synchronous_standby_names') <> '' AND wait_event = 'SyncRep'
                               AND query_start < clock_timestamp() - interval '5 s')
 )::text
+
+-- name: snapshot
+-- Also returns whether commits wait for a standby, and the Unix time $1, in milliseconds, has passed.
+SELECT pg_current_snapshot()::text,
+       current_setting('synchronous_standby_names') <> '' AND date_part('epoch', clock_timestamp()) * 1000 > $1::int8

@@ -1,7 +1,8 @@
 -- name: survey
 -- Lists the tables that the publication has or that the settings select, without locking any. $1 publication, $2 the
 -- oid of postgres.table, $3 schemas and $4 names of the named tables, $5 the maximum number, $6 the digest of the last
--- result, which is not sent again. A system column's catalog row is written once, when its table is created.
+-- result, which is not sent again. A system column's catalog row is written once, when its table is created. If one
+-- later transaction has written all other columns, the table was probably a partition, whose rows are not new.
 WITH entries AS MATERIALIZED (
     SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = $1::text
 ), selected AS (
@@ -24,7 +25,10 @@ WITH entries AS MATERIALIZED (
         'oid', c.oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace), 'name', c.relname,
         'kind', c.relkind, 'is_published', is_published,
         'is_child', c.oid IN (SELECT inhrelid FROM pg_inherits JOIN selected s ON s.oid = inhparent WHERE s.is_published),
-        'created_by', (SELECT xmin::text::int8 FROM pg_attribute WHERE NOT is_published AND attrelid = c.oid AND attnum = -1))
+        'created_by', (
+            SELECT xmin::text::int8 FROM pg_attribute creation WHERE NOT is_published AND attrelid = c.oid AND attnum = -1
+            AND (SELECT count(DISTINCT a.xmin::text) > 1 OR bool_or(a.xmin = creation.xmin) FROM pg_attribute a
+                 WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped)))
         ORDER BY c.oid), '[]')::text AS tables
     FROM selected JOIN pg_class c USING (oid)
 )

@@ -71,6 +71,8 @@ pub struct ResumeFacts<'a> {
     pub fingerprint: Option<&'a str>,
     /// The id of the connected Kafka cluster. If it is not yet known, it is not compared.
     pub kafka_cluster_id: Option<&'a str>,
+    /// Whether the checkpoint's table has become a partition of the current one.
+    pub was_partitioned: bool,
 }
 
 /// How far this process has streamed, and in which WAL history.
@@ -347,6 +349,12 @@ fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
             "slot {name} is older than {entry}its publication, and Postgres does not send rows that were committed \
              before that was created; {rows} may be missing"
         )));
+    }
+    if resume_facts.was_partitioned {
+        return Some(Diagnosis::new(
+            format!("the outbox has become a partition of a new table; {rows} may not be in the stream"),
+            "run `walpost recover` as the owner of the table and the publication, which continues without a gap",
+        ));
     }
     let remedy = match &what.0[..] {
         [PublicationChange::OtherTable] => &format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),

@@ -27,6 +27,8 @@ pub struct Inspection {
     pub lookup: TableLookup,
     /// See [`catalog::recorded_table`].
     pub recorded: TableFacts,
+    /// Whether the checkpoint's table has become a partition of that table.
+    pub was_partitioned: bool,
     pub publication: Option<PublicationFacts>,
     /// The current fingerprint.
     pub fingerprint: String,
@@ -75,14 +77,20 @@ impl Inspection {
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) =
             checkpoint.as_mut().filter(|it| config.outbox.kind().tables_can_change() && it.fingerprint != fingerprint)
-            && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, None).await?
+            && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
         }
+        let mut was_partitioned = false;
+        if let Some(checkpoint) = checkpoint.as_ref().filter(|checkpoint| checkpoint.table_oid != recorded.oid) {
+            let params: query::Params<'_> = &[&checkpoint.table_oid, &recorded.oid];
+            was_partitioned =
+                query::read(client, "the partitions").one(statement!(recovery, is_partition_of), params).await?;
+        }
         Ok(Inspection {
             recorded,
-
+            was_partitioned,
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
@@ -172,6 +180,7 @@ impl Inspection {
             checkpoint: self.checkpoint.as_ref(),
             identity: &self.identity,
             memory: None,
+            was_partitioned: self.was_partitioned,
             fingerprint: Some(&self.fingerprint),
             kafka_cluster_id,
         }

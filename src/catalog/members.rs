@@ -1,6 +1,6 @@
 //! Finds the tables that a list selects, and decides whether a change of the publication's members can have cost rows.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,8 @@ pub(crate) struct SurveyedTable {
     pub is_published: bool,
     /// Whether it inherits from another table of the survey, whose inspection then reports it.
     pub is_child: bool,
-    /// The transaction that created the table. It is read only if the table is not published.
+    /// The transaction that created the table. It is read only if the table is not published, and does not
+    /// look like a detached partition.
     pub created_by: Option<u32>,
     /// The entry of the settings that selects the table.
     pub entry: Option<usize>,
@@ -66,19 +67,13 @@ pub(crate) async fn survey(
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub oid: u32,
-    schema: String,
-    name: String,
+    pub schema: String,
+    pub name: String,
     /// The OID and the `xmin` of the entry, which change whenever the entry does.
     version: String,
     /// If this is true, the entry was already part of the recorded fingerprint.
     #[serde(default, skip_serializing)]
     is_behind_horizon: bool,
-}
-
-impl Member {
-    pub(crate) fn table_name(&self) -> TableName {
-        TableName::qualified(&self.schema, &self.name)
-    }
 }
 
 /// Returns the members that the publication of a shared slot had when they were last stored.
@@ -103,26 +98,33 @@ pub(crate) struct MemberChange {
     pub dropped: Vec<u32>,
 }
 
-/// Compares the publication of a shared slot with its checkpoint. Returns `None` if rows may be missing from the stream.
-///
-/// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings no
-/// longer select were removed. `joining` is a table that the current transaction has added.
-pub(crate) async fn harmless_change(
+/// Compares the publication of a shared slot with its checkpoint, if there is one.
+pub(crate) async fn compare(
     client: &Client,
     version: u32,
     config: &Outbox,
     first: &TableFacts,
-    joining: Option<u32>,
 ) -> Result<Option<MemberChange>, QueryError> {
     let stored = if super::has_current_format(client).await? { statement!(table_list, stored_members) } else { "NULL" };
     let statement = statement!(table_list, compare)
         .replace("{stored}", stored)
         .replace("{fingerprint}", &fingerprint::expression(version));
     let params: Params<'_> = &[&config.postgres.publication, &first.schema, &first.name, &config.postgres.slot];
-    let Some(mut change): Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?
-    else {
-        return Ok(None);
-    };
+    query::checkpoint(client, "read").json(&statement, params).await
+}
+
+/// Returns the result of [`compare`], or `None` if rows may be missing from the stream.
+///
+/// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings no
+/// longer select were removed. `joining` are new tables for whose earlier rows the current transaction provides.
+pub(crate) async fn harmless_change(
+    client: &Client,
+    version: u32,
+    config: &Outbox,
+    first: &TableFacts,
+    joining: &[u32],
+) -> Result<Option<MemberChange>, QueryError> {
+    let Some(mut change) = compare(client, version, config, first).await? else { return Ok(None) };
     if change.recorded == change.current {
         return Ok(Some(change));
     }
@@ -143,10 +145,17 @@ fn is_named(list: &TableList, member: &Member) -> bool {
 }
 
 impl MemberChange {
+    /// Returns the tables that the publication has gained.
+    pub(crate) fn added(&self) -> Vec<u32> {
+        let Some(stored) = &self.stored else { return Vec::new() };
+        let stored: HashSet<u32> = stored.iter().map(|member| member.oid).collect();
+        self.members.iter().map(|member| member.oid).filter(|oid| !stored.contains(oid)).collect()
+    }
+
     /// Returns the recorded tables that the publication no longer has, or `None` if it has changed in another way.
-    fn tables_that_left(&self, list: &TableList, first: &TableFacts, joining: Option<u32>) -> Option<Vec<u32>> {
+    fn tables_that_left(&self, list: &TableList, first: &TableFacts, joining: &[u32]) -> Option<Vec<u32>> {
         fingerprint::only_tables_differ(&self.recorded, &self.current).then_some(())?;
-        let mut kept = self.members.iter().filter(|member| Some(member.oid) != joining);
+        let mut kept = self.members.iter().filter(|member| !joining.contains(&member.oid));
         if let Some(stored) = &self.stored {
             let mut left: HashMap<u32, &Member> = stored.iter().map(|was| (was.oid, was)).collect();
             let is_unchanged = |now: &Member| {

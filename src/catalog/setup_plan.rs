@@ -185,7 +185,9 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let create = |file: &str| {
             let lacks_mark = wanted.grant_update.as_ref().filter(|mark| !preset_table(preset).has_column(mark));
             let add = |mark: &String| format!("\nALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark));
-            fill(file, &[("outbox_messages", &table)]) + &lacks_mark.map(add).unwrap_or_default()
+            // Postgres chooses a free name for the index.
+            let file = file.replace("IF NOT EXISTS outbox_messages_recent ", "");
+            fill(&file, &[("outbox_messages", &table)]) + &lacks_mark.map(add).unwrap_or_default()
         };
         steps.push(match present.table {
             Some(_) => SetupStep::done(SetupObjectKind::Table, title),

@@ -15,6 +15,7 @@ use crate::recovery::{
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
 
+mod gaps;
 mod replaced;
 mod report;
 
@@ -141,7 +142,7 @@ impl RecoveryCommand {
     async fn recover_slot(&self, recovery: &Recovery<'_>, sink: &mut KafkaSink, console: &mut Console<'_>) -> Fallible {
         let config = recovery.config;
         let plan = match recovery.plan().await? {
-            Work::Nothing { reason } => return self.print_nothing_to_do(config, &reason, console),
+            Work::Nothing { reason } => return self.recover_gaps(recovery, &reason, console).await,
             Work::Rows(plan) => plan,
         };
         match recovery.check_topics(&plan).await {
@@ -171,7 +172,13 @@ impl RecoveryCommand {
         }
         match result? {
             Work::Nothing { reason } => self.print_nothing_to_do(config, &reason, console),
-            Work::Rows(done) => self.print_result(config, &done.plan, &done.tally, done.new_epoch, console),
+            Work::Rows(done) => {
+                self.print_result(config, &done.plan, &done.tally, done.new_epoch, console)?;
+                tokio::select! {
+                    () = shutdown.asked() => Err(Failure::new(FailureKind::Temporary, "interrupted", "")),
+                    closed = recovery.close_gaps() => closed?.failure.map_or(Ok(()), Err),
+                }
+            }
         }
     }
 
@@ -188,6 +195,9 @@ impl RecoveryCommand {
         if let Some(history) = recovery.history_at_risk(plan).await? {
             tracing::warn!("{history}");
         }
+        for obstacle in recovery.obstacles() {
+            tracing::warn!("only the other tables will be recovered, and not {obstacle}");
+        }
         if self.json && self.dry_run {
             return self.print_json(config, &plan.reason, Some((plan, &tally)), None, console);
         }
@@ -196,7 +206,11 @@ impl RecoveryCommand {
             if self.dry_run {
                 return Ok(writeln!(console, "nothing was changed")?);
             }
-            let effect = if plan.slot == SlotHandling::Replace { "be recreated" } else { "stay unchanged" };
+            let effect = match plan.slot {
+                _ if plan.drains_slot() => "first send the events that the tables lack",
+                SlotHandling::Replace => "be recreated",
+                SlotHandling::Keep | SlotHandling::Leave => "stay unchanged",
+            };
             writeln!(
                 console,
                 "These rows will be published (consumers discard duplicates by their id), and slot {slot} will \

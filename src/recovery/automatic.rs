@@ -11,20 +11,23 @@ use tokio::time::{Instant, sleep};
 
 use super::execute::Recovered;
 use super::plan::RecoveryPlan;
-use super::rows::{TableRowSelection, changing_columns};
+use super::rows::changing_columns;
 use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
 use crate::catalog::{Inspection, columns};
 use crate::config::{AutoRecover, Outbox};
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::operations::outbox::find_table;
 use crate::operations::slot_admin::{inspect, require_primary};
 use crate::postgres::{Client, Connector, query};
 use crate::relay::recovery::{RecoveryHook, RecoveryOutcome};
+use crate::relay::table_publisher::PublishError;
 use crate::status::{ConnectionStatus, State, Target, Telemetry};
 use crate::store::checkpoint::HoldingCommand;
+use crate::store::parked::{self, ChangeCounts};
 use crate::store::{definition, notes};
 use crate::table::last_row::LastRowWatch;
 use crate::table::recovery;
@@ -56,11 +59,22 @@ struct FailedAttempt {
     epoch: i64,
     at: Instant,
     pause: Duration,
+    /// If parking was full, another attempt would only publish duplicates until these counts change.
+    parked_changes: Option<ChangeCounts>,
+}
+
+fn is_parking_full(error: &Failure) -> bool {
+    matches!(error.cause(), Some(PublishError::ParkingFull(_)))
 }
 
 fn outcome_of(error: &Failure) -> RecoveryOutcome {
     if error.kind().is_retryable() {
         RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
+    } else if is_parking_full(error) {
+        RecoveryOutcome::Waiting(error.diagnosis.clone())
+    } else if error.cause() == Some(&RecoveryRefusal::NoKafka) {
+        let remedy = "restore the connection to Kafka; walpost then recovers by itself, so do not change the slot";
+        RecoveryOutcome::Waiting(Diagnosis::new("Kafka is unreachable", remedy))
     } else {
         RecoveryOutcome::Refused(error.to_string())
     }
@@ -75,6 +89,13 @@ impl From<RecoveryRefusal> for Failure {
 impl RecoveryHook for AutomaticRecovery {
     fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
         Box::pin(async move { self.attempt(config, telemetry).await.unwrap_or_else(|error| outcome_of(&error)) })
+    }
+
+    fn close_gaps<'a>(&self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, Fallible<bool>> {
+        Box::pin(async move {
+            let closed = Recovery::connect(config, RecoveryKind::Automatic(telemetry)).await?.close_gaps().await?;
+            if closed.tables.is_empty() { closed.failure.map_or(Ok(false), Err) } else { Ok(true) }
+        })
     }
 }
 
@@ -115,9 +136,16 @@ impl AutomaticRecovery {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} needs a recovery, but is held by {holder}")));
         }
         self.last_failure.take_if(|failure| failure.epoch != checkpoint.epoch);
-        if let Some(failure) = self.last_failure.as_ref().filter(|failure| failure.at.elapsed() < failure.pause) {
-            return Ok(failure.outcome.clone());
+        if let Some(failure) = &self.last_failure {
+            let stands = match failure.parked_changes {
+                Some(counts) => parked::changes(control).await? == Some(counts),
+                None => failure.at.elapsed() < failure.pause,
+            };
+            if stands {
+                return Ok(failure.outcome.clone());
+            }
         }
+        let parked_changes = parked::changes(control).await?;
 
         let mut sink = start_sink(config)?;
         let has_kafka = recovery.identify_cluster(&mut sink, KAFKA_TIMEOUT).await.is_ok();
@@ -145,9 +173,11 @@ impl AutomaticRecovery {
                     (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1)
                 };
                 let outcome = outcome_of(&error);
-                self.last_failure = Some(FailedAttempt { outcome, epoch: checkpoint.epoch, at: Instant::now(), pause });
+                let parked_changes = parked_changes.filter(|_| is_parking_full(&error));
+                self.last_failure =
+                    Some(FailedAttempt { outcome, epoch: checkpoint.epoch, at: Instant::now(), pause, parked_changes });
                 // A permanent error must keep counting, because each attempt may publish the same rows again.
-                self.owes_reset = error.kind().is_retryable();
+                self.owes_reset = error.kind().is_retryable() || is_parking_full(&error);
                 // If the connection is lost, the next attempt does this.
                 let _ = self.reset_attempts(&recovery.control, slot).await;
                 return Err(error);
@@ -170,27 +200,20 @@ async fn find_cause(
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
 async fn missing_rows(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
-    missing_rows_where(client, config, |_| true).await
-}
-
-/// Like [`missing_rows`], but checks only some of the tables.
-pub(super) async fn missing_rows_where(
-    client: &Client,
-    config: &Outbox,
-    is_checked: fn(&LastRowWatch) -> bool,
-) -> Fallible<Option<String>> {
-    if config.messages.prefix.is_some() {
-        return Ok(Some("logical messages (messages.prefix) are in no table".to_owned()));
+    if let Some(reason) = events_without_rows(config) {
+        return Ok(Some(reason));
     }
     for config in &config.tables() {
-        let watch = LastRowWatch::new(config, &find_table(client, config).await?);
-        if is_checked(&watch)
-            && let Some(reason) = watch.missing_rows(client).await?
+        if let Some(reason) = LastRowWatch::new(config, &find_table(client, config).await?).missing_rows(client).await?
         {
             return Ok(Some(reason));
         }
     }
     Ok(None)
+}
+
+fn events_without_rows(config: &Outbox) -> Option<String> {
+    config.messages.prefix.as_ref().map(|_| "logical messages (messages.prefix) are in no table".to_owned())
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
@@ -229,7 +252,7 @@ impl Recovery<'_> {
         let old = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.timeline);
         let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
         let is_restored = ends.iter().any(|end| end.is_restore);
-        let missing_rows = if has_kafka { missing_rows(&self.control, self.config).await? } else { None };
+        let missing_rows = events_without_rows(self.config);
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
         if definition::topic_refusal(&self.control, &self.config.first(), database.table()).await?.is_some() {
             return Err(Failure::new(
@@ -238,10 +261,9 @@ impl Recovery<'_> {
                 "",
             ));
         }
-        if let Work::Rows(plan) = self.plan().await?
-            && let Some(history) = self.history_at_risk(&plan).await?
-        {
-            return Err(Failure::diagnosed(FailureKind::Decision, history));
+        if let Work::Rows(plan) = self.plan().await? {
+            let progress = self.stored_progress(&plan.database).await?;
+            self.screen(&plan, &self.tables_left(&plan, progress.as_ref())).await?;
         }
         // Not every platform of the server supports these settings.
         let _ = self.control.batch_execute(KEEPALIVES).await;
@@ -269,15 +291,6 @@ impl Recovery<'_> {
         };
         let remedy = format!("no action is needed, because walpost is publishing those rows from {source}");
         telemetry.set_state(State::Recovering, plan.reason.clone(), remedy);
-    }
-
-    /// Fails if rows were deleted while an automatic recovery was waiting for a table's snapshot.
-    pub(super) async fn require_rows(&self, rows: &TableRowSelection) -> Fallible {
-        if self.kind.relay().is_none() {
-            return Ok(());
-        }
-        let reason = LastRowWatch::new(&rows.config, &rows.table).missing_rows(&self.control).await?;
-        reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
     }
 
     /// Fails an automatic recovery as soon as a migration waits for the session `reader`, because the application's

@@ -27,9 +27,9 @@ pub(crate) enum SlotHandling {
 /// What the existing slot can still send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SlotContents {
-    /// The slot is missing, invalidated or older than its publication.
+    /// The slot is missing or invalidated.
     Unreadable,
-    /// The slot can send its events, but may have omitted some.
+    /// The slot can send some events, but may have omitted others.
     Incomplete,
     /// The slot has every event since the checkpoint.
     Complete,
@@ -65,12 +65,11 @@ impl SlotSituation<'_> {
         }
     }
 
-    /// Returns whether the recovery drops events that the slot could still send, so that the tables must have them all.
-    /// A backfill gives them up on purpose, and an interrupted recovery has already passed this check.
+    /// Returns whether the recovery drops events that the slot could still send, unless it publishes those first that
+    /// the tables lack. A backfill gives them up on purpose.
     pub(crate) fn drops_readable_events(&self, kind: RecoveryKind<'_>) -> bool {
         self.handling(kind) == SlotHandling::Replace
             && self.contents != SlotContents::Unreadable
-            && !self.was_interrupted()
             && !matches!(kind, RecoveryKind::Backfill)
     }
 
@@ -161,7 +160,7 @@ mod tests {
     use super::*;
     use crate::diagnosis::Diagnosis;
     use crate::recovery::OperatorChoices;
-    use crate::table::joining::ExistingRows;
+    use crate::store::table_list::ExistingRows;
     use crate::units::Lsn;
 
     const FIRST_ROWS: RecoveryKind<'_> = RecoveryKind::FirstRows(ExistingRows::Unmarked);
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_must_have_the_events_of_a_readable_slot_that_is_replaced() {
+    fn only_a_backfill_gives_up_the_events_of_a_readable_slot() {
         let changed = broken(ResumeVerdict::PublicationChanged, SlotContents::Incomplete);
         assert!(changed.drops_readable_events(operator()) && changed.drops_readable_events(FIRST_ROWS));
         assert!(!changed.drops_readable_events(RecoveryKind::Backfill));

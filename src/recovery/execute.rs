@@ -8,10 +8,12 @@
 
 use std::sync::Arc;
 
-use super::new_slot::Snapshots;
+use tokio::time::Instant;
+
+use super::new_slot::{Snapshots, wait_for_previous_relay};
 use super::plan::RecoveryPlan;
 use super::rows::TableRowSelection;
-use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, try_again};
+use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, start_sink, try_again};
 use crate::catalog::{fingerprint, members};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
@@ -19,10 +21,11 @@ use crate::kafka::KafkaSink;
 use crate::operations::shards;
 use crate::operations::slot_admin::lock;
 use crate::relay::receipts::ReceiptPolicy;
+use crate::relay::resume_state::TAKEOVER_DELAY;
+use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
-use crate::store::{backlog, notes};
-use crate::store::{definition, interval, table_list};
+use crate::store::{backlog, definition, gaps, interval, notes, parked, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
@@ -45,7 +48,14 @@ impl Recovery<'_> {
         self.publish_replacement().await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
-        let plan = match self.plan().await? {
+        let mut work = self.plan().await?;
+        if let Work::Rows(plan) = &work
+            && self.carry_out_requests(plan).await?
+        {
+            // The plan omits the rows of discarded messages.
+            work = self.plan().await?;
+        }
+        let plan = match work {
             Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
             Work::Rows(plan) => plan,
         };
@@ -58,8 +68,25 @@ impl Recovery<'_> {
         if plan.at_risk == RowsAtRisk::All {
             self.forget_older_rows().await?;
         }
-        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, None).await?;
+        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, &[]).await?;
         Ok(Work::Rows(Recovered { plan, tally, new_epoch }))
+    }
+
+    /// Retries and discards parked messages as requested, which makes space for more. Returns whether there was a request.
+    async fn carry_out_requests(&self, plan: &RecoveryPlan) -> Fallible<bool> {
+        let slot = &plan.checkpoint.slot_name;
+        if self.kind.is_backfill()
+            || !gaps::are_available(&self.control).await?
+            || !parked::has_requests(&self.control, slot).await?
+        {
+            return Ok(false);
+        }
+        wait_for_previous_relay(plan, Instant::now() + TAKEOVER_DELAY).await;
+        let (mut publisher, _) = self.open(plan, Some(self.config)).await?;
+        publisher.keep_receipts(&self.control, self.config, Vec::new()).await?;
+        let tables = KnownTables::of(self.config, plan.tables().map(|rows| &rows.table));
+        publisher.carry_out_requests(self.config, &tables, start_sink(self.config)?).await?;
+        Ok(true)
     }
 
     /// Prepares the slot, and publishes the rows. Also returns the position at which a new epoch must begin.
@@ -67,14 +94,12 @@ impl Recovery<'_> {
         definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
-        let mut progress = self.stored_progress(plan).await?;
-        let is_done =
-            |rows: &TableRowSelection| progress.as_ref().is_some_and(|progress| progress.is_done(&rows.table));
-        let tables = Vec::from_iter(plan.tables().filter(|rows| !is_done(rows)));
-        // Invalid settings and missing privileges must be detected before the slot is dropped.
-        for rows in tables.iter().filter(|_| progress.is_none()) {
-            rows.check(&mut reader).await?;
+        let mut progress = self.stored_progress(&plan.database).await?;
+        // A relay has done this before it took the lock.
+        if self.kind.relay().is_none() {
+            self.screen(plan, &self.tables_left(plan, progress.as_ref())).await?;
         }
+        let tables = self.tables_left(plan, progress.as_ref());
         let pid = reader.pid();
         let (consistent_point, snapshots) = match plan.slot {
             SlotHandling::Leave => (None, Snapshots::OfEachTable),
@@ -93,6 +118,9 @@ impl Recovery<'_> {
                 (Some(progress.insert(current).consistent_point()), snapshots)
             }
         };
+        if plan.only_copies.is_some() {
+            publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
+        }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
         let stores_last_rows = plan.at_risk != RowsAtRisk::All && notes::is_available(&self.control).await?;
         let publishing = async {
@@ -101,7 +129,7 @@ impl Recovery<'_> {
                 publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.config, &rows.table));
                 let rows_before = publisher.tally.rows;
                 self.publish_table(plan, rows, snapshots, &mut publisher, &mut reader, sink).await?;
-                if let Some(progress) = &mut progress {
+                if let Some(progress) = progress.as_mut().filter(|_| !self.has_obstacle(&rows.table)) {
                     progress.complete(&self.control, &rows.table, publisher.tally.rows > rows_before).await?;
                 }
             }
@@ -128,15 +156,17 @@ impl Recovery<'_> {
         sink: &mut KafkaSink,
     ) -> Fallible {
         if snapshots == Snapshots::OfEachTable {
-            reader.begin().await.map_err(replication_failed)?;
-            rows.lock(reader).await?;
+            rows.begin(reader, self.limits_lock_waits()).await?;
             if plan.slot != SlotHandling::Leave {
                 self.wait_for_standby(plan).await?;
             }
         }
-        self.require_rows(rows).await?;
-        let mut source = rows.open(publisher, reader).await?;
-        publisher.publish(&mut source, reader, sink).await?;
+        // Rows may have been deleted while the recovery was waiting for the snapshot.
+        if self.tolerate(&rows.config, &rows.table, self.require_rows(rows, None).await)?.is_some() {
+            rows.note_shortcut(&self.control).await?;
+            let mut source = rows.open(publisher, reader, None).await?;
+            publisher.publish(&mut source, reader, sink).await?;
+        }
         if snapshots == Snapshots::OfEachTable {
             reader.end().await.map_err(replication_failed)?;
         }
@@ -203,8 +233,8 @@ impl Recovery<'_> {
     }
 
     /// Lets the horizon cover the rows that are written from now on.
-    async fn begin_intervals(&self, plan: &RecoveryPlan) {
-        for rows in plan.tables() {
+    async fn begin_intervals(&self, tables: &[&TableRowSelection]) {
+        for rows in tables {
             if let Err(error) = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await {
                 tracing::warn!(
                     "walpost will record each published row of {} for cleanup: {}",
@@ -239,7 +269,7 @@ impl Recovery<'_> {
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let is_harmless = self.config.kind().tables_can_change()
-                && members::harmless_change(&self.control, database.version, self.config, table, None).await?.is_some();
+                && members::harmless_change(&self.control, database.version, self.config, table, &[]).await?.is_some();
             if !is_harmless {
                 // The new slot may have omitted rows, even if the change is undone before the next attempt.
                 self.forget_progress().await?;
@@ -250,6 +280,8 @@ impl Recovery<'_> {
             ));
         }
         self.check_slot(consistent_point).await?;
+        let recovered = self.tables_left(plan, None);
+        self.open_gaps(plan, consistent_point).await?;
         let new = RecoveredCheckpoint {
             checkpoint: &plan.checkpoint,
             command: self.kind.holder(),
@@ -263,7 +295,7 @@ impl Recovery<'_> {
         let begun;
         if self.breaks_interval(plan) {
             begun = interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?;
-            self.begin_intervals(plan).await;
+            self.begin_intervals(&recovered).await;
         } else {
             begun = finishing.await?;
         }

@@ -10,7 +10,7 @@ use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::checkpoint;
 use crate::store::table_list;
-use crate::table::joining::ExistingRows;
+use crate::store::table_list::ExistingRows;
 use crate::table::recovery;
 use crate::units::counted;
 

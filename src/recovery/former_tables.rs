@@ -1,6 +1,6 @@
 //! Finds the tables that the slot has served, but that the settings no longer select under their current names.
 
-use crate::catalog::{self, InspectedTable, Inspection, members};
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, members};
 use crate::config::{Outbox, Settings, TableState};
 use crate::postgres::{Client, QueryError};
 
@@ -18,13 +18,15 @@ pub(super) async fn renamed(
     Ok(tables)
 }
 
-/// Returns the names of the tables that were in the publication when a relay last streamed, and that are not `read`.
+/// Returns the tables that were in the publication when a relay last streamed, and that are not `read`. They have only
+/// their OIDs and their names.
 pub(super) async fn lost(
     client: &Client,
     config: &Settings,
     read: &[InspectedTable],
-) -> Result<Vec<String>, QueryError> {
+) -> Result<Vec<TableFacts>, QueryError> {
     let mut lost = members::stored(client, &config.postgres.slot).await?;
     lost.retain(|member| read.iter().all(|table| table.facts.oid != member.oid));
-    Ok(lost.iter().map(|member| member.table_name().to_string()).collect())
+    let facts = |members::Member { oid, schema, name, .. }| TableFacts { oid, schema, name, ..TableFacts::default() };
+    Ok(lost.into_iter().map(facts).collect())
 }

@@ -2,7 +2,7 @@
 
 use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
-use crate::table::joining::ExistingRows;
+use crate::store::table_list::ExistingRows;
 
 /// The occasion of a recovery.
 #[derive(Clone, Copy)]
@@ -46,6 +46,10 @@ impl<'a> RecoveryKind<'a> {
 
     pub(super) fn reads_all_rows(self) -> bool {
         self.is_backfill() || matches!(self, RecoveryKind::Operator(choices) if choices.all_rows)
+    }
+
+    pub(super) fn is_after_upgrade(self) -> bool {
+        matches!(self, RecoveryKind::Operator(choices) if choices.after_pg_upgrade)
     }
 
     pub(super) fn skips_marked_rows(self) -> bool {

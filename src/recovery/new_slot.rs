@@ -3,11 +3,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::progress::Progress;
 use super::{RECOVER, RELEASE_TIMEOUT, Recovery, RecoveryPlan, replication_failed, try_again};
-use crate::catalog::slot;
+use crate::catalog::slot::{self, SlotFacts};
 use crate::failure::Fallible;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, require_free, wait_for_creation};
 use crate::postgres::query;
@@ -33,32 +33,40 @@ pub(super) enum Snapshots {
 }
 
 impl Recovery<'_> {
-    /// Replaces the slot, unless an interrupted attempt has left `progress`, and waits until rows may be published.
+    /// Replaces the slot, unless an interrupted attempt has left `progress` or the slot has events that the tables lack.
+    /// It then waits until rows may be published.
     pub(super) async fn prepare_slot(
         &self,
         plan: &RecoveryPlan,
-        progress: Option<Progress>,
+        mut progress: Option<Progress>,
         reader: &mut TableReader,
     ) -> Fallible<(Progress, Snapshots)> {
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
-        let (progress, snapshots) = match progress {
-            Some(progress) => {
-                tracing::info!("slot {}: continuing the interrupted recovery", self.config.postgres.slot);
-                (progress, Snapshots::OfEachTable)
+        if progress.is_some() {
+            tracing::info!("slot {}: continuing the interrupted recovery", self.config.postgres.slot);
+        } else if let Some(tables) = &plan.only_copies {
+            wait_for_previous_relay(plan, takeover_at).await;
+            if let Some(lsn) = self.drain_slot(plan, tables).await? {
+                progress = Some(self.begin_progress(plan, lsn, "was kept").await?);
             }
+        }
+        let (mut progress, snapshots) = match progress {
+            Some(progress) => (progress, Snapshots::OfEachTable),
             None => self.replace_slot(plan, reader).await?,
         };
-        match snapshots {
-            Snapshots::OfTheSlot => self.wait_for_standby(plan).await?,
-            Snapshots::OfEachTable => self.report_wait(self.wait_until_visible(), reader.pid()).await??,
+        if snapshots == Snapshots::OfTheSlot {
+            self.wait_for_standby(plan).await?;
+            // This wait is optional, because only a later attempt profits from it.
+            if self.can_leave_gaps
+                && matches!(timeout(VISIBILITY_CHECK_INTERVAL * 4, self.wait_until_visible()).await, Ok(Ok(())))
+            {
+                progress.set_visible(&self.control).await?;
+            }
+        } else if !progress.is_visible() {
+            self.report_wait(self.wait_until_visible(), reader.pid()).await??;
+            progress.set_visible(&self.control).await?;
         }
-        if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
-            tracing::info!(
-                "waiting up to {} s for requests that the previous relay may have left in flight",
-                TAKEOVER_DELAY.as_secs()
-            );
-            sleep_until(takeover_at).await;
-        }
+        wait_for_previous_relay(plan, takeover_at).await;
         Ok((progress, snapshots))
     }
 
@@ -70,7 +78,7 @@ impl Recovery<'_> {
             reader.begin().await.map_err(replication_failed)?;
             match self.report_wait(reader.create_slot(name), pid).await? {
                 Ok(lsn) => {
-                    let progress = self.begin_progress(plan, lsn).await?;
+                    let progress = self.begin_progress(plan, lsn, "was created").await?;
                     return Ok((progress, self.lock_all(plan, &before, reader).await?));
                 }
                 // Beside many savepoints or rollbacks, the slot's snapshot is "too large".
@@ -81,13 +89,13 @@ impl Recovery<'_> {
         let session = self.connector.sql(RECOVER).await?;
         let creation = slot::create(&session, plan.database.version, name, CREATION_TIMEOUT);
         let lsn = self.report_wait(creation, pid).await??;
-        Ok((self.begin_progress(plan, lsn).await?, Snapshots::OfEachTable))
+        Ok((self.begin_progress(plan, lsn, "was created").await?, Snapshots::OfEachTable))
     }
 
     /// Returns the files of all tables, or `None` if one transaction should not lock so many.
     async fn lockable_storage(&self, plan: &RecoveryPlan) -> Fallible<Option<TableStorage>> {
         let mut storage = TableStorage::new();
-        for (index, rows) in plan.tables().enumerate() {
+        for (index, rows) in self.tables_left(plan, None).into_iter().enumerate() {
             storage.extend(recovery::storage(&self.control, rows.table.oid).await?);
             if index > 0 && storage.len() > SHARED_LOCKS_MAX {
                 return Ok(None);
@@ -104,8 +112,8 @@ impl Recovery<'_> {
         before: &TableStorage,
         reader: &mut TableReader,
     ) -> Fallible<Snapshots> {
-        for rows in plan.tables() {
-            rows.lock(reader).await?;
+        for rows in self.tables_left(plan, None) {
+            rows.lock(reader, self.limits_lock_waits()).await?;
         }
         if self.lockable_storage(plan).await?.is_some_and(|after| !recovery::rewritten(before, &after)) {
             return Ok(Snapshots::OfTheSlot);
@@ -116,7 +124,7 @@ impl Recovery<'_> {
 
     /// Waits until every later snapshot shows all commits that precede the slot. A commit that waits for a standby is in
     /// the WAL before it is visible, and its id can be above a snapshot's `xmax`, so this takes a new id as the bound.
-    async fn wait_until_visible(&self) -> Fallible {
+    pub(super) async fn wait_until_visible(&self) -> Fallible {
         let server = query::read(&self.control, "the open transactions");
         let bound: String = server.one("SELECT pg_current_xact_id()::text", &[]).await?;
         while !server.one::<bool>(statement!(recovery, has_ended), &[&bound]).await? {
@@ -126,30 +134,33 @@ impl Recovery<'_> {
     }
 
     /// Logs the open transactions for which `wait` waits, apart from that of the session `reader`.
-    async fn report_wait<T>(&self, wait: impl Future<Output = T>, reader: Option<i32>) -> Fallible<T> {
+    pub(super) async fn report_wait<T>(&self, wait: impl Future<Output = T>, reader: Option<i32>) -> Fallible<T> {
         let report = |line: String| tracing::info!("{line}");
         wait_for_creation(&self.config.postgres.slot, wait, Some(&self.control), reader, CREATION_TIMEOUT, report).await
+    }
+
+    /// Returns the slot, if it exists, as soon as this or an interrupted recovery has released it.
+    pub(super) async fn free_slot(&self, plan: &RecoveryPlan) -> Fallible<Option<SlotFacts>> {
+        let was_read = plan.checkpoint.state == LastHolderState::Recovering || plan.only_copies.is_some();
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            let existing = slot::facts(&self.control, &self.config.postgres.slot).await?;
+            match require_free(existing.as_ref()) {
+                Err(_) if was_read && Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
+                Err(held) => return Err(held.into()),
+                Ok(()) => return Ok(existing),
+            }
+        }
     }
 
     /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
     async fn drop_slot(&self, plan: &RecoveryPlan) -> Fallible {
         let name = &self.config.postgres.slot;
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while let Some(existing) = slot::facts(&self.control, name).await? {
-            match require_free(Some(&existing)) {
-                Err(_) if plan.checkpoint.state == LastHolderState::Recovering && Instant::now() < deadline => {
-                    sleep(Duration::from_millis(200)).await;
-                }
-                Err(held) => return Err(held.into()),
-                Ok(()) => match slot::drop(&self.control, name).await {
-                    // undefined_object is expected, because a slot disappears if its recovery is killed while creating
-                    // it.
-                    Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
-                    _ => {
-                        tracing::info!("slot {name}: dropped the old slot");
-                        break;
-                    }
-                },
+        if self.free_slot(plan).await?.is_some() {
+            match slot::drop(&self.control, name).await {
+                // undefined_object is expected, because a slot disappears if its recovery is killed while creating it.
+                Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
+                _ => tracing::info!("slot {name}: dropped the old slot"),
             }
         }
         Ok(())
@@ -174,5 +185,15 @@ impl Recovery<'_> {
             Some(_) => return Ok(()),
         };
         try_again(format!("the new slot {name} was {fault} while rows were being published"))
+    }
+}
+
+pub(super) async fn wait_for_previous_relay(plan: &RecoveryPlan, takeover_at: Instant) {
+    if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
+        tracing::info!(
+            "waiting up to {} s for requests that the previous relay may have left in flight",
+            TAKEOVER_DELAY.as_secs()
+        );
+        sleep_until(takeover_at).await;
     }
 }

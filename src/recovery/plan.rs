@@ -1,12 +1,12 @@
 //! Inspects the slot and the tables, and plans a recovery without changing anything.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::automatic::missing_rows_where;
 use super::decision::{SlotContents, SlotSituation};
-use super::rows::TableRowSelection;
+use super::rows::{TableRowSelection, WantedRows};
 use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
@@ -15,11 +15,13 @@ use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
+use crate::relay::copied_slot::WantedTable;
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
+use crate::store::definition::JoinRecord;
+use crate::store::gaps::MissedRows;
 use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
 use crate::table::joining;
-use crate::table::last_row::LastRowWatch;
 use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
@@ -31,12 +33,19 @@ pub(crate) struct RecoveryPlan {
     pub database: Inspection,
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
-    tables: Vec<TableRowSelection>,
+    pub(super) tables: Vec<TableRowSelection>,
+    /// See [`Recovery::only_copies`].
+    pub(super) only_copies: Option<Vec<WantedTable>>,
 }
 
 impl RecoveryPlan {
     pub(crate) fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
         self.tables.iter()
+    }
+
+    /// Returns whether the slot's own events are published first, after which the slot is kept.
+    pub(crate) fn drains_slot(&self) -> bool {
+        self.only_copies.is_some() && self.database.has_readable_slot()
     }
 
     pub(crate) fn warn_about_lost_tables(&self) {
@@ -122,7 +131,7 @@ impl Recovery<'_> {
         let has_streamed = checkpoint.is_some_and(|checkpoint| !checkpoint.is_unused());
         let contents = if database.has_intact_slot() {
             SlotContents::Complete
-        } else if database.has_readable_slot() {
+        } else if database.slot.as_ref().is_some_and(|slot| slot.lost().is_none()) {
             SlotContents::Incomplete
         } else {
             SlotContents::Unreadable
@@ -172,12 +181,13 @@ impl Recovery<'_> {
             return refuse(reason, format!("run this SQL as their owner, and then recover: {}", children.remedy));
         }
         let is_late = situation.is_late_backfill;
+        // A table that has become a partition of its successor passes on its horizon.
+        let table_oid = if database.was_partitioned { checkpoint.table_oid } else { database.recorded.oid };
         let at_risk = if self.kind.reads_all_rows() {
             RowsAtRisk::All
         } else {
-            let is_upgraded = matches!(self.kind, RecoveryKind::Operator(choices) if choices.after_pg_upgrade);
             let next = recovery::next_transaction(&self.control).await?;
-            recovery::at_risk(&checkpoint, &database.identity, database.recorded.oid, next, is_upgraded)
+            recovery::at_risk(&checkpoint, &database.identity, table_oid, next, self.kind.is_after_upgrade())
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
         let mut inspected = match database.table().filter(|_| !config.kind().tables_can_change()) {
@@ -194,16 +204,33 @@ impl Recovery<'_> {
             None => database.all_tables(&self.control, config).await?.or_else(|why| refuse(why.reason, why.remedy))?,
         };
         inspected.extend(former_tables::renamed(&self.control, config, &database).await?);
-        let lost_tables = former_tables::lost(&self.control, config, &inspected).await?;
+        let lost = former_tables::lost(&self.control, config, &inspected).await?;
         let slot = situation.handling(self.kind);
-        if situation.drops_readable_events(self.kind)
-            && let Some(doubt) = missing_rows_where(&self.control, config, LastRowWatch::recognizes_own_cleanup).await?
-        {
-            return Err(slot_has_only_copies(&checkpoint.slot_name, &reason, &doubt));
+        let progress = self.stored_progress(&database).await?;
+        let mut only_copies = None;
+        if situation.drops_readable_events(self.kind) && progress.is_none() {
+            let is_other_table = !config.kind().tables_can_change() && table_oid != checkpoint.table_oid;
+            // The settings must still say how the rows of a lost table are mapped.
+            let dropped = Vec::from_iter(lost.iter().filter(|it| config.list.with_oid(it.oid).is_some()).cloned());
+            only_copies = self.only_copies(&inspected, &dropped, is_other_table).await?;
         }
+        if self.can_leave_gaps {
+            // An open gap has an older horizon, and no end.
+            let gaps =
+                self.gaps().await?.into_iter().filter(|gap| matches!(gap.details.rows, MissedRows::Since { .. }));
+            let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
+            inspected.retain(|table| !with_gap.contains(&table.facts.oid));
+        }
+        // Otherwise, the recovery must wait for the transaction that holds the lock in any case.
+        if self.limits_lock_waits() && progress.is_some_and(|progress| progress.is_visible()) {
+            self.skip_locked_tables(&inspected).await?;
+        }
+        let joined = JoinRecord::read_all(&self.control, config).await?;
+        let existing = if let RecoveryKind::FirstRows(rows) = self.kind { Some(rows) } else { None };
+        let wanted = WantedRows { is_late_backfill: is_late, existing, ..WantedRows::new(at_risk, slot) };
         let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };
         let mut tables = Vec::new();
-        for table in &inspected {
+        for table in inspected.iter().filter(|table| !self.has_obstacle(&table.facts)) {
             if let RowsAtRisk::Since(horizon) = at_risk
                 && !self.knows(table, &checkpoint, &database, horizon).await?
             {
@@ -220,7 +247,9 @@ impl Recovery<'_> {
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
             let has_mark = backlog::mark(&table.config, &table.facts).is_some();
             if has_mark || is_undecided || !self.kind.skips_marked_rows() {
-                tables.push(self.table_rows(table, database.version, at_risk, is_late, slot).await?);
+                let wanted = WantedRows { joined: joined.get(&table.facts.oid), ..wanted };
+                let rows = self.table_rows(table, database.version, wanted).await;
+                tables.extend(self.tolerate(&table.config, &table.facts, rows)?);
             } else if undecided.is_empty() {
                 let reason = format!(
                     "{} has no column published_at, so it is unknown which rows another relay has published",
@@ -233,7 +262,9 @@ impl Recovery<'_> {
                 ));
             }
         }
-        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, at_risk, tables })
+        self.require_a_table(&tables)?;
+        let lost_tables = lost.iter().map(|table| table.table_name().to_string()).collect();
+        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, at_risk, tables, only_copies })
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
@@ -258,20 +289,7 @@ impl Recovery<'_> {
     }
 }
 
-fn slot_has_only_copies(slot: &str, reason: &str, doubt: &str) -> Failure {
-    Failure::new(
-        FailureKind::Decision,
-        format!("{reason}. A recovery would drop slot {slot}, which may hold the only copy of some events: {doubt}"),
-        format!(
-            "run `walpost setup --accept-gap`, which keeps the slot, so that the relay publishes those events. It also \
-             prints which rows the slot may have omitted, and `walpost replay` can publish them. If you are certain \
-             that the tables have every unpublished event, run `SELECT pg_drop_replication_slot('{slot}')` instead, \
-             and then this command again"
-        ),
-    )
-}
-
-fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> Failure {
+pub(super) fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> Failure {
     let upgrade =
         "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
     let remedy = format!(

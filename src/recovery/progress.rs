@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{OperatorChoices, Recovery, RecoveryKind, RecoveryPlan};
-use crate::catalog::TableFacts;
+use crate::catalog::{Inspection, TableFacts};
 use crate::failure::Fallible;
 use crate::postgres::Client;
+use crate::store::checkpoint::Checkpoint;
 use crate::store::notes;
 use crate::table::recovery;
 use crate::units::Lsn;
@@ -34,13 +35,13 @@ struct NewSlot {
 }
 
 impl NewSlot {
-    fn new(plan: &RecoveryPlan, consistent_point: Lsn) -> NewSlot {
+    fn new(database: &Inspection, checkpoint: &Checkpoint, consistent_point: Lsn) -> NewSlot {
         NewSlot {
-            system_identifier: plan.database.identity.system_identifier.clone(),
-            timeline: plan.database.identity.timeline,
-            epoch: plan.checkpoint.epoch,
+            system_identifier: database.identity.system_identifier.clone(),
+            timeline: database.identity.timeline,
+            epoch: checkpoint.epoch,
             consistent_point: consistent_point.0,
-            changed_fingerprint: plan.publication_changed().then(|| plan.database.fingerprint.clone()),
+            changed_fingerprint: (checkpoint.fingerprint != database.fingerprint).then(|| database.fingerprint.clone()),
         }
     }
 }
@@ -53,6 +54,9 @@ struct ProgressNote {
     choices: String,
     /// The OIDs of the completed tables.
     done: BTreeSet<u32>,
+    /// Whether every transaction that precedes the slot is known to be visible.
+    #[serde(default)]
+    is_visible: bool,
 }
 
 /// The progress of the running recovery.
@@ -63,8 +67,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    fn new(plan: &RecoveryPlan, note: ProgressNote) -> Progress {
-        Progress { slot_name: plan.checkpoint.slot_name.clone(), note, stored_at: Instant::now() }
+    fn new(checkpoint: &Checkpoint, note: ProgressNote) -> Progress {
+        Progress { slot_name: checkpoint.slot_name.clone(), note, stored_at: Instant::now() }
     }
 
     pub(super) fn consistent_point(&self) -> Lsn {
@@ -73,6 +77,17 @@ impl Progress {
 
     pub(super) fn is_done(&self, table: &TableFacts) -> bool {
         self.note.done.contains(&table.oid)
+    }
+
+    pub(super) fn is_visible(&self) -> bool {
+        self.note.is_visible
+    }
+
+    /// Spares later attempts the wait for open transactions, which may then include a long migration.
+    pub(super) async fn set_visible(&mut self, client: &Client) -> Fallible {
+        self.note.is_visible = true;
+        notes::write(client, &self.slot_name, KEY, &self.note).await?;
+        Ok(())
     }
 
     /// Notes that all rows of a table are settled.
@@ -89,31 +104,38 @@ impl Progress {
 impl Recovery<'_> {
     /// Returns the progress of an interrupted attempt, if its slot is intact. A backfill always starts over, because a
     /// polling relay may have published the rows that the slot has received since.
-    pub(super) async fn stored_progress(&self, plan: &RecoveryPlan) -> Fallible<Option<Progress>> {
-        if self.kind.is_backfill() || !recovery::is_under_way(Some(&plan.checkpoint)) {
-            return Ok(None);
-        }
-        let slot = plan.database.slot.as_ref().filter(|slot| slot.lost().is_none());
+    pub(super) async fn stored_progress(&self, database: &Inspection) -> Fallible<Option<Progress>> {
+        let is_continued =
+            |checkpoint: &&Checkpoint| !self.kind.is_backfill() && recovery::is_under_way(Some(checkpoint));
+        let Some(checkpoint) = database.checkpoint.as_ref().filter(is_continued) else { return Ok(None) };
+        let slot = database.slot.as_ref().filter(|slot| slot.lost().is_none());
         let Some(position) = slot.and_then(|slot| slot.confirmed_flush_lsn) else { return Ok(None) };
-        let note: Option<ProgressNote> = notes::read(&self.control, &plan.checkpoint.slot_name, KEY).await?;
-        let Some(mut note) = note.filter(|note| note.slot == NewSlot::new(plan, position)) else { return Ok(None) };
+        let note: Option<ProgressNote> = notes::read(&self.control, &checkpoint.slot_name, KEY).await?;
+        let Some(mut note) = note.filter(|note| note.slot == NewSlot::new(database, checkpoint, position)) else {
+            return Ok(None);
+        };
         if note.choices != self.choices() {
             note.choices = self.choices();
             note.done.clear();
         }
-        Ok(Some(Progress::new(plan, note)))
+        Ok(Some(Progress::new(checkpoint, note)))
     }
 
     /// Stores that the new slot exists.
-    pub(super) async fn begin_progress(&self, plan: &RecoveryPlan, lsn: Lsn) -> Fallible<Progress> {
+    pub(super) async fn begin_progress(&self, plan: &RecoveryPlan, lsn: Lsn, outcome: &str) -> Fallible<Progress> {
         let name = &plan.checkpoint.slot_name;
-        let note = ProgressNote { slot: NewSlot::new(plan, lsn), choices: self.choices(), done: BTreeSet::new() };
+        let note = ProgressNote {
+            slot: NewSlot::new(&plan.database, &plan.checkpoint, lsn),
+            choices: self.choices(),
+            done: BTreeSet::new(),
+            is_visible: false,
+        };
         notes::write(&self.control, name, KEY, &note).await?;
         tracing::info!(
-            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be \
+            "slot {name} {outcome}; rows that committed before {lsn} are read from the table, and later rows will be \
              streamed"
         );
-        Ok(Progress::new(plan, note))
+        Ok(Progress::new(&plan.checkpoint, note))
     }
 
     /// Removes the note, so that no later attempt relies on it and the checkpoint's row stays small.

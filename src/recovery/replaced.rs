@@ -1,4 +1,4 @@
-//! Lets a recovery of all rows handle a table that was dropped and recreated, which the publication then lacks.
+//! Lets a recovery handle a table that was recreated or partitioned, which the publication then lacks.
 
 use super::{OperatorChoices, Recovery, RecoveryKind};
 use crate::catalog::history::ResumeVerdict;
@@ -10,9 +10,9 @@ use crate::names::quote_ident;
 use crate::operations::slot_admin::inspect;
 use crate::operations::{outbox, shards};
 use crate::postgres::Client;
-use crate::store::table_list::Watches;
+use crate::store::table_list::{ExistingRows, Watches};
 use crate::store::{shard_layout, steps};
-use crate::table::joining::{self, ExistingRows};
+use crate::table::joining;
 
 /// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
 pub(crate) struct ReplacedTables {
@@ -81,10 +81,12 @@ impl Recovery<'_> {
         else {
             return Ok(None);
         };
+        let has_old_entry =
+            database.was_partitioned && publication.tables.iter().any(|it| it.oid == checkpoint.table_oid);
         if config.kind().tables_can_change()
             || checkpoint.table_oid == table.oid
             || publication.covers()
-            || !publication.other_tables.is_empty()
+            || publication.other_tables.len() > usize::from(has_old_entry)
         {
             return Ok(None);
         }
@@ -98,7 +100,8 @@ impl Recovery<'_> {
         publication.in_itself = true;
         publication.published =
             vec![PublishedTable { schema: table.schema.clone(), name: table.name.clone(), columns: None, row_filter }];
-        let add = format!("{}ALTER PUBLICATION {name} ADD TABLE {sql}{filter}", lock_briefly(&sql, "SHARE"));
+        let action = if has_old_entry { "SET" } else { "ADD" };
+        let add = format!("{}ALTER PUBLICATION {name} {action} TABLE {sql}{filter}", lock_briefly(&sql, "SHARE"));
         Ok(Some(SetupStep::todo(
             SetupObjectKind::Publication,
             format!("the entry for {sql} in publication {name}"),
@@ -108,8 +111,9 @@ impl Recovery<'_> {
 
     /// Adds a table that has replaced the outbox to the publication.
     pub(super) async fn publish_replacement(&self) -> Fallible {
-        if self.kind.reads_all_rows()
-            && let Some(step) = self.assume_published(&mut inspect(&self.control, self.config).await?).await?
+        let mut database = inspect(&self.control, self.config).await?;
+        if (self.kind.reads_all_rows() || database.was_partitioned)
+            && let Some(step) = self.assume_published(&mut database).await?
         {
             steps::run(&self.control, &step, None).await?;
         }

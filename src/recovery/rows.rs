@@ -14,15 +14,24 @@ use crate::names::quote_ident;
 use crate::operations::outbox;
 use crate::operations::slot_admin::{refuse, refuse_if};
 use crate::pgoutput::Relation;
-use crate::postgres::{ConnectError, ErrorKind, query};
+use crate::postgres::{Client, ConnectError, ErrorKind, query};
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
+use crate::store::definition::JoinRecord;
+use crate::store::gaps::{GapDetails, MissedRows};
+use crate::store::parked::recognition::ParkedRows;
+use crate::store::table_list::ExistingRows;
 use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
-use crate::table::order;
+use crate::table::inserted_by::{self, InsertedBy};
+use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RowSelection, RowsAtRisk};
+use crate::table::recovery::{self, RowSelection, RowsAtRisk, StreamedColumn};
 use crate::table::unsent::UnsentKind;
+use crate::table::{joining, order};
 use crate::units::counted;
+
+/// The ids in a [`JoinRecord`] are comparable while the horizon is, if they are at most this far from it.
+const RECENT_JOIN: u64 = 100_000_000;
 
 /// The rows of one table that are to be published.
 pub(crate) struct TableRowSelection {
@@ -39,6 +48,27 @@ pub(crate) struct TableRowSelection {
     pub order_warning: Option<Diagnosis>,
     /// The selected rows that are older than the interval, if there can be any.
     pub(super) earlier: Option<EarlierRows>,
+    /// The horizon, if the selection trusts an [`InsertedBy`] column, and whether that column has an index.
+    shortcut_from: Option<u64>,
+    pub(super) is_indexed: bool,
+}
+
+/// Says which rows of a table are wanted.
+#[derive(Clone, Copy)]
+pub(super) struct WantedRows<'a> {
+    pub at_risk: RowsAtRisk,
+    pub slot: SlotHandling,
+    pub is_late_backfill: bool,
+    /// This is set if the rows are those that a new table had before it was streamed.
+    pub existing: Option<ExistingRows>,
+    pub joined: Option<&'a JoinRecord>,
+    pub gap: Option<&'a GapDetails>,
+}
+
+impl WantedRows<'_> {
+    pub(super) fn new(at_risk: RowsAtRisk, slot: SlotHandling) -> Self {
+        WantedRows { at_risk, slot, is_late_backfill: false, existing: None, joined: None, gap: None }
+    }
 }
 
 impl TableRowSelection {
@@ -46,32 +76,53 @@ impl TableRowSelection {
         Ok(ValidatedTable::new(&self.config, &self.table, &self.relation)?)
     }
 
-    /// Locks the table until the reader's transaction ends.
-    pub(super) async fn lock(&self, reader: &mut TableReader) -> Fallible {
+    /// Locks the table until the reader's transaction ends. If `is_impatient`, a long wait is a temporary failure.
+    pub(super) async fn lock(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible {
+        if is_impatient {
+            reader.limit_lock_waits().await.map_err(replication_failed)?;
+        }
         let name = self.table.sql();
         let is_same = log_lock_wait(&name, reader.lock(&self.table)).await.map_err(|error| self.unreadable(error))?;
         if is_same { Ok(()) } else { try_again(format!("table {name} was replaced")) }
     }
 
-    /// Fails if the settings or the privileges do not allow these rows to be published. This reads no row.
-    pub(super) async fn check(&self, reader: &mut TableReader) -> Fallible {
-        self.validate()?;
+    /// Begins a transaction for this table alone.
+    pub(super) async fn begin(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible {
         reader.begin().await.map_err(replication_failed)?;
-        self.lock(reader).await?;
+        self.lock(reader, is_impatient).await
+    }
+
+    /// Fails if the settings or the privileges do not allow these rows to be published. This reads no row.
+    pub(super) async fn check(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible {
+        self.validate()?;
+        self.begin(reader, is_impatient).await?;
         reader.open(&self.select, self.relation.clone()).await.map_err(|error| self.unreadable(error))?;
         reader.end().await.map_err(replication_failed)
     }
 
-    /// Opens the reader's cursor on these rows, after [`TableRowSelection::lock`].
+    /// Opens the reader's cursor on these rows, after [`TableRowSelection::lock`]. If they are a gap, `streamed` are the
+    /// rows behind it.
     pub(super) async fn open(
         &self,
         publisher: &mut TablePublisher<'_>,
         reader: &mut TableReader,
+        streamed: Option<ParkedRows>,
     ) -> Fallible<ValidatedTable<'_>> {
         let mut source = self.validate()?;
-        let opened = publisher.open(&mut source, reader, &self.select, self.relation.clone()).await;
+        reader.prefer_index(self.is_indexed).await.map_err(replication_failed)?;
+        let relation = self.relation.clone();
+        let opened = match streamed {
+            Some(streamed) => publisher.open_gap(&mut source, reader, &self.select, relation, streamed).await,
+            None => publisher.open(&mut source, reader, &self.select, relation).await,
+        };
         opened.map_err(|error| self.unreadable(error))?;
         Ok(source)
+    }
+
+    /// Calls [`inserted_by::note_shortcut`] if necessary. This must follow the snapshot.
+    pub(super) async fn note_shortcut(&self, client: &Client) -> Fallible {
+        let Some(horizon) = self.shortcut_from else { return Ok(()) };
+        Ok(inserted_by::note_shortcut(client, &self.config, &self.table, horizon).await?)
     }
 
     fn unreadable(&self, error: ConnectError) -> Failure {
@@ -84,6 +135,9 @@ impl TableRowSelection {
                      run ALTER ROLE ... BYPASSRLS as a superuser"
                 );
                 Failure::new(FailureKind::NotPermitted, reason, remedy)
+            }
+            (_, Some("55P03"), _) => {
+                Failure::new(FailureKind::Temporary, format!("another session has locked {table}"), "")
             }
             // The table, its schema or a column no longer has the name that the plan found.
             (_, Some("42P01" | "3F000" | "42703"), Some(failure)) => {
@@ -100,10 +154,9 @@ impl Recovery<'_> {
         &self,
         InspectedTable { config, facts: table, publication }: &InspectedTable,
         version: u32,
-        at_risk: RowsAtRisk,
-        is_late: bool,
-        slot: SlotHandling,
+        wanted: WantedRows<'_>,
     ) -> Fallible<TableRowSelection> {
+        let WantedRows { at_risk, slot, is_late_backfill: is_late, .. } = wanted;
         let publication = &publication.clone().unwrap_or_default();
         let mapping = columns::mapping(config, table)?;
         let columns = recovery::columns(&self.control, table.oid).await?;
@@ -117,13 +170,22 @@ impl Recovery<'_> {
         let relation = Arc::new(relation);
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
         let outbox = outbox::inspect(&self.control, config, table.clone()).await?;
-        let is_at_risk = match at_risk {
-            RowsAtRisk::All => "true".to_owned(),
-            RowsAtRisk::Since(horizon) => recovery::at_risk_condition(table, publication, horizon),
-        };
+        let mut is_at_risk = "true".to_owned();
+        let mut shortcut = None;
+        if let RowsAtRisk::Since(horizon) = at_risk {
+            is_at_risk = recovery::at_risk_condition(table, publication, horizon);
+            if let Some(column) = InsertedBy::since(&self.control, config, table, horizon).await? {
+                let last_id = self.last_id(config, table, &columns, wanted.gap).await?;
+                is_at_risk = format!("({}) AND {is_at_risk}", column.condition(horizon, last_id));
+                shortcut = Some((horizon, column.is_indexed));
+            }
+            if let Some(joined) = wanted.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN) {
+                is_at_risk = format!("({is_at_risk}) AND NOT ({})", joining::was_left(joined, config, table, &mapping));
+            }
+        }
         let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
         conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
-        if let RecoveryKind::FirstRows(rows) = self.kind {
+        if let Some(rows) = wanted.existing {
             let rows = rows.conditions(config, table, &mapping);
             conditions.extend([rows.is_unpublished, rows.is_wanted]);
         }
@@ -175,7 +237,7 @@ impl Recovery<'_> {
             self.kind.skips_marked_rows() || config.skip_marked_rows && !row_moves::new_rows_are_marked(table);
         let mut earlier = None;
         if at_risk != RowsAtRisk::All
-            && let Some(is_earlier) = earlier_rows::condition(&outbox, &columns)
+            && let Some(is_earlier) = earlier_rows::condition(&outbox, &columns, wanted.gap)
         {
             if matches!(self.kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
                 condition = format!("{condition} AND ({is_earlier}) IS NOT TRUE");
@@ -205,7 +267,25 @@ impl Recovery<'_> {
             given_up,
             order_warning: recent.warning,
             earlier,
+            shortcut_from: shortcut.map(|(horizon, _)| horizon),
+            is_indexed: shortcut.is_some_and(|(_, is_indexed)| is_indexed),
         })
+    }
+
+    /// Returns the column and the value of the last published row's key, if a sequence fills that column.
+    async fn last_id(
+        &self,
+        config: &Table,
+        table: &TableFacts,
+        columns: &[StreamedColumn],
+        gap: Option<&GapDetails>,
+    ) -> Fallible<Option<(String, i64)>> {
+        let watch = LastRowWatch::new(config, table);
+        let key = match gap.map(|gap| &gap.rows) {
+            Some(MissedRows::Since { last_row, .. }) => watch.integer_key(last_row),
+            _ => watch.integer_key(&watch.read(&self.control).await?),
+        };
+        Ok(key.filter(|(name, _)| columns.iter().any(|column| column.sequence && quote_ident(&column.name) == *name)))
     }
 
     /// Returns the condition that corresponds to the publication's row filter.
@@ -249,8 +329,8 @@ impl Recovery<'_> {
                  of {changing}"
             ),
             format!(
-                "manual decision required: if {changing} is never updated, add `--filtered-rows skip`; to publish \
-                 these rows too, add `--filtered-rows publish`"
+                "manual decision required: if {changing} is never updated, run `walpost recover --filtered-rows skip`; to \
+                 publish these rows too, use `--filtered-rows publish`"
             ),
         ))
     }

@@ -163,7 +163,9 @@ impl ControlConnection {
     pub fn start(connector: Connector, session: SqlSession, context: ControlContext) -> ControlConnection {
         let (questions, asked) = mpsc::unbounded_channel();
         let mut connection = ControlConnection::over(|requests, events| async move {
-            let answers = transactions::serve(connector.clone(), context.server.clone(), asked, events.clone());
+            let has_checkpoint = matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_));
+            let slot = has_checkpoint.then(|| context.config.postgres.slot.clone());
+            let answers = transactions::serve(connector.clone(), context.server.clone(), slot, asked, events.clone());
             tokio::select! {
                 never = answers => match never {},
                 () = ControlWorker::new(connector, context, requests, events).run(session) => {}

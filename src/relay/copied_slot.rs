@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::diagnosis::Diagnosis;
+use crate::failure::{Failure, FailureKind};
 use crate::names::quote_literal;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::{DecodeError, Decoder};
@@ -15,6 +16,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Client, ConnectError, Connector, QueryError, StreamError};
+use crate::store::checkpoint::HoldingCommand;
 use crate::units::Lsn;
 
 mod selection;
@@ -45,6 +47,19 @@ pub enum CopiedSlotError {
     Stopped(Diagnosis),
     #[error("a record was lost between walpost and librdkafka ({0})")]
     Sink(String),
+}
+
+impl From<CopiedSlotError> for Failure {
+    fn from(error: CopiedSlotError) -> Failure {
+        match error {
+            CopiedSlotError::Stopped(why) => Failure::diagnosed(FailureKind::Decision, why),
+            CopiedSlotError::Connect(error) => (*error).into(),
+            CopiedSlotError::Query(error) => error.into(),
+            CopiedSlotError::Stream(_) | CopiedSlotError::Decode(_) | CopiedSlotError::Sink(_) => {
+                Failure::caused_by(FailureKind::Temporary, error).with_remedy("run this command again")
+            }
+        }
+    }
 }
 
 impl CopiedSlotError {
@@ -86,21 +101,44 @@ pub struct CopiedSlot<'a> {
     to: Lsn,
     is_in_transaction: bool,
     is_at_end: bool,
+    /// The error with which the server has ended the stream. The events before it are still returned.
+    error: Option<StreamError>,
 }
 
 impl<'a> CopiedSlot<'a> {
     pub async fn open(connector: &Connector, section: &SlotSection<'a>) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+        CopiedSlot::connect(connector, section, true).await
+    }
+
+    /// Reads walpost's own idle slot, which needs no spare slot for a copy. Its position does not change either.
+    pub(crate) async fn open_original(
+        connector: &Connector,
+        section: &SlotSection<'a>,
+    ) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+        CopiedSlot::connect(connector, section, false).await
+    }
+
+    async fn connect(
+        connector: &Connector,
+        section: &SlotSection<'a>,
+        copies: bool,
+    ) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+        let application = if copies { APPLICATION_NAME } else { HoldingCommand::Recover.as_str() };
         let open = async {
-            let mut connection = Connection::connect(connector, APPLICATION_NAME).await?;
+            let mut connection = Connection::connect(connector, application).await?;
             connection.ask_for_messages(section.messages.is_some());
             let copy = format!(
                 "SELECT slot_name FROM pg_copy_logical_replication_slot({}, 'walpost_copy_' || pg_backend_pid(), true, \
                  'pgoutput')",
                 quote_literal(section.slot)
             );
-            let copy = connection.simple_query(&copy).await?.into_iter().flatten().flatten().next().unwrap_or_default();
+            let slot = if copies {
+                connection.simple_query(&copy).await?.into_iter().flatten().flatten().next().unwrap_or_default()
+            } else {
+                section.slot.to_owned()
+            };
             let publications: Vec<&str> = section.publications.iter().map(String::as_str).collect();
-            connection.start_replication_of(&copy, &publications, section.from).await
+            connection.start_replication_of(&slot, &publications, section.from).await
         };
         Ok(CopiedSlot {
             stream: open.await.map_err(Box::new)?,
@@ -109,6 +147,7 @@ impl<'a> CopiedSlot<'a> {
             to: section.to,
             is_in_transaction: false,
             is_at_end: false,
+            error: None,
         })
     }
 
@@ -122,7 +161,15 @@ impl<'a> CopiedSlot<'a> {
         loop {
             let mut events = Vec::new();
             while !self.is_at_end && events.len() < BATCH_FRAMES {
-                let event = match self.stream.next()? {
+                let frame = match self.stream.next() {
+                    Err(error @ StreamError::Server(_)) => {
+                        self.error = Some(error);
+                        self.is_at_end = true;
+                        break;
+                    }
+                    frame => frame?,
+                };
+                let event = match frame {
                     None => break,
                     Some(Frame::XLogData { data, .. }) => self.decoder.decode(data)?,
                     Some(Frame::PrimaryKeepalive { wal_end, .. }) => {
@@ -154,6 +201,9 @@ impl<'a> CopiedSlot<'a> {
 
     /// Keeps the connection alive, and asks the server how far it has read. Nothing is confirmed.
     pub async fn keep_alive(&mut self) -> Result<(), StreamError> {
+        if self.error.is_some() {
+            return Ok(());
+        }
         let update = StandbyStatusUpdate::new(Lsn::INVALID, Lsn::INVALID);
         self.stream.send_status(&StandbyStatusUpdate { reply_requested: !self.is_at_end, ..update }).await
     }
@@ -180,12 +230,15 @@ impl<'a> CopiedSlot<'a> {
                 }
             }
         }
-        self.close().await;
+        self.close().await?;
         Ok(found)
     }
 
-    /// Ends the stream, so that the server drops the copy before the next one is made.
-    pub async fn close(self) {
+    /// Ends the stream, so that the server drops the copy before the next one is made. Fails if the server did not send
+    /// the whole section.
+    pub async fn close(self) -> Result<(), StreamError> {
+        self.error.map_or(Ok(()), Err)?;
         let _ = self.stream.finish().await;
+        Ok(())
     }
 }

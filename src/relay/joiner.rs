@@ -13,8 +13,8 @@ use crate::config::{ListedTable, Outbox, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::Connector;
 use crate::status::State;
-use crate::store::table_list::some_of;
-use crate::table::joining::{self, ExistingRows, JoinError, Joined};
+use crate::store::table_list::{ExistingRows, some_of};
+use crate::table::joining::{self, JoinError, Joined};
 use crate::units::counted;
 
 const APPLICATION_NAME: &str = "walpost tables";

@@ -92,6 +92,8 @@ pub(super) struct Publisher<'a, O> {
     topic_gate: Option<TopicGate>,
     /// Whether the gate's last decision was that the record must wait.
     awaits_topic_check: bool,
+    /// Whether the records of a topic for which `on_route_error` would wait are parked for the relay to retry.
+    defers_topics: bool,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRowReference>,
     /// The other rows in flight, if their records may be parked because of a wrong topic.
@@ -128,6 +130,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             receipts: ReceiptIssuer::default(),
             topic_gate: None,
             awaits_topic_check: false,
+            defers_topics: false,
             large_rows: BTreeMap::new(),
             source_rows: BTreeMap::new(),
             stopped: None,
@@ -147,6 +150,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     pub(crate) fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
         Publisher { topic_gate, ..self }
+    }
+
+    pub(crate) fn deferring_topics(self, defers_topics: bool) -> Self {
+        Publisher { defers_topics, ..self }
     }
 
     /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
@@ -286,7 +293,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
         if let Some(large) = LargeRowReference::of(row, mapping, self.receipts.key_positions(row), self.config) {
             self.large_rows.insert(ticket, large);
-        } else if self.config.on_route_error == OnRouteError::Park && row.frame.len() <= KEPT_BYTES_MAX {
+        } else if (self.config.on_route_error == OnRouteError::Park || self.defers_topics)
+            && row.frame.len() <= KEPT_BYTES_MAX
+        {
             self.source_rows.insert(ticket, row.clone());
         }
     }

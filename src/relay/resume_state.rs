@@ -228,6 +228,7 @@ mod tests {
             checkpoint: Some(checkpoint),
             identity: &identity(flush_lsn),
             memory: None,
+            was_partitioned: false,
             fingerprint: Some("same"),
             kafka_cluster_id: None,
         })

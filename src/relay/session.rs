@@ -259,8 +259,8 @@ impl<'a, S: Transport> Session<'a, S> {
         if activity != Activity::Work && self.read_state.next_row.is_none() {
             self.publisher.sink_mut().on_input_idle(now);
         }
-        if let Some(pause) = self.read_state.visibility.next_request(now) {
-            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause)));
+        if let Some((pause, committed)) = self.read_state.visibility.next_request(now) {
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause, committed)));
         }
         if was_running && self.publisher.stopped().is_some() {
             self.report_state(now);

@@ -47,6 +47,7 @@ use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
 use crate::store::{leader, owner};
+use crate::table::added_entries;
 use crate::units::Lsn;
 
 mod begin;
@@ -115,6 +116,8 @@ pub(crate) struct SessionStarter {
     joiner: Option<Joiner>,
     /// The tables whose rows a run that ends by itself could not publish.
     pub(super) table_problem: TableProblem,
+    /// Whether a table had a gap when the last session began.
+    pub(super) has_gaps: bool,
     /// The time of the last full inspection, if it found another relay streaming.
     standby_since: Option<Instant>,
 }
@@ -169,6 +172,7 @@ impl SessionStarter {
             reservation: None,
             joiner: None,
             table_problem: None,
+            has_gaps: false,
             standby_since: None,
             leader_status: None,
             telemetry,
@@ -204,6 +208,11 @@ impl SessionStarter {
     pub(crate) fn keep(&mut self, mut left: SessionCarryover) {
         self.reservation = left.reservation.take();
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
+    }
+
+    /// Makes a run that has caught up determine its end again.
+    pub(super) fn extend_goal(&mut self) {
+        self.goal.until = self.goal.ends_before;
     }
 
     /// Records that the stream ended at a change that is older than the publication.
@@ -314,6 +323,7 @@ impl SessionStarter {
         let mut inspection = Inspection::read(client, &config.first(), &name).await?;
         if inspection.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.fingerprint != inspection.fingerprint) {
             owner::follow(client, inspection.version, config).await?;
+            added_entries::accept(client, inspection.version, config).await?;
             // Another relay may also have followed the change since the inspection.
             inspection = Inspection::read(client, &config.first(), &name).await?;
         }

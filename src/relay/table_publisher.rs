@@ -9,29 +9,25 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use crate::catalog::TableFacts;
-use crate::catalog::columns::{self, ColumnsError};
-use crate::config::{Outbox, Settings, Table};
+use crate::config::{Outbox, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
 use crate::kafka::{KafkaSink, SinkWaitReason};
-use crate::message::identity::IdentityReader;
-use crate::message::outbox::{Field, Mapping, is_ahead};
+use crate::message::outbox::is_ahead;
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
-use crate::pgoutput::{Relation, Row};
+use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
-use crate::relay::condition::STALLED_AFTER;
+use crate::relay::condition::{STALLED_AFTER, TOPIC_PATIENCE};
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{PoisonRow, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::status::Metrics;
+use crate::status::{State, Telemetry};
 use crate::store::checkpoint;
-use crate::store::parked::recognition::{ParkedRows, RowDescription, content_digest};
+use crate::store::parked::recognition::ParkedRows;
 use crate::store::parked::{self, ParkedStore};
-use crate::store::parked_queues::reference::row_of_table_to_json;
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::last_row::{self, LastRowWatch};
@@ -39,8 +35,13 @@ use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
 
 mod counts;
+mod first_pass;
+mod requests;
+mod source;
 
 pub(crate) use counts::RowCounts;
+use source::TableMapping;
+pub(crate) use source::ValidatedTable;
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
@@ -52,6 +53,8 @@ pub enum PublishError {
     /// A message cannot be sent, and the user must decide.
     #[error("{}", .0.reason)]
     Stopped(Diagnosis),
+    #[error("{}", .0.reason)]
+    ParkingFull(Diagnosis),
     #[error("the outcome of rows could not be stored")]
     Parked(#[from] QueryError),
     #[error("a record was lost between walpost and librdkafka ({0})")]
@@ -62,65 +65,13 @@ impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Failure {
         let (kind, remedy) = match &error {
             PublishError::Read(error) => (FailureKind::of_reconnection(error), error.remedy()),
-            PublishError::Stopped(diagnosis) => (FailureKind::Decision, diagnosis.remedy.clone()),
+            PublishError::Stopped(diagnosis) | PublishError::ParkingFull(diagnosis) => {
+                (FailureKind::Decision, diagnosis.remedy.clone())
+            }
             PublishError::Parked(error) => (FailureKind::of_sqlstate(error.sqlstate()), String::new()),
             PublishError::Sink(_) => (FailureKind::Temporary, String::new()),
         };
         Failure::caused_by(kind, error).with_remedy(remedy)
-    }
-}
-
-/// A table whose columns fit its settings.
-pub(crate) struct ValidatedTable<'a> {
-    config: &'a Table,
-    router: Router,
-    layout: TableMapping,
-    is_new: bool,
-}
-
-/// The column mapping of a table whose rows are being published.
-struct TableMapping {
-    mapping: Mapping,
-    id_column: Option<usize>,
-    identity: Option<IdentityReader>,
-    /// The queue of the whole table, if the slot carries several.
-    scope: Option<OrderingScope>,
-}
-
-impl TableMapping {
-    fn message_id(&self, row: &Row) -> Bytes {
-        self.mapping.message(row).unwrap_or_else(|_| self.mapping.readable(row)).message_id
-    }
-
-    fn describe(&self, row: &Row, router: &mut Router, origin: TableReadingCommand) -> RowDescription {
-        let forms = [row.to_json(), row_of_table_to_json(row, None)];
-        let mut contents = Vec::from(forms.map(|columns| content_digest(&[columns.as_bytes()])));
-        if let Ok(message) = self.mapping.message(row)
-            && let Ok(PublishOrSkip::Publish(record)) = router.route_from_table(&message, row, origin)
-        {
-            let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
-            contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
-        }
-        (self.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
-    }
-}
-
-impl<'a> ValidatedTable<'a> {
-    pub(crate) fn new(
-        config: &'a Table,
-        table: &TableFacts,
-        relation: &Arc<Relation>,
-    ) -> Result<ValidatedTable<'a>, ColumnsError> {
-        let mapping = Mapping::of_stream(relation, config)?;
-        let mut router = Router::of_table(config)?;
-        router.bind(relation, &mapping)?;
-        // The publication does not send the mark.
-        let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
-        let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
-        let scope = config.outbox.kind().separates_tables().then(|| OrderingScope::table(relation.oid));
-        let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
-        let layout = TableMapping { mapping, id_column, identity, scope };
-        Ok(ValidatedTable { config, router, layout, is_new: true })
     }
 }
 
@@ -138,8 +89,10 @@ pub(crate) struct TablePublisher<'a> {
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
     pub topic_gate: Option<TopicGate>,
-    /// The metrics of the relay that is recovering.
-    pub metrics: Option<&'a Metrics>,
+    /// The status of the relay that is recovering.
+    pub telemetry: Option<&'a Telemetry>,
+    /// See [`ParkingCause::Deferred`].
+    pub defers_topics: bool,
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: ParkingBuffer,
@@ -148,6 +101,8 @@ pub(crate) struct TablePublisher<'a> {
     /// The number of rows that were read, and the queues that block their keys from a later row on.
     rows_read: u64,
     coming_queues: VecDeque<(u64, OrderingScope)>,
+    /// The number of the last row that is not omitted.
+    last_wanted: u64,
     /// The table whose last row is stored together with its receipts.
     pub last_row: Option<LastRowWatch>,
     next_row: StreamPosition,
@@ -160,13 +115,15 @@ impl<'a> TablePublisher<'a> {
             origin,
             to: None,
             topic_gate: None,
-            metrics: None,
+            telemetry: None,
+            defers_topics: false,
             store: None,
             receipts: None,
             parking: ParkingBuffer::default(),
             parked_rows: ParkedRows::default(),
             rows_read: 0,
             coming_queues: VecDeque::new(),
+            last_wanted: u64::MAX,
             last_row: None,
             next_row: StreamPosition::default(),
             tally: RowCounts::default(),
@@ -205,6 +162,12 @@ impl<'a> TablePublisher<'a> {
         Ok(())
     }
 
+    /// Enables parking without loading the messages that are already parked.
+    pub(crate) fn park_in(&mut self, client: &'a Client, store: ParkedStore) {
+        self.parking = ParkingBuffer::new(Some(ParkedQueues::default()));
+        self.store = Some((client, store));
+    }
+
     /// Records the outcome of each row through `client`, with receipts where the tables' `policies` want them.
     pub(crate) async fn keep_receipts(
         &mut self,
@@ -226,36 +189,6 @@ impl<'a> TablePublisher<'a> {
             self.next_row = store.next_position(client, self.next_row.commit_lsn).await?;
         }
         Ok(())
-    }
-
-    /// Opens the reader's cursor. If messages are parked, a first pass finds the row with which each queue begins,
-    /// because the earlier rows of its key must not wait behind it.
-    pub(crate) async fn open(
-        &mut self,
-        source: &mut ValidatedTable<'_>,
-        reader: &mut TableReader,
-        select: &str,
-        relation: Arc<Relation>,
-    ) -> Result<(), ConnectError> {
-        if !self.parked_rows.has_heads() {
-            return reader.open(select, relation).await;
-        }
-        reader.open_for_two_passes(select, relation).await?;
-        let mut number = self.rows_read;
-        while !reader.is_at_end() {
-            reader.fetch().await?;
-            while let Some(TableRow { row, .. }) = reader.row().await? {
-                number += 1;
-                let describe = || source.layout.describe(&row, &mut source.router, self.origin);
-                if let Some(scope) = self.parked_rows.head_of(&source.layout.message_id(&row), describe)
-                    && self.parking.queues.has(scope)
-                {
-                    self.parking.queues.open(scope);
-                    self.coming_queues.push_back((number, scope.clone()));
-                }
-            }
-        }
-        reader.rewind().await
     }
 
     /// Counts the rows that `reader` has open, without publishing them.
@@ -301,7 +234,8 @@ impl<'a> TablePublisher<'a> {
         let ValidatedTable { config, router, layout, .. } = source;
         let rows = RowSource::Table(self.origin);
         let mut publisher = Publisher::new(&config.outbox, router, sink, rows, &mut tally, parking, Lsn::INVALID)
-            .with_topic_gate(self.topic_gate.clone());
+            .with_topic_gate(self.topic_gate.clone())
+            .deferring_topics(self.defers_topics);
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
             publisher = publisher.with_receipts(ReceiptIssuer::new(&config.outbox, store, policies.clone()));
@@ -315,11 +249,12 @@ impl<'a> TablePublisher<'a> {
             let now = Instant::now();
             let before = (publisher.observer().delivered, publisher.observer().delivered_bytes);
             publisher.run_iteration(now);
-            if let Some(metrics) = self.metrics {
+            if let Some(Telemetry { metrics, .. }) = self.telemetry {
                 metrics.messages_published.inc_by(publisher.observer().delivered - before.0);
                 metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
             }
-            if let Some(cause) = publisher.stopped() {
+            let is_full = publisher.parking().full;
+            if let Some(cause) = publisher.stopped().filter(|_| !is_full) {
                 return Err(PublishError::Stopped(cause.clone()));
             }
             if let Some(reason) = publisher.sink().fault() {
@@ -327,26 +262,33 @@ impl<'a> TablePublisher<'a> {
             }
             // Parked rows are written as late as possible, for large batches.
             let done = reader.is_at_end() && publisher.waiting_for_kafka() == 0;
-            if let Some((client, store)) = self.store.as_ref().filter(|_| done || !publisher.window_has_room()) {
+            if let Some((client, store)) =
+                self.store.as_ref().filter(|_| done || is_full || !publisher.window_has_room())
+            {
                 while let Some(batch) = publisher.next_parked_batch() {
                     let (added, flushed) = store.park(client, &batch).await?;
                     publisher.on_parked(added, flushed);
                 }
             }
-            if reader.is_at_end() && publisher.tracker().in_flight().0 == 0 {
+            // The messages that fit are stored first, so that the user has something to retry or discard.
+            if let Some(cause) = publisher.stopped().filter(|_| publisher.parking().uncommitted() == 0) {
+                self.write_receipts().await?;
+                return Err(PublishError::ParkingFull(cause.clone()));
+            }
+            if reader.is_at_end() && !is_full && publisher.tracker().in_flight().0 == 0 {
                 self.write_receipts().await?;
                 self.parking = publisher.into_parking();
                 self.tally = tally;
                 return Ok(());
             }
-            let open = publisher.can_send();
+            let open = publisher.can_send() && !is_full;
             let next_iteration = publisher.next_iteration(now);
             if open && reader.needs_fetch() {
                 reader.fetch().await.map_err(Box::new)?;
             }
             tokio::select! {
                 biased;
-                _ = progress.tick() => log_progress(&publisher),
+                _ = progress.tick() => log_progress(&publisher, self.telemetry),
                 () = queue.filled() => self.write_receipts().await?,
                 // Deliveries free space in the window, so they take precedence over new rows.
                 () = publisher.sink_mut().woken() => {}
@@ -421,9 +363,13 @@ impl<'a> TablePublisher<'a> {
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // The row is published from the parked table after the messages that are ahead of it.
-        if self.parked_rows.take(&id, || layout.describe(row, router, self.origin)) {
+        if self.rows_read > self.last_wanted || self.parked_rows.take(&id, || layout.describe(row, router, self.origin))
+        {
             tally.parked += 1;
             return TableRowRouting::LeftOut;
+        }
+        if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
+            return TableRowRouting::WaitsWithTable { message_id: id };
         }
         let unreadable = |poison| {
             PoisonRow::unreadable(format!("id {}", id_or(b"unknown")), Some(id).filter(|id| !id.is_empty()), poison)
@@ -432,9 +378,6 @@ impl<'a> TablePublisher<'a> {
             Ok(message) => message,
             Err(poison) => return TableRowRouting::Routed(Err(unreadable(poison))),
         };
-        if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
-            return TableRowRouting::WaitsWithTable { message_id: message.message_id };
-        }
         let mut routed = router.route_from_table(&message, row, self.origin);
         if let Ok(PublishOrSkip::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {
@@ -459,7 +402,11 @@ impl<'a> TablePublisher<'a> {
     }
 }
 
-fn log_progress(publisher: &Publisher<&mut RowCounts>) {
+fn log_progress(publisher: &Publisher<&mut RowCounts>, relay: Option<&Telemetry>) {
+    if let Some((telemetry, blocked)) = relay.zip(publisher.sink().refusing_topics(TOPIC_PATIENCE).first()) {
+        let Diagnosis { reason, remedy } = blocked.diagnosis();
+        telemetry.set_state(State::Recovering, format!("the recovery is waiting, because {reason}"), remedy);
+    }
     let confirmed = publisher.observer().delivered;
     let in_flight = publisher.waiting_for_kafka();
     let rows = counted(confirmed, "row");

@@ -6,7 +6,7 @@
 
 use std::num::ParseIntError;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
@@ -20,6 +20,8 @@ const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(60);
 /// The pause between two snapshots is a quarter of the wait so far, up to this limit.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
+const SKIPPED_IDS_MAX: u32 = 1_000;
+
 /// The result of `pg_current_snapshot()`, with 32-bit transaction ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
@@ -29,6 +31,15 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Makes the snapshot show a later transaction of the relay itself, which Postgres 14 streams although it is empty.
+    pub(super) fn add(&mut self, xid: u32) {
+        let skipped = xid.wrapping_sub(self.xmax);
+        if skipped < SKIPPED_IDS_MAX {
+            self.in_progress.extend((0..skipped).map(|offset| self.xmax.wrapping_add(offset)));
+            self.xmax = xid.wrapping_add(1);
+        }
+    }
+
     /// Returns whether a committed top-level transaction is visible.
     fn shows(&self, xid: u32) -> bool {
         let is_in_progress = self.in_progress.contains(&xid) || xid.wrapping_sub(self.xmax).cast_signed() >= 0;
@@ -95,11 +106,13 @@ impl VisibilityWait {
         if self.is_waiting() { None } else { self.held.take().map(|(event, _)| event) }
     }
 
-    /// Returns the pause after which a snapshot should be taken, if one must be requested now.
-    pub(super) fn next_request(&mut self, now: Instant) -> Option<Duration> {
+    /// Returns the pause after which a snapshot should be taken and the time of the held commit, if a snapshot must be
+    /// requested now.
+    pub(super) fn next_request(&mut self, now: Instant) -> Option<(Duration, SystemTime)> {
         let since = self.waiting_since().filter(|_| !self.is_requested)?;
+        let (SourceEvent::Begin { commit_time, .. }, _) = self.held.as_ref()? else { return None };
         self.is_requested = true;
-        Some(((now - since) / 4).min(PAUSE_MAX))
+        Some((((now - since) / 4).min(PAUSE_MAX), *commit_time))
     }
 
     pub(super) fn on_snapshot(&mut self, result: Result<Snapshot, String>, now: Instant) {

@@ -23,10 +23,12 @@ use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, Params, QueryError};
 
+mod joined;
 mod list;
 mod settings;
 mod sweep;
 
+pub(crate) use joined::{JoinRecord, was_served};
 pub(crate) use list::{refresh, store_all};
 use settings::StoredSettings;
 pub(crate) use settings::{complete, store_settings};

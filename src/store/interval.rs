@@ -4,6 +4,7 @@
 //! Whatever breaks the stream must call [`end`] before it commits. The boundary never leaves the database: a statement
 //! that marks or deletes rows reads it in its own snapshot, together with the horizon.
 
+use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use super::earlier_rows::{self, RowHashExpression};
@@ -122,6 +123,17 @@ pub(crate) async fn restart(
     set(client, config, table, column, first).await
 }
 
+/// Begins an interval for a table that has no row outside the stream. This does not read the table.
+pub(crate) async fn begin_with_all_rows(
+    client: &Client,
+    config: &Table,
+    table: &TableFacts,
+    mapping: &Mapping,
+) -> Result<(), QueryError> {
+    let Some(column) = id_column(table, mapping) else { return Ok(()) };
+    set(client, config, table, column, 0).await
+}
+
 fn next_id(table: &TableFacts, column: &ColumnFacts) -> String {
     format!("SELECT coalesce(max({})::int8 + 1, 0) FROM {}", quote_ident(&column.name), table.sql())
 }
@@ -192,4 +204,46 @@ pub(crate) async fn end_with<T>(
     let value = breaking.await?;
     table.commit(transaction).await?;
     Ok(value)
+}
+
+/// An interval that covers no row until it is resumed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SuspendedInterval {
+    first_id: i64,
+    id_column: Option<i16>,
+    /// The transaction that began the interval.
+    pub began_by: u32,
+    can_resume: bool,
+}
+
+/// Suspends the interval of a table, if it has one.
+pub(super) async fn suspend(
+    client: &Client,
+    outbox: &str,
+    table_oid: u32,
+) -> Result<Option<SuspendedInterval>, QueryError> {
+    let words =
+        [("unlisted", &*earlier_rows::UNLISTED.to_string()), ("attached", &attached_partitions(outbox, table_oid))];
+    query::write(client, WHAT).json(&of_table(statement!(interval, suspend), outbox, table_oid, &words), &[]).await
+}
+
+impl SuspendedInterval {
+    /// See [`Interval::first_id`].
+    pub(crate) fn first_id(&self, table: &TableFacts) -> Option<(String, i64)> {
+        let column = table.columns.iter().find(|column| Some(column.number) == self.id_column).filter(is_integer)?;
+        Some((column.name.clone(), self.first_id))
+    }
+
+    /// Lets the interval cover its rows again, unless it has ended in the meantime.
+    pub(crate) async fn resume(&self, client: &Client, outbox: &str, table_oid: u32) -> Result<(), QueryError> {
+        if !self.can_resume {
+            return Ok(());
+        }
+        let words = [
+            ("first_id", &*self.first_id.to_string()),
+            ("unlisted", &earlier_rows::UNLISTED.to_string()),
+            ("attached", &attached_partitions(outbox, table_oid)),
+        ];
+        query::write(client, WHAT).batch(&of_table(statement!(interval, resume), outbox, table_oid, &words)).await
+    }
 }

@@ -78,6 +78,11 @@ impl ActionableMessage {
     pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(&self.topic.as_deref()?.into(), self.key.as_ref())
     }
+
+    /// Returns whether this is a gap in the given state, which is `gaps::OPEN` or `gaps::CLOSED`.
+    pub(crate) fn is_gap(&self, state: &str) -> bool {
+        self.missing.is_some() && self.message_id == state && self.scope().is_some_and(|scope| scope.is_table())
+    }
 }
 
 /// What the relay should do with a parked message.
@@ -113,12 +118,18 @@ pub async fn size(client: &Client, slot: &str) -> Result<ParkedSize, QueryError>
     read(client).one(statement!(parked, size), &[&slot]).await
 }
 
+/// Returns whether a message is to be retried or discarded.
+pub(crate) async fn has_requests(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    read(client).one(statement!(parked, has_requests), &[&slot]).await
+}
+
 impl ParkedStore {
     /// Parks messages in the given order, skipping those that already exist or have since been confirmed. Returns the
     /// size of what was added, and a WAL flush position that includes this commit.
     pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
         let states = column(messages, |message| match &message.state {
             ParkingCause::Parked { reason, error } => ("parked", reason.as_str(), error.as_str()),
+            ParkingCause::Deferred { reason, error } => ("retry", reason.as_str(), error.as_str()),
             ParkingCause::Waiting => ("waiting", "waiting", ""),
         });
         let params: Params<'_> = &[

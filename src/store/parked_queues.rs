@@ -79,6 +79,8 @@ impl StreamPosition {
 pub enum ParkingCause {
     /// The message itself failed, and waits to be retried or discarded.
     Parked { reason: String, error: String },
+    /// A recovery could not wait for the message's topic. The relay retries the message without a request.
+    Deferred { reason: String, error: String },
     /// The message waits behind another one with the same topic and key.
     Waiting,
 }

@@ -29,6 +29,17 @@ pub(crate) struct Moment {
     pub time: i64,
 }
 
+/// Which of a table's existing rows are published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ExistingRows {
+    None,
+    /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
+    Since(i64),
+    Unmarked,
+    All,
+}
+
 /// The moments after which the tables of each entry are new.
 #[derive(Debug)]
 pub(crate) struct Watches {
@@ -140,7 +151,7 @@ pub(crate) async fn follow(
     version: u32,
     config: &Outbox,
     first: &TableFacts,
-    joining: Option<u32>,
+    joining: &[u32],
 ) -> Result<bool, QueryError> {
     while config.kind().tables_can_change()
         && let Some(change) = members::harmless_change(client, version, config, first, joining).await?

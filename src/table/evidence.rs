@@ -71,7 +71,10 @@ impl HorizonScope {
         } else {
             (format!("tableoid = {oid}::oid"), (!table.children.is_empty()).then_some("other tables inherit from it"))
         };
-        let condition = format!("{} AND {place} AND {contains}", is_same_table(table));
+        let mut condition = format!("{} AND {place} AND {contains}", is_same_table(table));
+        if let Some(is_doubtful) = super::inserted_by::is_doubtful(client, config, table, mapping).await? {
+            condition += &format!(" AND NOT ({is_doubtful})");
+        }
         Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows), first_id })
     }
 }

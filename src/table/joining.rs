@@ -20,8 +20,8 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::postgres::{Client, ErrorKind};
 use crate::sql::fill;
-use crate::store::definition::{self, DefinitionWriter};
-use crate::store::table_list::{self, Watches};
+use crate::store::definition::{self, DefinitionWriter, JoinRecord};
+use crate::store::table_list::{self, ExistingRows, Watches};
 use crate::store::{checkpoint, development, interval};
 
 /// The schema and the name of the table that carries the rows.
@@ -31,16 +31,6 @@ const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
 const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publication and the schema walpost, and add \
                         --grants with the relay's role; the relay can keep running, and no row is lost in the meantime";
-
-/// Which of a table's existing rows are published.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExistingRows {
-    None,
-    /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
-    Since(i64),
-    Unmarked,
-    All,
-}
 
 impl ExistingRows {
     /// Returns `None` if an operator must decide.
@@ -91,6 +81,16 @@ impl RowConditions {
     pub(crate) async fn has_rows(&self, client: &Client, table: &TableFacts) -> Result<(bool, bool), QueryError> {
         query::read(client, &table.sql()).one(&self.fill(statement!(joining, has_rows), table, &[]), &[]).await
     }
+}
+
+/// Returns an SQL condition for the rows that a table did not bring when it joined.
+pub(crate) fn was_left(joined: &JoinRecord, config: &Table, table: &TableFacts, mapping: &Mapping) -> String {
+    let RowConditions { is_unpublished, is_wanted } = joined.rows.conditions(config, table, mapping);
+    let recent = Vec::from_iter(joined.recent.iter().map(u32::to_string)).join(",");
+    let is_recent = recovery::written_since(joined.oldest_open);
+    format!(
+        "(NOT ({is_recent}) OR xmin = ANY ('{{{recent}}}'::xid[])) AND ({is_unpublished} AND {is_wanted}) IS NOT TRUE"
+    )
 }
 
 /// Returns whether a table has rows that are marked or old, as after a restore.
@@ -148,7 +148,7 @@ pub(crate) async fn join(client: &Client, config: &Table, rows: ExistingRows) ->
     check(client, version, &table).await?;
     wait_for_writers(client, &table.facts).await?;
     let first = catalog::recorded_table(client, config).await?;
-    table_list::follow(client, version, &config.outbox, &first, None).await?;
+    table_list::follow(client, version, &config.outbox, &first, &[]).await?;
     let (session, name) = (query::to(client, "change", "the publication"), table.facts.sql());
     let lock = format!("LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE");
     let transaction = session.begin(&format!("SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; {lock}")).await?;
@@ -206,7 +206,7 @@ pub(crate) async fn check(client: &Client, version: u32, table: &InspectedTable)
 }
 
 /// Waits without a lock for the current writers, so that the application does not queue behind a futile attempt.
-async fn wait_for_writers(client: &Client, table: &TableFacts) -> Result<(), JoinError> {
+pub(crate) async fn wait_for_writers(client: &Client, table: &TableFacts) -> Result<(), JoinError> {
     let (locks, params): (_, query::Params<'_>) = (query::read(client, "pg_locks"), &[&table.oid]);
     let writers = || locks.all::<(String, Option<i32>)>(statement!(joining, writers), params);
     let deadline = Instant::now() + WRITERS_END_WITHIN;
@@ -245,9 +245,14 @@ impl Joining<'_> {
         self.remove_predecessor().await?;
         let watches = Watches::read(client, config).await?;
         let mut conditions = rows.conditions(config, table, &self.mapping);
-        let oldest: Option<i64> = query::read(client, &name)
-            .one(&conditions.fill(statement!(joining, oldest_writer), table, &[]), &[])
-            .await?;
+        let oldest_open = watches.now.transaction.unsigned_abs();
+        let is_recent = recovery::written_since(oldest_open);
+        let writers = conditions.fill(statement!(joining, oldest_writer), table, &[("is_recent", &is_recent)]);
+        let (oldest, recent): (Option<i64>, Vec<u32>) = query::read(client, &name).one(&writers, &[]).await?;
+        if oldest.is_some() {
+            let position = catalog::identity(client).await?.flush_lsn;
+            JoinRecord { rows, position, oldest_open, recent }.store(client, config).await?;
+        }
         let described = recovery::columns(client, table.oid).await?;
         let ordering = order::of_old_rows(client, table, &self.mapping, &described, "true").await?;
         let mapped = columns::mapped_columns(config, table).unwrap_or_default();
@@ -274,8 +279,7 @@ impl Joining<'_> {
         has_left |= rows == ExistingRows::None && began.elapsed() > WRITERS_END_WITHIN;
 
         query::to(client, "lock", &name).batch(&lock_briefly(&name, "SHARE")).await?;
-        conditions.is_unpublished +=
-            &format!(" AND {}", recovery::written_since(watches.now.transaction.unsigned_abs()));
+        conditions.is_unpublished += &format!(" AND {is_recent}");
         if self.copied.is_some() {
             conditions.is_unpublished += &format!(" AND {}", fill(statement!(joining, is_not_copied), &words));
         }
@@ -298,7 +302,7 @@ impl Joining<'_> {
         interval::restart(client, config, table, &self.mapping).await?;
         let horizon = self.copied.map(|_| oldest.unwrap_or(i64::MAX).min(watches.now.transaction));
         if !checkpoint::execute(client, statement!(joining, hold_horizon), &[slot, &horizon]).await?
-            || !table_list::follow(client, version, &config.outbox, first, Some(table.oid)).await?
+            || !table_list::follow(client, version, &config.outbox, first, &[table.oid]).await?
         {
             return Err(JoinError::temporary(format!("slot {slot} needs a recovery first")));
         }

@@ -17,6 +17,7 @@ use crate::catalog::{TableFacts, columns};
 use crate::config::Table;
 use crate::message::identity::{IdentityColumns, RowKey};
 use crate::names::quote_ident;
+use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::notes;
@@ -44,6 +45,7 @@ struct LastRow {
 /// Stores and checks the last row of one table and slot.
 pub(crate) struct LastRowWatch {
     pub slot: String,
+    outbox: String,
     pub table: TableFacts,
     identity: IdentityColumns,
     created_at: Option<String>,
@@ -58,17 +60,13 @@ impl LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
         LastRowWatch {
             slot: config.postgres.slot.clone(),
+            outbox: config.postgres.outbox().to_owned(),
             table: table.clone(),
             identity: columns::identity(config, table),
             created_at: columns::mapping(config, table).ok().and_then(|mapping| created_at(table, &mapping)),
             deletes_after: CleanupMode::asked_for(config).into_iter().find_map(age),
             previous_due_at: None,
         }
-    }
-
-    /// Returns false if walpost's own cleanup makes [`LastRowWatch::missing_rows`] report a doubt.
-    pub(crate) fn recognizes_own_cleanup(&self) -> bool {
-        self.deletes_after.is_none() || self.table.has_primary_key
     }
 
     fn sql(&self, statement: &str, row: &LastRow) -> String {
@@ -116,12 +114,51 @@ impl LastRowWatch {
         Ok(())
     }
 
+    /// Returns the stored last row. A shard that has none uses that of another shard, whose cleanup would otherwise look
+    /// like a foreign deletion.
+    pub(crate) async fn read(&self, client: &Client) -> Result<serde_json::Value, QueryError> {
+        match stored(client, std::slice::from_ref(self)).await?.pop() {
+            Some(None) if self.slot != self.outbox => {
+                let params: Params<'_> = &[&self.outbox, &self.table.oid];
+                query::checkpoint(client, "read").json(statement!(notes, last_row_of_any_shard), params).await
+            }
+            row => Ok(serde_json::json!(row)),
+        }
+    }
+
+    fn parse(&self, stored: &serde_json::Value) -> Option<LastRow> {
+        LastRow::deserialize(stored).ok().filter(|row| row.key_columns == self.identity.signature())
+    }
+
+    /// Returns the quoted integer column that is first in the primary key, and its value in a row from
+    /// [`LastRowWatch::read`].
+    pub(crate) fn integer_key(&self, stored: &serde_json::Value) -> Option<(String, i64)> {
+        let column = self.table.column(&self.identity.columns.first()?.name)?;
+        let key = String::from_utf8(hex::decode(self.parse(stored)?.key).ok()?).ok()?;
+        let value = key.split('\0').next()?.parse().ok()?;
+        (column.key && INTEGERS.contains(&column.value_type_oid)).then(|| (quote_ident(&column.name), value))
+    }
+
+    /// Returns whether the server has counted a deletion from the table.
+    pub(crate) async fn has_deletions(&self, client: &Client) -> Result<bool, QueryError> {
+        query::read(client, &self.table.sql()).one(statement!(notes, has_deletions), &[&self.table.oid]).await
+    }
+
     /// Returns the reason to doubt that the table has all of its unpublished rows, if there is one.
     pub(crate) async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        self.missing_rows_after(client, &self.read(client).await?).await
+    }
+
+    /// Does the same for the rows after an earlier result of [`LastRowWatch::read`].
+    pub(crate) async fn missing_rows_after(
+        &self,
+        client: &Client,
+        stored: &serde_json::Value,
+    ) -> Result<Option<String>, QueryError> {
         let name = self.table.sql();
         let table = query::read(client, &name);
-        let Some(row) = stored(client, std::slice::from_ref(self)).await?.pop().flatten() else {
-            let has_deletions: bool = table.one(statement!(notes, has_deletions), &[&self.table.oid]).await?;
+        let Some(row) = self.parse(stored) else {
+            let has_deletions = self.has_deletions(client).await?;
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
         };
         let statement = self.sql(statement!(notes, is_accounted_for), &row);

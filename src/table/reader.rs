@@ -153,6 +153,20 @@ impl TableReader {
         Ok(!self.connection.simple_query(&is_same).await?.is_empty())
     }
 
+    /// Sets whether the transaction's next cursors avoid reading the whole table. The planner overestimates the cost of
+    /// a BRIN index in a table whose space was reused.
+    pub(crate) async fn prefer_index(&mut self, is_preferred: bool) -> Result<(), ConnectError> {
+        let scans = if is_preferred { "off" } else { "DEFAULT" };
+        let settings =
+            format!("SET LOCAL enable_seqscan = {scans}; SET LOCAL jit = off; SET LOCAL cursor_tuple_fraction = 1");
+        self.connection.simple_query(&settings).await.map(drop)
+    }
+
+    /// Limits the time for which this connection waits for a lock in the current transaction.
+    pub(crate) async fn limit_lock_waits(&mut self) -> Result<(), ConnectError> {
+        self.connection.simple_query("SET LOCAL lock_timeout = '2s'").await.map(drop)
+    }
+
     async fn declare(&mut self, scroll: &str, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
         if self.cursor.take().is_some() {
             self.connection.simple_query(&format!("CLOSE {CURSOR}")).await?;

@@ -3,8 +3,11 @@
 mod automatic;
 mod former_tables;
 mod histories;
+mod inserted_by;
 mod many_tables;
+mod not_repeated;
 mod readable_slot;
 mod recover;
 mod replay;
 mod row_order;
+pub mod table_gaps;

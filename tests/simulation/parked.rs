@@ -178,6 +178,7 @@ impl WorldState {
             parked.made += 1;
             let resolution = match message.state {
                 ParkingCause::Parked { .. } => ParkedEntryState::Parked,
+                ParkingCause::Deferred { .. } => ParkedEntryState::Retry,
                 ParkingCause::Waiting => ParkedEntryState::Waiting,
             };
             parked.messages.push(ParkedEntry { id: parked.made, epoch, message: message.clone(), resolution });

@@ -149,6 +149,7 @@ impl FactsReadAtSessionStart {
             checkpoint: self.checkpoint.as_ref(),
             identity: &self.identity,
             memory: None,
+            was_partitioned: false,
             fingerprint: Some(&self.fingerprint),
             kafka_cluster_id: Some(CLUSTER),
         }

@@ -19,7 +19,7 @@ pub async fn answer(
     question: TransactionQuestion,
 ) -> ControlConnectionEvent {
     match question {
-        TransactionQuestion::Snapshot(pause) => {
+        TransactionQuestion::Snapshot(pause, _) => {
             ControlConnectionEvent::Snapshot(snapshot(world, timeline, pause).await)
         }
         TransactionQuestion::RolledBack(of) => {

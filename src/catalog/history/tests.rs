@@ -80,6 +80,7 @@ fn case(change: impl FnOnce(&mut ResumeVerdictInputs)) -> ResumeVerdict {
         checkpoint: case.checkpoint.as_ref(),
         identity: &case.identity,
         memory: case.memory.as_ref(),
+        was_partitioned: false,
         fingerprint: case.fingerprint,
         kafka_cluster_id: case.kafka,
     })

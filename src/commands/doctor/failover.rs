@@ -13,8 +13,8 @@ use crate::catalog::{self, Inspection};
 use crate::config::{AutoRecover, Outbox, Settings};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::recovery::automatic;
-use crate::store::notes;
-use crate::table::order;
+use crate::store::{gaps, notes};
+use crate::table::{inserted_by, order};
 use crate::units::Lsn;
 
 /// The connection to the primary, and the facts that were already read from it.
@@ -28,6 +28,9 @@ pub(crate) struct FailoverInput<'a> {
     /// Whether no earlier check has failed. Otherwise, the check of automatic recovery would repeat that failure.
     pub can_stream: bool,
 }
+
+/// A smaller table is read too quickly to need an index.
+const LARGE_TABLE: u64 = 16 << 20;
 
 pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
     let FailoverInput { session, connector, config, server, inspection, followers, can_stream } = *input;
@@ -45,7 +48,7 @@ pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>
     };
     checks.extend(recovery);
     if can_stream {
-        checks.extend(recovery_order(input).await?);
+        checks.extend(recovery_of_tables(input).await?);
     }
     if !server.provider().promotes_standbys() && others.standbys.is_empty() {
         return Ok(checks);
@@ -83,20 +86,40 @@ async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
     }
 }
 
-/// Warns if a recovery would not know the order of a table's rows. Of the matches of a pattern, only the first is checked.
-async fn recovery_order(input: &FailoverInput<'_>) -> Result<Option<CheckResult>, QueryError> {
-    let mut tables = input.config.tables();
-    tables.dedup_by_key(|table| table.listed.entry);
-    for table in catalog::inspect_tables(input.session, input.inspection.version, tables).await? {
+/// Checks the order in which a recovery would publish rows, and how much it would read. Of the matches of a pattern, only
+/// the first is checked.
+async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
+    let session = input.session;
+    let mut unknown_order = None;
+    let mut scans = Vec::new();
+    for table in catalog::inspect_tables(session, input.inspection.version, input.config.sample_tables()).await? {
         let Ok(mapping) = catalog::columns::mapping(&table.config, &table.facts) else { continue };
-        let columns = crate::table::recovery::columns(input.session, table.facts.oid).await?;
-        let order = order::of_new_rows(input.session, &table.config, &table.facts, &mapping, &columns).await?;
-        if let Some(warning) = order.warning {
-            let why = "after a lost slot, the rows come from the table, and no longer in the order of the WAL";
-            return Ok(Some(CheckResult::warn("slot.recovery_order", warning.reason, why, warning.remedy)));
-        }
+        let columns = crate::table::recovery::columns(session, table.facts.oid).await?;
+        let order = order::of_new_rows(session, &table.config, &table.facts, &mapping, &columns).await?;
+        unknown_order = unknown_order.or(order.warning);
+        scans.extend(inserted_by::full_scan(session, &table.config, &table.facts, &mapping).await?);
     }
-    Ok(None)
+    let mut checks = Vec::new();
+    if let Some(warning) = unknown_order {
+        let why = "after a lost slot, the rows come from the table, and no longer in the order of the WAL";
+        checks.push(CheckResult::warn("slot.recovery_order", warning.reason, why, warning.remedy));
+    }
+    if let Some((bytes, scan)) = scans.into_iter().max_by_key(|(bytes, _)| *bytes) {
+        let name = "slot.recovery_size";
+        checks.push(if bytes < LARGE_TABLE {
+            CheckResult::ok(name, scan.reason)
+        } else {
+            CheckResult::warn(name, scan.reason, "after a lost slot, nothing is published until then", scan.remedy)
+        });
+    }
+    if input.config.kind().tables_can_change()
+        && gaps::are_available(session).await?
+        && let Some(problem) = gaps::problem(&gaps::list(session, &input.config.postgres.slot).await?)
+    {
+        let why = "the table's new rows are parked, and all tables stop when parking is full";
+        checks.push(CheckResult::warn("slot.gaps", problem.reason, why, problem.remedy));
+    }
+    Ok(checks)
 }
 
 /// Rewords the failed check of the slot's position if a relay would attempt a recovery by itself.

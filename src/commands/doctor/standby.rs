@@ -123,7 +123,12 @@ pub(crate) fn phantoms(primary: &ServerFacts, wait: WaitUntilVisible) -> Option<
         _ if wait == WaitUntilVisible::Never => {
             ("postgres.wait_until_visible = false", "set postgres.wait_until_visible = \"auto\"".to_owned())
         }
-        _ => return Some(CheckResult::ok(name, "the relay publishes a row only after a synchronous standby has it")),
+        _ => {
+            return Some(CheckResult::ok(
+                name,
+                "the relay publishes a row only after a synchronous standby has it, unless a client cancels its commit within 50 ms",
+            ));
+        }
     };
     Some(CheckResult::warn(
         name,

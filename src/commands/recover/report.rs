@@ -41,7 +41,7 @@ impl RecoveryCommand {
             "rows": tally.map(|tally| tally.rows),
             "skipped": tally.map(|tally| tally.skipped),
             "parked": tally.map(|tally| tally.parked),
-            "waiting": tally.map(|tally| tally.waiting),
+            "waiting": tally.map(|tally| tally.waiting + tally.deferred),
             "set_aside": tally.map(|tally| tally.set_aside),
             "unsendable": tally.filter(|_| self.dry_run).map(|tally| tally.unsendable),
             "early": tally.map(|tally| tally.early),
@@ -122,7 +122,8 @@ impl RecoveryCommand {
         let slot = &config.postgres.slot;
         let relay = &config.name;
         if let Some(NewEpochValues { confirmed_lsn, .. }) = new_epoch {
-            writeln!(out, "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}")?;
+            let outcome = if plan.drains_slot() { "its own events were published first" } else { "recreated" };
+            writeln!(out, "slot {slot}: {outcome}; it streams the rows that commit after {confirmed_lsn}")?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;
         }
@@ -163,6 +164,7 @@ impl RecoveryCommand {
             ),
             (tally.parked, "already parked"),
             (tally.waiting, "queued behind a parked message with the same topic and key (see `walpost parked list`)"),
+            (tally.deferred, "parked, and published by the relay as soon as the topic accepts records"),
             (tally.set_aside, "unsendable, and parked or sent to the dead-letter topic"),
             (
                 tally.marked,
@@ -208,6 +210,7 @@ impl RecoveryCommand {
         }
         let caveat = match self.kind.is_backfill() {
             true => "a row is duplicated if the polling relay published it but stopped before marking it",
+            false if plan.drains_slot() => "a deleted row is recovered only if the slot has it",
             false => "rows that were already deleted from the table cannot be recovered",
         };
         Ok(writeln!(out, "note: {caveat}")?)

@@ -20,9 +20,8 @@ use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::status::State;
-use crate::store::table_list::{Moment, Watches};
+use crate::store::table_list::{ExistingRows, Moment, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
-use crate::table::joining::ExistingRows;
 
 /// The [`SetupHook`] of one relay.
 pub(super) struct Preparation {

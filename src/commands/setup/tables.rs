@@ -14,9 +14,9 @@ use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::FingerprintUpdate;
-use crate::store::table_list::{self, Watches};
+use crate::store::table_list::{self, ExistingRows, Watches};
 use crate::store::{checkpoint, interval};
-use crate::table::joining::{self, ExistingRows, Joined};
+use crate::table::joining::{self, Joined};
 use crate::units::counted;
 
 /// A table cannot be added while a relay streams, because that relay's settings do not include it.
@@ -130,7 +130,7 @@ impl Setup<'_> {
                 }
                 let follows = is_gapless
                     && database.checkpoint.is_some()
-                    && table_list::follow(client, version, &config.outbox, &database.recorded, None).await?;
+                    && table_list::follow(client, version, &config.outbox, &database.recorded, &[]).await?;
                 let current = if follows { checkpoint::read(client, &postgres.slot).await? } else { None };
                 let follow =
                     current.as_ref().map(|it| following(it, &postgres.publication, &database.recorded, version));
@@ -183,7 +183,7 @@ impl Setup<'_> {
         if database.checkpoint.is_none() {
             return Ok(());
         }
-        table_list::follow(client, database.version, config, &database.recorded, None).await?;
+        table_list::follow(client, database.version, config, &database.recorded, &[]).await?;
         watches.store(client, config, false).await?;
         // One table's failure does not keep the others waiting.
         let mut result = Ok(());

@@ -272,7 +272,7 @@ impl<'a> WaitingEvents<'a> {
             router: Router::new(config)?,
             sink,
             parked: ParkedStore { slot, system_identifier, epoch, holder: None },
-            topic_gate: TopicGate::new(config.settings(), None, false),
+            topic_gate: Some(TopicGate::new(config.settings(), None, false)),
             telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
         })
     }
@@ -323,12 +323,8 @@ fn failed(slot: &str, error: CopiedSlotError) -> Failure {
         CopiedSlotError::Stopped(why) => {
             Failure::new(FailureKind::Decision, why.reason, format!("{}; instead of a relay, {again}", why.remedy))
         }
-        CopiedSlotError::Connect(error) => (*error).into(),
         CopiedSlotError::Stream(error) => Failure::from(error).with_remedy(format!("{again}; or {ALTERNATIVES}")),
-        CopiedSlotError::Query(error) => error.into(),
-        CopiedSlotError::Decode(_) | CopiedSlotError::Sink(_) => {
-            Failure::caused_by(FailureKind::Temporary, error).with_remedy(again)
-        }
+        error => error.into(),
     };
     error.context(format!("not all events that are waiting in slot {slot} were published"))
 }

@@ -4,7 +4,7 @@
 //! records from before the fork follow each other. A repeated search reads only what was appended since the previous
 //! one. Searching blocks, and shares no client with the sink.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -52,6 +52,8 @@ pub(crate) struct PhantomQuery {
     pub old_epochs: BTreeSet<u64>,
     pub new_epochs: BTreeSet<u64>,
     pub fork: Lsn,
+    /// The message ids of rows that have survived, although the transaction that carried them to the slot was lost.
+    pub surviving_ids: HashSet<String>,
     /// From the last known transaction before the fork to the first session after it, in Unix milliseconds.
     pub period_ms: Range<i64>,
 }
@@ -114,7 +116,7 @@ impl PhantomQuery {
         let caller = Arc::new(());
         self.with_reader(&Arc::downgrade(&caller), |reader| {
             reader.read(ranges, |record| {
-                if self.token(&record).is_some_and(|token| self.is_phantom(token)) {
+                if self.token(&record).is_some_and(|token| self.is_phantom(&record, token)) {
                     visit(record);
                 }
             })?;
@@ -127,8 +129,12 @@ impl PhantomQuery {
     }
 
     /// A token has the LSN at which the commit record begins, so a commit at the fork itself is lost.
-    fn is_phantom(&self, token: PositionToken) -> bool {
-        self.old_epochs.contains(&token.epoch) && token.commit_lsn >= self.fork
+    fn is_phantom(&self, record: &ConsumedRecord, token: PositionToken) -> bool {
+        self.old_epochs.contains(&token.epoch)
+            && token.commit_lsn >= self.fork
+            && !record
+                .header(&self.config.headers.id)
+                .is_some_and(|id| self.surviving_ids.contains(id.trim_matches('"')))
     }
 
     fn names(&self, topic: &str) -> bool {
@@ -239,15 +245,16 @@ impl PhantomSearch {
                 let Some(token) = token.filter(|token| query.old_epochs.contains(&token.epoch)) else { return };
                 // A parked message is retried later, with its original token.
                 let is_in_order = record.header(&query.config.headers.origin).is_none();
+                let is_phantom = query.is_phantom(&record, token);
                 let (key, offset) = ((record.topic, record.partition), record.offset);
-                if query.is_phantom(token) && !query.counts_any_topic && !query.names(&key.0) {
+                if is_phantom && !query.counts_any_topic && !query.names(&key.0) {
                     self.unknown_topic = Some(key.0);
-                } else if query.is_phantom(token) {
+                } else if is_phantom {
                     self.records += 1;
                     let range = self.ranges.entry(key.clone()).or_insert(offset..offset);
                     *range = range.start.min(offset)..range.end.max(offset + 1);
                     with_phantoms.insert(key);
-                } else if is_in_order {
+                } else if is_in_order && token.commit_lsn < query.fork {
                     *survivors.entry(key).or_default() += 1;
                 }
             })?;

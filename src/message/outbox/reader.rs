@@ -42,6 +42,10 @@ pub struct FieldReader {
 }
 
 impl FieldReader {
+    pub(crate) fn is_whole_row(&self) -> bool {
+        self.index.is_none()
+    }
+
     /// Returns a reader of the column with exactly this name.
     pub(crate) fn column(relation: &Relation, name: &str) -> Option<FieldReader> {
         let (index, column) = relation.columns.iter().enumerate().find(|(_, column)| column.name == name)?;

@@ -1,5 +1,6 @@
 //! Notices the tables that appear, join and disappear during a session.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +11,11 @@ use crate::config::{ListedTable, Outbox, TableState};
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::joiner::{Joiner, TableProblem};
 use crate::relay::receipts::ReceiptPolicy;
+use crate::status::State;
 use crate::store::definition;
+use crate::store::gaps::{self, Gap};
 use crate::store::table_list::{self, Watches};
+use crate::table::added_entries;
 use crate::units::Lsn;
 
 /// The stored time of the last look must be accurate to well within a day.
@@ -40,6 +44,8 @@ pub struct ListWatch {
     first: TableFacts,
     joiner: Joiner,
     has_receipts: bool,
+    /// The open gaps, or `None` if the session cannot park.
+    gaps: Option<Vec<Gap>>,
     stored_at: Instant,
 }
 
@@ -47,16 +53,35 @@ impl ListWatch {
     /// `first` is the [`catalog::recorded_table`] with which the session computes the fingerprint.
     pub fn new(config: Arc<Outbox>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
         joiner.set_tables(config.clone());
-        ListWatch { config, first, joiner, has_receipts, stored_at: Instant::now() }
+        ListWatch { config, first, joiner, has_receipts, gaps: None, stored_at: Instant::now() }
+    }
+
+    /// `gaps` must have been read before the session's queues.
+    pub(crate) fn with_gaps(self, gaps: Option<Vec<Gap>>) -> ListWatch {
+        ListWatch { gaps, ..self }
+    }
+
+    /// Returns whether a table has a gap for which the session would not hold back its rows.
+    pub(super) async fn has_new_gap(&mut self, session: &SqlSession) -> Result<bool, QueryError> {
+        let Some(known) = &mut self.gaps else { return Ok(false) };
+        let open = gaps::list(session, &self.config.postgres.slot).await?;
+        let tables: HashSet<u32> = known.iter().map(|gap| gap.details.table_oid).collect();
+        let has_new = open.iter().any(|gap| !tables.contains(&gap.details.table_oid));
+        *known = open;
+        Ok(has_new)
     }
 
     pub(super) fn problem(&self) -> TableProblem {
-        self.joiner.problem()
+        self.joiner.problem().or_else(|| Some((State::Stalled, gaps::problem(self.gaps.as_ref()?)?)))
     }
 
-    /// See [`table_list::follow`].
+    /// See [`table_list::follow`] and [`added_entries::accept`].
     pub(super) async fn follow(&self, session: &SqlSession) -> Result<bool, QueryError> {
-        table_list::follow(session, session.server_version(), &self.config, &self.first, None).await
+        let version = session.server_version();
+        Ok(added_entries::accept(session, version, &self.config).await?
+            || table_list::follow(session, version, &self.config, &self.first, &[]).await?
+            // A table may have been added between these two steps.
+            || added_entries::accept(session, version, &self.config).await?)
     }
 
     /// A table is inspected while it is still waiting, because its rows can arrive before its joining is visible.

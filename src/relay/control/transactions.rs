@@ -2,7 +2,7 @@
 //! at the first question, because the commit of a checkpoint can wait for the disk and for a standby.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -12,40 +12,43 @@ use crate::catalog::{self, DatabaseIdentity, subtransactions};
 use crate::diagnosis::ErrorChainText as _;
 use crate::pgoutput::decoder::Subtransactions;
 use crate::postgres::query::{self, ParsedText, within};
-use crate::postgres::{Connector, SqlSession};
+use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::relay::visibility::Snapshot;
 
 const APPLICATION_NAME: &str = "walpost visibility";
 /// A timer cannot measure a shorter pause, and a round trip serves as one.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+const MAY_BE_CANCELLED_AFTER: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// What the relay must know before it can publish a transaction.
 pub enum TransactionQuestion {
-    /// Take a snapshot after this pause.
-    Snapshot(Duration),
+    /// Take a snapshot after this pause, for a transaction that committed at this time.
+    Snapshot(Duration, SystemTime),
     /// Find out which of these subtransactions were rolled back.
     RolledBack(Subtransactions),
 }
 
-/// Puts each question to `server`.
+/// Puts each question to `server`. `slot` is `None` if the relay has no checkpoint.
 pub(super) async fn serve(
     connector: Connector,
     server: DatabaseIdentity,
+    slot: Option<String>,
     mut questions: mpsc::UnboundedReceiver<TransactionQuestion>,
     events: mpsc::UnboundedSender<ControlConnectionEvent>,
 ) -> Infallible {
     let mut session: Option<SqlSession> = None;
     while let Some(question) = questions.recv().await {
-        if let TransactionQuestion::Snapshot(pause) = question
+        if let TransactionQuestion::Snapshot(pause, _) = question
             && pause >= PAUSE_MIN
         {
             sleep(pause).await;
         }
         session.take_if(|session| session.is_closed());
         let was_connected = session.is_some();
-        let answer = ask(&connector, &server, &mut session, &question).await;
+        let answer = ask(&connector, &server, slot.as_deref(), &mut session, &question).await;
         let _ = events.send(answer.unwrap_or_else(|error| match question {
-            TransactionQuestion::Snapshot(_) => ControlConnectionEvent::Snapshot(Err(error)),
+            TransactionQuestion::Snapshot(..) => ControlConnectionEvent::Snapshot(Err(error)),
             TransactionQuestion::RolledBack(_) => ControlConnectionEvent::RolledBack(Err(error)),
         }));
         if !was_connected && session.is_none() {
@@ -58,6 +61,7 @@ pub(super) async fn serve(
 async fn ask(
     connector: &Connector,
     server: &DatabaseIdentity,
+    slot: Option<&str>,
     open: &mut Option<SqlSession>,
     question: &TransactionQuestion,
 ) -> Result<ControlConnectionEvent, String> {
@@ -65,21 +69,33 @@ async fn ask(
         Some(session) => session,
         None => connect(connector, server).await?,
     };
-    let answer = within(async {
-        Ok(match question {
-            TransactionQuestion::Snapshot(_) => {
-                let snapshot = query::read(&session, "a snapshot").one("SELECT pg_current_snapshot()::text", &[]);
-                let ParsedText(snapshot) = snapshot.await?;
-                ControlConnectionEvent::Snapshot(Ok(snapshot))
-            }
-            TransactionQuestion::RolledBack(of) => {
-                ControlConnectionEvent::RolledBack(Ok(subtransactions::rolled_back(&session, of).await?))
-            }
-        })
-    });
-    let answer = answer.await.map_err(|error| error.text())?;
+    let answer = match question {
+        TransactionQuestion::Snapshot(_, committed) => {
+            snapshot(&session, slot, *committed).await.map(Ok).map(ControlConnectionEvent::Snapshot)
+        }
+        TransactionQuestion::RolledBack(of) => {
+            within(subtransactions::rolled_back(&session, of)).await.map(Ok).map(ControlConnectionEvent::RolledBack)
+        }
+    };
+    let answer = answer.map_err(|error| error.text())?;
     *open = Some(session);
     Ok(answer)
+}
+
+/// Takes a snapshot. A commit also becomes visible if its client gives up waiting for the standby. For a transaction that
+/// is old enough for that, this then waits for a later commit of its own.
+async fn snapshot(session: &SqlSession, slot: Option<&str>, committed: SystemTime) -> Result<Snapshot, QueryError> {
+    let server = query::read(session, "a snapshot");
+    let due_ms = (committed + MAY_BE_CANCELLED_AFTER).duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
+    let (ParsedText(mut snapshot), is_due): (ParsedText<Snapshot>, bool) =
+        within(server.one(statement!(server, snapshot), &[&due_ms])).await?;
+    // This has no timeout, because an abandoned session would keep waiting on the server.
+    if let Some(slot) = slot.filter(|_| is_due)
+        && let Some(own) = server.first(statement!(checkpoint, touch), &[&slot]).await?
+    {
+        snapshot.add(own);
+    }
+    Ok(snapshot)
 }
 
 async fn connect(connector: &Connector, server: &DatabaseIdentity) -> Result<SqlSession, String> {

@@ -22,7 +22,7 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore, RequestWatch};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore, SettledRows};
-use crate::store::{leader, owner, shard_layout};
+use crate::store::{gaps, leader, owner, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -281,7 +281,10 @@ impl ControlWorker {
                     self.check(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
                 (ControlConnectionRequest::FindResolved, Some(store)) => {
-                    ControlConnectionEvent::Resolved(within(self.parked_requests.resolved(session, store)).await?)
+                    let messages = within(self.parked_requests.resolved(session, store)).await?;
+                    // Another session has parked the rows of the gap.
+                    self.uncertain |= messages.iter().any(|message| message.is_gap(gaps::CLOSED));
+                    ControlConnectionEvent::Resolved(messages)
                 }
                 (ControlConnectionRequest::Settle(outcome), Some(store)) => {
                     // The receipts of these messages may still be queued.
@@ -315,9 +318,9 @@ impl ControlWorker {
         Ok(self.notes.write_with_receipts(session, self.receipts.as_ref()).await?)
     }
 
-    /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped tables
-    /// differ.
-    async fn unless_tables_were_dropped<F>(
+    /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped or
+    /// added tables differ.
+    async fn following_tables<F>(
         &self,
         session: &SqlSession,
         compare: impl Fn() -> F,
@@ -343,6 +346,10 @@ impl ControlWorker {
             if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
         let event = self.changed(session).await?;
         let Some(list) = self.list.as_mut().filter(|_| event.is_none()) else { return Ok(event) };
+        if within(list.has_new_gap(session)).await? {
+            let reason = "a table was added to the publication, and its earlier rows come first";
+            return Ok(Some(ControlConnectionEvent::CheckpointLost(reason.to_owned())));
+        }
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.config, &tables, &change.policies);
             self.notes.update(&change.config, &tables);
@@ -356,7 +363,7 @@ impl ControlWorker {
     async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let event = match &self.checkpointing {
             OptionalCheckpointWriter::Enabled(writer) => {
-                let answer = self.unless_tables_were_dropped(session, || writer.record(session, lsn)).await?;
+                let answer = self.following_tables(session, || writer.record(session, lsn)).await?;
                 if matches!(answer, CheckpointOutcome::Done) {
                     self.recorded = lsn;
                 }
@@ -402,7 +409,7 @@ impl ControlWorker {
     async fn changed(&self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         match &self.checkpointing {
             OptionalCheckpointWriter::Enabled(writer) => {
-                match self.unless_tables_were_dropped(session, || writer.look(session)).await? {
+                match self.following_tables(session, || writer.look(session)).await? {
                     CheckpointOutcome::Done => Ok(None),
                     answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
                 }

@@ -19,6 +19,8 @@ use crate::sql::fill;
 pub struct WantedTable {
     pub facts: TableFacts,
     pub row_filter: Option<String>,
+    /// Whether a row that lacks a column of the filter passes it. Otherwise, such a row is an error.
+    pub filter_is_optional: bool,
     descendants: Vec<u32>,
     omitted_columns: Vec<String>,
 }
@@ -28,6 +30,7 @@ impl WantedTable {
         let columns: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
         Ok(WantedTable {
             row_filter: own.row_filter().map(str::to_owned),
+            filter_is_optional: false,
             descendants: connector::descendants(client, facts.oid).await?,
             omitted_columns: own.without(&columns).into_iter().map(str::to_owned).collect(),
             facts,
@@ -63,7 +66,11 @@ impl WantedTable {
                 let index = row.relation.columns.iter().position(|it| it.name == column.name)?;
                 Some(row.text(index).map(|text| String::from_utf8_lossy(&text).into_owned()))
             };
-            values.push(rows.iter().map(value).collect::<Option<_>>().ok_or_else(|| {
+            let texts = rows.iter().map(value).collect::<Option<Vec<_>>>();
+            if texts.is_none() && self.filter_is_optional {
+                return Ok(vec![true; rows.len()]);
+            }
+            values.push(texts.ok_or_else(|| {
                 CopiedSlotError::Stopped(Diagnosis::new(
                     format!("the row filter {filter} needs the column {name}, which the waiting rows of {table} lack"),
                     "start the connector, so that it publishes these rows",

@@ -1,18 +1,23 @@
 //! Describes the phantoms of a failover from what Postgres knows about it. This changes nothing.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use regex_lite::Regex;
 
 use crate::catalog::history::timelines;
 use crate::catalog::{self, checkpoint};
-use crate::config::{OnPoison, Outbox, Table};
+use crate::config::{OnPoison, Outbox, Table, TableState};
 use crate::kafka::read_back::phantoms::PhantomQuery;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
 use crate::postgres::{Client, ConnectError, Connector, QueryError};
 use crate::status::metrics::OTHER;
+use crate::store::definition::JoinRecord;
 use crate::store::failovers::{self, Failover, FailoverHistory};
+use crate::units::Lsn;
+
+const SURVIVING_IDS_MAX: usize = 100_000;
 
 /// Why Postgres could not describe a failover.
 #[derive(Debug, thiserror::Error)]
@@ -59,8 +64,32 @@ pub(crate) async fn query(
         old_epochs: old.epochs.clone(),
         new_epochs: new.epochs.clone(),
         fork,
+        surviving_ids: surviving_ids(client, config, fork).await?,
         period_ms: since_ms..new.began_ms,
     })
+}
+
+/// Returns the message ids in the tables that had not joined at the fork. They may have joined in the lost WAL.
+async fn surviving_ids(client: &Client, config: &Outbox, fork: Lsn) -> Result<HashSet<String>, QueryError> {
+    let mut ids = HashSet::new();
+    if !config.kind().tables_can_change() {
+        return Ok(ids);
+    }
+    let joined = JoinRecord::read_all(client, config).await?;
+    let tables = config.tables_where(|table| {
+        matches!(table.state, TableState::Waiting(_)) || joined.get(&table.oid).is_some_and(|it| it.position >= fork)
+    });
+    for table in catalog::inspect_tables(client, catalog::server_version(client).await?, tables).await? {
+        let mapping = catalog::columns::mapping(&table.config, &table.facts);
+        let Some(id) = mapping.ok().and_then(|mapping| mapping.message_id_sql()) else { continue };
+        let name = table.facts.sql();
+        let limit = SURVIVING_IDS_MAX.saturating_sub(ids.len());
+        let select = format!("SELECT ({id})::text FROM {name} WHERE {id} IS NOT NULL LIMIT {limit}");
+        // If the table is unreadable, its records are reported as phantoms.
+        let found = crate::postgres::query::read(client, &name).all_with("SET LOCAL lock_timeout = '1s'", &select, &[]);
+        ids.extend::<Vec<String>>(found.await.unwrap_or_default());
+    }
+    Ok(ids)
 }
 
 /// Returns patterns for the topics that the settings name.

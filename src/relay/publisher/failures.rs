@@ -174,7 +174,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     pub(super) fn apply_on_route_error(&mut self) {
         let policy = self.config.on_route_error;
-        if policy == OnRouteError::Wait || self.stopped.is_some() {
+        if policy == OnRouteError::Wait && !self.defers_topics || self.stopped.is_some() {
             return;
         }
         // Only a refusal counts: unreachable brokers are not the topic's fault.
@@ -182,7 +182,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let Some(blocked) = refused.first() else { return };
         let topic = &blocked.topic;
         let problem = &blocked.problem;
-        if policy == OnRouteError::Stop || !self.parking.enabled {
+        if policy == OnRouteError::Wait {
+            // The records keep waiting if they do not fit.
+            self.park_topics(&refused);
+        } else if policy == OnRouteError::Stop || !self.parking.enabled {
             self.sink.freeze_all();
             let cause = match policy {
                 OnRouteError::Stop => "on_route_error is \"stop\"",
@@ -208,7 +211,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 "and retry or discard them (walpost parked retry, walpost parked discard), or raise the limits and \
                  restart walpost; the relay resumes automatically as soon as there is space"
             }
-            RowSource::Table(_) => "or raise parked.max_rows and parked.max_bytes",
+            RowSource::Table(_) => {
+                "and retry or discard them (walpost parked retry, walpost parked discard), or raise parked.max_rows and \
+                 parked.max_bytes"
+            }
         };
         self.stop(Diagnosis::new(
             format!(

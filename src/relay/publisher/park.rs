@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
+use crate::config::OnRouteError;
 use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
 use crate::message::router::Record;
@@ -182,8 +183,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
         for ticket in tickets {
             let Some(record) = self.take_back(ticket) else { continue };
             let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
-            let state =
-                if is_held { ParkingCause::Waiting } else { ParkingCause::because(ROUTE, problems[&*record.topic]) };
+            let error = problems[&*record.topic];
+            let state = match self.config.on_route_error {
+                _ if is_held => ParkingCause::Waiting,
+                OnRouteError::Wait => ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() },
+                OnRouteError::Park | OnRouteError::Stop => ParkingCause::because(ROUTE, error),
+            };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);
         }

@@ -12,9 +12,11 @@ use crate::kafka::Ticket;
 use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes};
 use crate::message::router::{Header, PositionToken, PublishOrSkip, Record, SkipReason};
 use crate::relay::ack::ROW_OVERHEAD;
+use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_state::ReadState;
 use crate::relay::session::KnownTables;
+use crate::store::gaps;
 use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedRow, reroute};
 
@@ -81,7 +83,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let retries = &self.retries;
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
         let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
-        !queues.is_empty() && (retries.parked_first || outgrows())
+        // A round that waits for a topic cannot shrink the queues, and must not stop the other topics.
+        let can_shrink = || self.sink.refusing_topics(TOPIC_PATIENCE).is_empty();
+        !queues.is_empty() && (retries.parked_first || outgrows() && can_shrink())
     }
 
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
@@ -166,7 +170,13 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.retries.outcome.scopes.push(queue.clone());
                 }
             }
-            if message.resolution == ParkedAction::Discard {
+            if message.is_gap(gaps::CLOSED) {
+                self.retries.outcome.done.push(id);
+            } else if message.is_gap(gaps::OPEN) && message.resolution == ParkedAction::Publish {
+                let error = "earlier rows must be read from the table first; run `walpost recover`";
+                self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error.to_owned()));
+                blocked.extend(queue);
+            } else if message.resolution == ParkedAction::Discard {
                 tracing::warn!(id, message_id = message.message_id, "a parked message was discarded, as requested");
                 self.retries.outcome.done.push(id);
                 self.retries.outcome.discarded.push(id);

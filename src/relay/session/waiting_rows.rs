@@ -1,5 +1,5 @@
-//! Publishes the rows of a [`CopiedSlot`] as a session would have published them, for `walpost take-over`. They have
-//! their real positions, so parked rows precede all rows of walpost's own slot, and read-back recognizes the records of
+//! Publishes the rows of a [`CopiedSlot`] as a session would have published them, for a takeover or a recovery. They
+//! have their real positions, so parked rows precede all rows of walpost's own slot, and read-back recognizes the records of
 //! an interrupted attempt.
 
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ pub struct WaitingRowsPublisher<'a> {
     pub router: Router,
     pub sink: KafkaSink,
     pub parked: ParkedStore,
-    pub topic_gate: TopicGate,
+    pub topic_gate: Option<TopicGate>,
     /// Counts the published and the parked rows.
     pub telemetry: Arc<Telemetry>,
 }
@@ -66,7 +66,7 @@ impl WaitingRowsPublisher<'_> {
         let mut publisher =
             Publisher::new(config, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
                 .with_receipts(issuer)
-                .with_topic_gate(Some(self.topic_gate.clone()));
+                .with_topic_gate(self.topic_gate.clone());
         let mut events = VecDeque::new();
         let mut next_row = StreamPosition::default();
         let mut saved = section.from;
@@ -137,8 +137,8 @@ impl WaitingRowsPublisher<'_> {
         }
         let stopped = publisher.stopped().cloned();
         publisher.release(|_, _, _, _| {}).await;
-        slot.close().await;
-        stopped.map_or(Ok(()), |why| Err(CopiedSlotError::Stopped(why)))
+        let closed = slot.close().await;
+        stopped.map_or(closed.map_err(CopiedSlotError::from), |why| Err(CopiedSlotError::Stopped(why)))
     }
 }
 

@@ -22,7 +22,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, owner};
+use crate::store::{development, gaps, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -35,8 +35,7 @@ impl SessionStarter {
     ) -> Result<SessionStart, StartBlocked> {
         let unpublished_from = plan.inspection.identity.flush_lsn;
         if plan.inspection.checkpoint.is_some() {
-            table_list::follow(&control, plan.inspection.version, &self.config, &plan.inspection.recorded, None)
-                .await?;
+            table_list::follow(&control, plan.inspection.version, &self.config, &plan.inspection.recorded, &[]).await?;
         }
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, recorded, .. } =
@@ -49,6 +48,11 @@ impl SessionStarter {
             plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         }
         let tables = KnownTables::of(&self.config, plan.tables.iter().map(|table| &table.facts)).after(&plan.take_over);
+        let can_have_gaps = checkpoint_error.is_none()
+            && self.config.kind().tables_can_change()
+            && gaps::are_available(&control).await?;
+        let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
+        self.has_gaps = gaps.as_ref().is_some_and(|gaps| !gaps.is_empty());
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
@@ -63,7 +67,7 @@ impl SessionStarter {
             development::note(&control, &self.config).await?;
             Watches::read(&control, &self.config).await?.store(&control, &self.config, true).await?;
             if plan.inspection.checkpoint.is_none() {
-                table_list::follow(&control, version, &self.config, &recorded, None).await?;
+                table_list::follow(&control, version, &self.config, &recorded, &[]).await?;
             }
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
@@ -80,6 +84,7 @@ impl SessionStarter {
         let list = receipts.as_ref().filter(|_| self.config.kind().tables_can_change()).map(|store| {
             let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.config.clone()));
             ListWatch::new(self.config.clone(), recorded, joiner.clone(), store.access == ReceiptAccess::Writable)
+                .with_gaps(gaps)
         });
         let watch = TableWatch::new(&self.config, &plan.tables, &policies);
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));

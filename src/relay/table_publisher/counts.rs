@@ -23,6 +23,8 @@ pub(crate) struct RowCounts {
     pub parked: u64,
     /// The rows that were parked behind a message with their topic and key.
     pub waiting: u64,
+    /// The rows that were parked until their topic accepts records.
+    pub deferred: u64,
     /// The rows that were newly parked or sent to the dead-letter topic.
     pub set_aside: u64,
     /// The number of `rows` that a polling relay has marked as published.
@@ -66,6 +68,7 @@ impl PublishObserver for &mut RowCounts {
     fn parked(&mut self, state: &ParkingCause) {
         match state {
             ParkingCause::Waiting => self.waiting += 1,
+            ParkingCause::Deferred { .. } => self.deferred += 1,
             ParkingCause::Parked { .. } => self.set_aside += 1,
         }
     }

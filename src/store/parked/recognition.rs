@@ -11,7 +11,9 @@ use tokio_postgres::Client;
 use crate::message::identity::RowIdentity;
 use crate::postgres::QueryError;
 use crate::postgres::query::Json;
+use crate::store::gaps::Gap;
 use crate::store::parked_queues::OrderingScope;
+use crate::units::Lsn;
 
 /// The parked messages of some slots, by their message ids.
 #[derive(Clone, Debug, Default)]
@@ -49,8 +51,23 @@ pub(crate) fn content_digest(parts: &[&[u8]]) -> Vec<u8> {
 
 impl ParkedRows {
     pub(crate) async fn read(client: &Client, slots: &[String]) -> Result<ParkedRows, QueryError> {
+        ParkedRows::read_where(client, slots, None, Lsn::INVALID).await
+    }
+
+    /// Reads the rows that the stream has parked behind a gap.
+    pub(crate) async fn behind(client: &Client, slot: &str, gap: &Gap) -> Result<ParkedRows, QueryError> {
+        let topic = OrderingScope::table(gap.details.table_oid).topic;
+        ParkedRows::read_where(client, &[slot.to_owned()], Some(&topic), gap.ends_at).await
+    }
+
+    async fn read_where(
+        client: &Client,
+        slots: &[String],
+        topic: Option<&str>,
+        from: Lsn,
+    ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        let messages = super::read(client).all(statement!(parked, contents), &[&slots]).await?;
+        let messages = super::read(client).all(statement!(parked, contents), &[&slots, &topic, &from]).await?;
         for (id, content, Json(identity), topic, key) in messages {
             let head_of = Option::zip(topic, key).map(super::scope).map(Box::new);
             rows.0.entry(id).or_default().push(Candidate { identity, content, head_of });

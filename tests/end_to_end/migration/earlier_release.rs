@@ -176,3 +176,27 @@ fn either_release_completes_the_recovery_of_the_other_and_deletes_no_row_before(
         outbox.wait_first_arrivals("1 2 3");
     }
 }
+
+#[test]
+#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
+    use crate::recovery::table_gaps::{add, rows_of_a, tenants_without_a_slot};
+    let postgres = Postgres::start_major(MAJOR);
+    let (mut outbox, role) = tenants_without_a_slot(&postgres);
+    outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
+    outbox.refuses("run --until-caught-up", 77);
+    outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
+
+    outbox.use_program(Some(release("WALPOST_TEST_LATEST")));
+    add(&outbox, "a3 z3");
+    outbox.run("parked retry --all");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --older-than 1h --yes");
+    assert_eq!((&*outbox.published(), &*rows_of_a(&outbox)), ("a1 z2 z3", "history a1 a2 a3"));
+
+    outbox.use_program(None);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "a1 z2 z3 a2 a3");
+}

@@ -212,3 +212,17 @@ fn records_of_another_outbox_with_the_same_epoch_are_not_counted() {
     assert_eq!(output.json()["failovers"][0]["count"], 0);
     assert_eq!(pair.walpost("phantoms --search --json").succeeds(seconds(60)).json()["failovers"][0]["count"], 1);
 }
+
+#[test]
+fn rows_are_no_phantoms_if_only_the_joining_of_their_table_is_lost() {
+    let mut pair = LaggingPair::new(Kafka::shared(), "setup", "[tables.'public.late_*']");
+    pair.walpost("run --until-caught-up").succeeds(seconds(60));
+    TablePreset::Laravel.create(&pair.fixture.sql(), "late_outbox");
+    pair.insert("late_outbox", "Kept", 3);
+    pair.cut_off_standby();
+    pair.insert("late_outbox", "Lost", 2);
+    pair.walpost("run --until-caught-up").succeeds(seconds(60));
+    pair.fail_over();
+    pair.walpost("run --until-caught-up").succeeds(seconds(60));
+    pair.assert_listed("phantoms", 2);
+}

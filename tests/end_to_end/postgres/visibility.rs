@@ -81,3 +81,32 @@ fn rows_wait_while_postgres_cannot_be_asked() {
     outbox.sql.execute(&format!("alter role {role} connection limit -1"));
     outbox.wait_published("1");
 }
+
+#[test]
+fn a_commit_whose_wait_was_cancelled_is_not_published_before_a_standby_has_it() {
+    let postgres = Postgres::start_major(17);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    let relay = outbox.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "true").spawn();
+    relay.wait_streaming();
+    let require = |names: &str| {
+        outbox.sql.execute(&format!("alter system set synchronous_standby_names = '{names}'"));
+        outbox.sql.execute("select pg_reload_conf()");
+        // The checkpointer is the process that applies this setting.
+        outbox.sql.execute("checkpoint");
+    };
+    require("absent");
+    let application = postgres.sql(&outbox.name);
+    let commit = thread::spawn(move || application.execute("insert into outbox_messages (payload) values (1)"));
+    wait_for(seconds(30), "the cancelled commit", || {
+        outbox.sql.execute(
+            "select pg_cancel_backend(pid) from pg_stat_activity \
+             where wait_event = 'SyncRep' and query like 'insert%' and query_start < now() - interval '0.5 s'",
+        );
+        commit.is_finished()
+    });
+    wait_stalled(&relay, "standby");
+    assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("", "1"));
+    require("");
+    outbox.wait_published("1");
+}

@@ -19,7 +19,7 @@ fn emit(outbox: &ShortPayloadOutbox, number: &str) {
 }
 
 #[test]
-fn recover_refuses_to_drop_events_that_no_table_has_and_its_remedy_publishes_them() {
+fn recover_publishes_the_events_that_no_table_has() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, has_messages) in [("setup", false), ("setup --shards 2", false), ("setup", true)] {
         let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
@@ -34,9 +34,7 @@ fn recover_refuses_to_drop_events_that_no_table_has_and_its_remedy_publishes_the
             outbox.sql.execute(&format!("alter publication {publication} set (publish = 'insert')"));
         }
         write(&outbox, "2");
-        let error = outbox.refuses("recover --yes", 100);
-        let remedy = error.split('`').find_map(|part| part.strip_prefix("walpost ")).expect("a command");
-        outbox.run(remedy);
+        outbox.run("recover --yes");
         outbox.catch_up();
         assert_eq!(outbox.published(), "1 2");
     }
@@ -52,12 +50,32 @@ fn the_deletion_of_published_rows_does_not_prevent_a_recovery() {
         outbox.catch_up();
         outbox.sql.execute("delete from outbox_messages; alter publication walpost set (publish = 'insert')");
         outbox.add("2");
-        if after_publish == "keep" {
-            let error = outbox.refuses("recover --yes", 100);
-            outbox.sql.execute(error.split('`').find(|part| part.starts_with("SELECT")).expect("a statement"));
-        }
         outbox.run("recover --yes");
-        assert_eq!(outbox.published(), "1 2");
+        outbox.wait_first_arrivals("1 2");
+    }
+}
+
+#[test]
+fn a_deleted_row_comes_from_the_slot_and_the_others_keep_their_order() {
+    let postgres = Postgres::start_major(17);
+    for omission in ["alter publication walpost drop table outbox_messages", "drop publication walpost"] {
+        let outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+        outbox.run("setup");
+        outbox.add("1");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.stop();
+        add_and_delete(&outbox, "2");
+        outbox.add("3");
+        outbox.sql.execute(&format!("{omission}; select pg_stat_force_next_flush()"));
+        outbox.add("4");
+        outbox.refuses("setup", 100);
+        outbox.add("5");
+        let log = outbox.run("recover --yes").stderr;
+        assert_eq!(log.contains("may be lost"), omission.starts_with("drop"), "{log}");
+        outbox.add("6");
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2 3 4 5 6");
     }
 }
 

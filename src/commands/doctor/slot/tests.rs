@@ -87,6 +87,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
             relay: &case.config.name,
             slot_name: &case.config.postgres.slot,
             memory: None,
+            was_partitioned: false,
             kafka_cluster_id: None,
             slot: case.slot.as_ref(),
             checkpoint: case.checkpoint.as_ref(),

@@ -10,6 +10,9 @@ pub struct History {
     pub cleanup: (&'static str, &'static str),
     /// Whether two workers keep overlapping transactions with many savepoints open.
     pub has_batch_job: bool,
+    /// Whether the columns have the names of the preset `debezium`.
+    pub is_debezium: bool,
+    pub has_inserted_by: bool,
     pub steps: Vec<Step>,
 }
 
@@ -37,11 +40,31 @@ pub enum Step {
     CreateTenant,
     /// Renames a tenant out of its pattern.
     Suspend(u64),
+    /// Drops a tenant whose last row may be unpublished.
+    DropTenant,
+    /// Runs a statement in which `#` stands for a table.
+    Maintain(&'static str, u64),
     DiscardParked,
     Stop,
     Kill,
-    Start,
+    Start(Obstacle),
 }
+
+/// What is wrong with the first table when the relay starts.
+#[derive(Clone, Copy, Debug)]
+pub enum Obstacle {
+    None,
+    Locked,
+    Mismatched,
+}
+
+const MAINTENANCE: [&str; 5] = [
+    "vacuum full #",
+    "vacuum (freeze, analyze) #",
+    "reindex table #",
+    "alter table # owner to pg_monitor",
+    "create index concurrently on # (created_at)",
+];
 
 #[derive(Clone, Copy, Debug)]
 pub enum Transaction {
@@ -62,10 +85,12 @@ fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
 fn activity(random: &mut Random) -> Vec<Step> {
     use Transaction::{Crossed, Plain, RolledBack, Savepoint, TooLarge};
     let count = 2 + random.below(5);
-    let step = |_| match (random.below(12), random.below(3)) {
+    let step = |_| match (random.below(15), random.below(3)) {
         (0, table) => Step::AddColumn(table),
         (1, _) => Step::CreateTenant,
         (2, table) => Step::Suspend(table),
+        (3, _) => Step::DropTenant,
+        (4, table) => Step::Maintain(pick(random, &MAINTENANCE), table),
         (_, table) => {
             Step::Write(pick(random, &[Plain, RolledBack, Savepoint, Crossed, TooLarge]), table, random.below(2))
         }
@@ -83,7 +108,7 @@ impl History {
             steps.extend(pick(random, &[None, Some(Step::DiscardParked)]));
             steps.push(pick(random, &[Step::Stop, Step::Kill]));
             steps.extend(activity(random));
-            steps.push(Step::Start);
+            steps.push(Step::Start(pick(random, &[Obstacle::None, Obstacle::Locked, Obstacle::Mismatched])));
         }
         steps.extend(activity(random));
         let after_publish = |action| ("AFTER_PUBLISH", action);
@@ -94,12 +119,15 @@ impl History {
             order: pick(random, &[Id, UnmappedSequence, CommitTimestamp, Clock]),
             cleanup: pick(random, &cleanups),
             has_batch_job: random.below(4) == 0,
+            is_debezium: random.below(2) == 0,
+            has_inserted_by: random.below(2) == 0,
             steps,
         };
         // Marks renew commit timestamps, so `doctor` asks for a column in this case.
         if matches!((history.order, history.cleanup.1), (CommitTimestamp, "mark")) {
             history.order = Clock;
         }
+        history.is_debezium &= !matches!(history.order, Id);
         history
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kit::*;
 
-use super::history::{History, Layout, OrderFact, Step, Transaction};
+use super::history::{History, Layout, Obstacle, OrderFact, Step, Transaction};
 
 const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where state = 'parked'";
 
@@ -29,6 +29,8 @@ struct Run<'a> {
     owed: BTreeSet<u64>,
     /// The event that the topic rejects. There is at most one at a time.
     too_large: Option<u64>,
+    /// Whether the next recovery must name the dropped tenant.
+    owes_warning: bool,
 }
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
@@ -46,6 +48,7 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
         events: 0,
         owed: BTreeSet::new(),
         too_large: None,
+        owes_warning: false,
     };
     run.set_up();
     if history.has_batch_job {
@@ -71,7 +74,7 @@ fn start_batch_job(workers: [Sql; 2]) {
 impl Run<'_> {
     fn set_up(&mut self) {
         let History { layout, cleanup, .. } = *self.history;
-        let (tables, name) = if layout == Layout::Tenants { (3, "tenant_*.outbox") } else { (1, "tenant_0.outbox") };
+        let (tables, name) = if layout == Layout::Tenants { (4, "tenant_*.outbox") } else { (1, "tenant_0.outbox") };
         (0..tables).for_each(|_| self.create_table());
         self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
         self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
@@ -87,10 +90,17 @@ impl Run<'_> {
             OrderFact::Clock => "moment timestamptz default clock_timestamp(), primary key (message_id)",
         };
         let schema = format!("tenant_{}", self.schemas.len());
-        self.outbox.sql.execute(&format!(
-            "create schema {schema}; create table {schema}.outbox (message_id uuid not null default gen_random_uuid(), \
-             {EVENT_COLUMNS}, published_at timestamptz, {columns})"
-        ));
+        let mut columns = format!(
+            "message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS}, published_at timestamptz, {columns}"
+        );
+        if self.history.is_debezium {
+            columns = columns.replace("message_id", "id").replace("aggregate_id", "aggregateid");
+            columns += ", aggregatetype text default 'order', type text default 'Placed'";
+        }
+        if self.history.has_inserted_by {
+            columns += ", inserted_by bigint not null default pg_current_xact_id()::text::bigint";
+        }
+        self.outbox.sql.execute(&format!("create schema {schema}; create table {schema}.outbox ({columns})"));
         self.schemas.push(schema);
     }
 
@@ -119,19 +129,52 @@ impl Run<'_> {
                 self.outbox.sql.execute(&format!("alter schema {} rename to {name}", self.schemas[index(table)]));
                 self.schemas[index(table)] = name;
             }
-            Step::CreateTenant | Step::Suspend(_) => {}
+            Step::DropTenant
+                if has_tenants && self.outbox.sql.is_true("select to_regnamespace('tenant_3') is not null") =>
+            {
+                self.outbox
+                    .sql
+                    .execute("insert into tenant_3.outbox (payload) values (0); drop schema tenant_3 cascade");
+                self.owes_warning = self.loses_slot && self.relay.is_none();
+            }
+            Step::Maintain(statement, table) => {
+                self.outbox.sql.execute(&statement.replace('#', &format!("{}.outbox", self.schemas[index(table)])));
+            }
+            Step::CreateTenant | Step::Suspend(_) | Step::DropTenant => {}
             Step::DiscardParked => self.discard(),
             Step::Stop | Step::Kill => {
-                self.wait("a session", || self.is_streaming());
+                self.wait("a session", || self.is_recovered());
                 let relay = self.relay.take().expect("a relay");
                 if matches!(step, Step::Kill) { relay.kill9() } else { relay.stop() }
             }
-            Step::Start => {
-                if self.loses_slot {
-                    self.invalidate();
-                }
-                self.relay = Some(self.outbox.walpost("run").spawn());
-            }
+            Step::Start(obstacle) => self.start(obstacle),
+        }
+    }
+
+    fn start(&mut self, obstacle: Obstacle) {
+        if self.loses_slot {
+            self.invalidate();
+        }
+        let migration = self.postgres.sql(&self.outbox.name);
+        // A parked message among the rows of a gap can be parked twice, as the manual says.
+        let may_mismatch = self.history.layout == Layout::Tenants && self.too_large.is_none();
+        let (cause, repair) = match obstacle {
+            Obstacle::Locked => ("begin; lock tenant_0.outbox", "select pg_sleep(2); commit"),
+            Obstacle::Mismatched if may_mismatch => (
+                "alter table tenant_0.outbox rename payload to old",
+                "alter table tenant_0.outbox rename old to payload",
+            ),
+            Obstacle::None | Obstacle::Mismatched => ("", ""),
+        };
+        migration.execute(cause);
+        self.relay = Some(self.outbox.walpost("run").spawn());
+        let relay = self.relay.as_ref().expect("a relay");
+        if matches!(obstacle, Obstacle::Mismatched) {
+            self.wait("the other tenants", || self.is_streaming());
+        }
+        migration.execute(repair);
+        if std::mem::take(&mut self.owes_warning) {
+            relay.wait_log("tenant_3.outbox was dropped or is no longer served", seconds(30));
         }
     }
 
@@ -139,8 +182,9 @@ impl Run<'_> {
         let numbers = [1, 2, 3].map(|offset| self.events + offset);
         self.events += 3;
         let schema = &self.schemas[table];
+        let key_column = if self.history.is_debezium { "aggregateid" } else { "aggregate_id" };
         let [a, b, c] = numbers.map(|number| {
-            format!("insert into {schema}.outbox (aggregate_id, payload) select '{table}.{key}', '{number}'")
+            format!("insert into {schema}.outbox ({key_column}, payload) select '{table}.{key}', '{number}'")
         });
         let sql = &self.outbox.sql;
         match transaction {
@@ -154,7 +198,7 @@ impl Run<'_> {
             Transaction::TooLarge if self.too_large.is_none() => {
                 // A message that commits during a recovery can be parked twice, as the manual says.
                 if self.relay.is_some() {
-                    self.wait("the end of a recovery", || self.is_streaming());
+                    self.wait("the end of a recovery", || self.is_recovered());
                 }
                 let padding = "' too_large' || string_agg(md5(n::text), '') from generate_series(1, 500) n";
                 sql.execute(&format!("{a}; {b} || {padding}; {c}"));
@@ -195,6 +239,11 @@ impl Run<'_> {
         )
     }
 
+    fn is_recovered(&self) -> bool {
+        self.is_streaming()
+            && self.outbox.sql.is_true("select count(*) = 0 from walpost.parked_messages where key = '*'")
+    }
+
     #[track_caller]
     fn wait(&self, what: &str, condition: impl Fn() -> bool) {
         let relay = self.relay.as_ref().expect("a relay");
@@ -230,6 +279,8 @@ impl Run<'_> {
                 arrivals.first.push(arrivals.last);
             }
         }
+        // This is the key of the dropped tenant.
+        keys.remove("k");
         keys
     }
 }

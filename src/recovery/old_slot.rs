@@ -1,0 +1,122 @@
+//! Publishes the events of which a readable slot may hold the only copy: logical messages, deleted rows, and the rows of
+//! dropped tables. They precede the rows from the tables, so a key whose old rows were deleted still ends with its newest.
+//!
+//! The slot is then advanced instead of replaced, so it also keeps the events that commit in the meantime.
+
+use std::sync::Arc;
+
+use super::{Recovery, RecoveryPlan, start_sink};
+use crate::catalog::{self, InspectedTable, PublicationFacts, TableFacts, slot};
+use crate::diagnosis::ErrorChainText as _;
+use crate::failure::{Failure, Fallible};
+use crate::message::router::Router;
+use crate::names::quote_ident;
+use crate::postgres::StreamError;
+use crate::postgres::error::may_pass;
+use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
+use crate::relay::session::{KnownTables, WaitingRowsPublisher};
+use crate::status::Telemetry;
+use crate::store::parked::ParkedStore;
+use crate::table::last_row::LastRowWatch;
+use crate::units::{Lsn, counted};
+
+impl Recovery<'_> {
+    /// Returns the tables that may lack some of the slot's rows, or `None` if the slot has no event that the tables lack.
+    pub(super) async fn only_copies(
+        &self,
+        tables: &[InspectedTable],
+        lost: &[TableFacts],
+        is_replaced: bool,
+    ) -> Fallible<Option<Vec<WantedTable>>> {
+        let client = &self.control;
+        let unfiltered = PublicationFacts::default();
+        let mut wanted = Vec::new();
+        for table in lost {
+            wanted.push(WantedTable::read(client, table.clone(), &unfiltered).await?);
+        }
+        for InspectedTable { config, facts, .. } in tables {
+            let watch = LastRowWatch::new(config, facts);
+            let is_in_doubt = is_replaced || !matches!(watch.missing_rows(client).await, Ok(None));
+            // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
+            let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
+            if is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
+                let mut table = WantedTable::read(client, facts.clone(), &unfiltered).await?;
+                // If deletions have reached the last published row, a row could disappear right after its lookup.
+                table.row_filter = (facts.has_primary_key && !is_in_doubt).then(|| is_deleted(facts));
+                table.filter_is_optional = true;
+                wanted.push(table);
+            }
+        }
+        Ok((!wanted.is_empty() || self.config.messages.prefix.is_some()).then_some(wanted))
+    }
+
+    /// Publishes these events, and returns the position at which the slot continues, or `None` if it must be replaced.
+    pub(super) async fn drain_slot(&self, plan: &RecoveryPlan, tables: &[WantedTable]) -> Fallible<Option<Lsn>> {
+        let RecoveryPlan { database, checkpoint, .. } = plan;
+        let name = &checkpoint.slot_name;
+        let Some(position) = self.free_slot(plan).await?.and_then(|slot| slot.confirmed_flush_lsn) else {
+            return Ok(None);
+        };
+        let is_same_wal = checkpoint.system_identifier == database.identity.system_identifier
+            && Some(checkpoint.timeline) == database.identity.timeline;
+        let to = catalog::identity(&self.control).await?.flush_lsn;
+        // Afterwards, a row that a lookup does not find has really been deleted.
+        self.report_wait(self.wait_until_visible(), None).await??;
+        self.wait_for_standby(plan).await?;
+        let section = SlotSection {
+            slot: name,
+            publications: std::slice::from_ref(&self.config.postgres.publication),
+            tables: tables.iter().collect(),
+            messages: self.config.messages.prefix.as_deref(),
+            from: if is_same_wal && checkpoint.confirmed_lsn <= to {
+                position.max(checkpoint.confirmed_lsn)
+            } else {
+                position
+            },
+            to,
+        };
+        let mut publisher = WaitingRowsPublisher {
+            client: &self.control,
+            config: &Arc::new(self.config.clone()),
+            tables: KnownTables::of(self.config, tables.iter().map(|table| &table.facts)),
+            router: Router::new(self.config)?,
+            sink: start_sink(self.config)?,
+            // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
+            parked: ParkedStore { epoch: checkpoint.epoch + i64::from(!is_same_wal), ..self.parked_store(plan) },
+            topic_gate: None,
+            telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
+        };
+        let reader = CopiedSlot::open_original(&self.connector, &section).await.map_err(|error| failed(name, error))?;
+        let result = publisher.publish(reader, &section, async |_| Ok(())).await;
+        let events = counted(publisher.telemetry.metrics.messages_published.get(), "event");
+        tracing::info!("slot {name}: published {events} that the tables may lack");
+        let why = match result {
+            Ok(()) if database.has_readable_slot() => {
+                self.free_slot(plan).await?;
+                slot::advance(&self.control, name, to).await?;
+                return Ok(self.free_slot(plan).await?.and_then(|slot| slot.confirmed_flush_lsn));
+            }
+            Ok(()) => "it is older than its publication".to_owned(),
+            Err(CopiedSlotError::Stream(StreamError::Server(error))) if !may_pass(Some(&error.sqlstate)) => {
+                error.text()
+            }
+            Err(error) => return Err(failed(name, error)),
+        };
+        tracing::warn!(
+            "slot {name} cannot send all of its events, so later events that are in no table may be lost: {why}"
+        );
+        Ok(None)
+    }
+}
+
+/// Returns a filter for the streamed rows whose primary key is no longer in the table.
+fn is_deleted(table: &TableFacts) -> String {
+    let streamed = quote_ident(&table.name);
+    let key = table.columns.iter().filter(|column| column.key).map(|column| quote_ident(&column.name));
+    let terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
+    format!("NOT EXISTS (SELECT FROM {} walpost_row WHERE {} OFFSET 0)", table.sql(), terms.join(" AND "))
+}
+
+fn failed(slot: &str, error: CopiedSlotError) -> Failure {
+    Failure::from(error).context(format!("not all events of slot {slot} were published"))
+}

@@ -1,0 +1,186 @@
+//! Closes the gaps of `store::gaps`. One transaction parks the rows of a gap at its place in the table's queue, and
+//! releases the queue. The relay then publishes them ahead of the streamed rows, so this can run beside a session.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::obstacles::advice;
+use super::plan::rows_unknown;
+use super::rows::{TableRowSelection, WantedRows};
+use super::{RECOVER, Recovery, SlotHandling, replication_failed, start_sink, try_again};
+use crate::catalog::{self, InspectedTable, Inspection};
+use crate::config::ParkedLimits;
+use crate::failure::{Failure, Fallible};
+use crate::message::router::TableReadingCommand;
+use crate::operations::slot_admin::lock;
+use crate::postgres::query;
+use crate::relay::receipts::ReceiptPolicy;
+use crate::relay::table_publisher::TablePublisher;
+use crate::store::checkpoint::{self, Checkpoint};
+use crate::store::definition::{self, JoinRecord};
+use crate::store::gaps::{self, Gap, MissedRows};
+use crate::store::parked::ParkedStore;
+use crate::store::parked::recognition::ParkedRows;
+use crate::store::{interval, table_list};
+use crate::table::joining;
+use crate::table::reader::TableReader;
+use crate::table::recovery::{self, RowsAtRisk};
+use crate::units::counted;
+
+/// The time in which a running relay parks the rows that a snapshot shows. If it needs longer, they are duplicated.
+const STREAM_DELAY: Duration = Duration::from_secs(1);
+
+/// The result of one attempt on each gap.
+#[derive(Default)]
+pub(crate) struct ClosedGaps {
+    pub tables: Vec<String>,
+    pub rows: u64,
+    /// The obstacle of the first gap that is still open.
+    pub failure: Option<Failure>,
+}
+
+impl Recovery<'_> {
+    pub(crate) async fn gaps(&self) -> Fallible<Vec<Gap>> {
+        if self.kind.is_backfill()
+            || !self.config.kind().tables_can_change()
+            || !gaps::are_available(&self.control).await?
+        {
+            return Ok(Vec::new());
+        }
+        Ok(gaps::list(&self.control, &self.config.postgres.slot).await?)
+    }
+
+    /// Takes the lock if there are gaps, and tries to close each of them. The future may be dropped at any time.
+    pub(crate) async fn close_gaps(&self) -> Fallible<ClosedGaps> {
+        let mut closed = ClosedGaps::default();
+        if self.gaps().await?.is_empty() {
+            return Ok(closed);
+        }
+        self.wait_for_relay().await;
+        lock(&self.control, &self.config.postgres.slot, "recovered").await?;
+        query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
+        // The rows of a gap must fit, however many rows wait behind it.
+        let unlimited = ParkedLimits { max_rows: u64::MAX / 2, max_bytes: u64::MAX / 2 };
+        let config = definition::apply(&self.control, self.config).await?.with_settings(|it| it.parked = unlimited);
+        let database = self.inspect(&config).await?;
+        let joined = JoinRecord::read_all(&self.control, &config).await?;
+        for gap in self.gaps().await? {
+            let name = &gap.details.table_name;
+            let listed = config.tables_where(|table| table.oid == gap.details.table_oid);
+            let result = match catalog::inspect_tables(&self.control, database.version, listed).await?.pop() {
+                Some(table) => self.close_gap(&gap, &table, &database, joined.get(&table.facts.oid)).await,
+                None => {
+                    let position = gap.ends_at;
+                    tracing::warn!(
+                        "table {name} was dropped or is no longer served, so some of its events before {position} may never reach Kafka"
+                    );
+                    gap.close(&self.control).await.map(|_| 0).map_err(Failure::from)
+                }
+            };
+            match result {
+                Ok(rows) => {
+                    tracing::info!("table {name} continues, beginning with {} from the table", counted(rows, "row"));
+                    closed.tables.push(name.clone());
+                    closed.rows += rows;
+                }
+                Err(error) => {
+                    gap.explain(&self.control, advice(&error)).await?;
+                    let error = Failure::diagnosed(error.kind(), advice(&error));
+                    closed.failure.get_or_insert(error.context(format!("the rows of {name} are still waiting")));
+                }
+            }
+        }
+        Ok(closed)
+    }
+
+    async fn close_gap(
+        &self,
+        gap: &Gap,
+        table: &InspectedTable,
+        database: &Inspection,
+        joined: Option<&JoinRecord>,
+    ) -> Fallible<u64> {
+        let Some(checkpoint) = &database.checkpoint else { return try_again("the slot has no checkpoint") };
+        let mut wanted =
+            WantedRows { gap: Some(&gap.details), joined, ..WantedRows::new(RowsAtRisk::All, SlotHandling::Leave) };
+        match gap.details.rows {
+            _ if self.kind.reads_all_rows() => {}
+            MissedRows::Since { horizon, .. } => {
+                let system_identifier = gap.system_identifier.clone();
+                let then = Checkpoint { horizon: Some(horizon), system_identifier, ..checkpoint.clone() };
+                let next = recovery::next_transaction(&self.control).await?;
+                wanted.at_risk =
+                    recovery::at_risk(&then, &database.identity, then.table_oid, next, self.kind.is_after_upgrade())
+                        .map_err(|cause| rows_unknown("the slot was lost", &cause))?;
+            }
+            MissedRows::Existing(rows) => {
+                // Postgres may not stream the rows of a transaction that was open when the entry was added.
+                joining::wait_for_writers(&self.control, &table.facts).await?;
+                wanted.existing = Some(rows);
+            }
+        }
+        let rows = self.table_rows(table, database.version, wanted).await?;
+        let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
+        rows.check(&mut reader, true).await?;
+        self.require_no_history(&rows).await?;
+        if let Some(existing) = wanted.existing
+            && existing
+                .conditions(&rows.config, &rows.table, &rows.mapping)
+                .has_rows(&self.control, &rows.table)
+                .await?
+                .1
+        {
+            tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.config, &rows.table).await?);
+        }
+        let parked = tokio::select! {
+            Err(error) = self.yield_to_migrations(reader.pid()) => return Err(error),
+            parked = self.park_rows(gap, &rows, checkpoint, &mut reader) => parked?,
+        };
+        drop(reader);
+        // A table without an interval keeps getting receipts.
+        let _ = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await;
+        Ok(parked)
+    }
+
+    async fn park_rows(
+        &self,
+        gap: &Gap,
+        rows: &TableRowSelection,
+        checkpoint: &Checkpoint,
+        reader: &mut TableReader,
+    ) -> Fallible<u64> {
+        let slot = &checkpoint.slot_name;
+        rows.begin(reader, true).await?;
+        if let MissedRows::Since { last_row, .. } = &gap.details.rows {
+            self.require_rows(rows, Some(last_row)).await?;
+        }
+        tokio::time::sleep(STREAM_DELAY).await;
+        let streamed = ParkedRows::behind(&self.control, slot, gap).await?;
+
+        // Receipts have their own transactions, and no effect until their messages are published.
+        let session = self.connector.sql(RECOVER).await?;
+        checkpoint::make_durable(&session).await?;
+        let system_identifier = gap.system_identifier.clone();
+        let store = ParkedStore { slot: slot.clone(), system_identifier, epoch: checkpoint.epoch, holder: None };
+        let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
+        publisher.park_in(&session, store);
+        publisher.park_before(gap.ends_at).await?;
+        let policy = ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
+        policy.require_receipts();
+        publisher.keep_receipts(&self.control, &rows.config, vec![Arc::new(policy)]).await?;
+        let mut source = rows.open(&mut publisher, reader, Some(streamed)).await?;
+        rows.note_shortcut(&self.control).await?;
+
+        let table = query::write(&session, "walpost.parked_messages");
+        let transaction = table.begin("").await?;
+        publisher.publish(&mut source, reader, &mut start_sink(self.config)?).await?;
+        if !gap.close(&session).await? {
+            return try_again("its gap was discarded");
+        }
+        if let Some(interval) = &gap.details.interval {
+            interval.resume(&session, self.config.postgres.outbox(), rows.table.oid).await?;
+        }
+        table.commit(transaction).await?;
+        Ok(publisher.tally.waiting)
+    }
+}

@@ -1,0 +1,64 @@
+//! Carries out `walpost parked retry` and `discard` while no relay can stream.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{PublishError, TablePublisher};
+use crate::config::Outbox;
+use crate::failure::Fallible;
+use crate::kafka::KafkaSink;
+use crate::message::router::Router;
+use crate::relay::condition::TOPIC_PATIENCE;
+use crate::relay::control::ControlConnectionRequest;
+use crate::relay::publisher::{Publisher, RowSource};
+use crate::relay::read_state::ReadState;
+use crate::relay::session::KnownTables;
+use crate::store::parked::RequestWatch;
+use crate::units::Lsn;
+
+const ITERATION_EVERY: Duration = Duration::from_millis(20);
+
+impl TablePublisher<'_> {
+    /// Publishes and discards parked messages, until none is actionable or a topic makes them wait.
+    pub(crate) async fn carry_out_requests(
+        mut self,
+        config: &Outbox,
+        tables: &KnownTables,
+        mut sink: KafkaSink,
+    ) -> Fallible {
+        let Some((client, store)) = &self.store else { return Ok(()) };
+        let receipts = self.receipts.as_ref().map(|(_, receipts, _)| receipts);
+        let mut router = Router::new(config)?;
+        let source = RowSource::Table(self.origin);
+        let mut publisher =
+            Publisher::new(config, &mut router, &mut sink, source, &mut self.tally, self.parking, Lsn::INVALID);
+        let mut requests = RequestWatch::default();
+        let read_state = ReadState::default();
+        while !publisher.parking().queues.is_empty() && publisher.stopped().is_none() {
+            let now = Instant::now();
+            publisher.run_iteration(now);
+            if let Some(reason) = publisher.sink().fault() {
+                return Err(PublishError::Sink(reason.to_owned()).into());
+            }
+            match publisher.retry_parked(&read_state, now) {
+                Some(ControlConnectionRequest::FindResolved) => {
+                    let messages = requests.resolved(client, store).await?;
+                    if messages.is_empty() {
+                        break;
+                    }
+                    publisher.on_resolved(messages, tables, now);
+                }
+                Some(ControlConnectionRequest::Settle(outcome)) => {
+                    let (gone, empty) = store.settle(client, &outcome, receipts).await?;
+                    requests.on_settled(&outcome, &empty);
+                    publisher.on_retries_settled(gone, &empty, now);
+                }
+                _ if !publisher.sink().refusing_topics(2 * TOPIC_PATIENCE).is_empty() => break,
+                _ => _ = timeout(ITERATION_EVERY, publisher.sink_mut().woken()).await,
+            }
+        }
+        publisher.release(|_, _, _, _| {}).await;
+        Ok(())
+    }
+}

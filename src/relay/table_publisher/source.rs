@@ -1,0 +1,70 @@
+//! Maps the rows of one table, and describes them so that their parked messages can be recognized.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::catalog::TableFacts;
+use crate::catalog::columns::{self, ColumnsError};
+use crate::config::Table;
+use crate::message::identity::IdentityReader;
+use crate::message::outbox::{Field, Mapping};
+use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
+use crate::pgoutput::{Relation, Row};
+use crate::store::parked::recognition::{RowDescription, content_digest};
+use crate::store::parked_queues::OrderingScope;
+use crate::store::parked_queues::reference::row_of_table_to_json;
+
+/// A table whose columns fit its settings.
+pub(crate) struct ValidatedTable<'a> {
+    pub(super) config: &'a Table,
+    pub(super) router: Router,
+    pub(super) layout: TableMapping,
+    pub(super) is_new: bool,
+}
+
+/// The column mapping of a table whose rows are being published.
+pub(super) struct TableMapping {
+    pub(super) mapping: Mapping,
+    pub(super) id_column: Option<usize>,
+    identity: Option<IdentityReader>,
+    /// The queue of the whole table, if the slot carries several.
+    pub(super) scope: Option<OrderingScope>,
+}
+
+impl TableMapping {
+    pub(super) fn message_id(&self, row: &Row) -> Bytes {
+        self.mapping.message(row).unwrap_or_else(|_| self.mapping.readable(row)).message_id
+    }
+
+    pub(super) fn describe(&self, row: &Row, router: &mut Router, origin: TableReadingCommand) -> RowDescription {
+        let forms = [row.to_json(), row_of_table_to_json(row, None)];
+        let mut contents = Vec::from(forms.map(|columns| content_digest(&[columns.as_bytes()])));
+        if let Ok(message) = self.mapping.message(row)
+            && let Ok(PublishOrSkip::Publish(record)) = router.route_from_table(&message, row, origin)
+        {
+            let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
+            contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
+        }
+        (self.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
+    }
+}
+
+impl<'a> ValidatedTable<'a> {
+    pub(crate) fn new(
+        config: &'a Table,
+        table: &TableFacts,
+        relation: &Arc<Relation>,
+    ) -> Result<ValidatedTable<'a>, ColumnsError> {
+        let mapping = Mapping::of_stream(relation, config)?;
+        let mut router = Router::of_table(config)?;
+        router.bind(relation, &mapping)?;
+        // The publication does not send the mark.
+        let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
+        let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
+        let scope = config.outbox.kind().separates_tables().then(|| OrderingScope::table(relation.oid));
+        let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
+        let layout = TableMapping { mapping, id_column, identity, scope };
+        Ok(ValidatedTable { config, router, layout, is_new: true })
+    }
+}

@@ -1,0 +1,132 @@
+//! Stores the gap of one table among several, which is a set of rows that must still be read from that table.
+//!
+//! A gap is a parked message in the queue of the whole table, so the table's later rows wait behind it. The table's
+//! interval is suspended meanwhile, so cleanup has no evidence for the unread rows. Earlier releases obey both, and
+//! cannot publish the message.
+
+use serde::{Deserialize, Serialize};
+
+use super::interval::{self, SuspendedInterval};
+use super::parked_queues::OrderingScope;
+use super::table_list::{ExistingRows, some_of};
+use crate::catalog::{TableFacts, has_current_format};
+use crate::config::Settings;
+use crate::diagnosis::Diagnosis;
+use crate::postgres::query::{self, Json, Params};
+use crate::postgres::{Client, QueryError};
+use crate::units::Lsn;
+
+const WHAT: &str = "walpost.parked_messages";
+/// The message ids of an open and of a closed gap. The first is also the reason of the message.
+pub(crate) const OPEN: &str = "gap";
+pub(crate) const CLOSED: &str = "closed gap";
+
+/// The rows of a gap.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum MissedRows {
+    /// A lost slot has missed the rows since this horizon. `epoch` and `last_row` are those of the checkpoint and of
+    /// `walpost.last_rows` at that time.
+    Since { horizon: u64, epoch: i64, last_row: serde_json::Value },
+    /// These rows may be older than an entry that a user has added to the publication.
+    Existing(ExistingRows),
+}
+
+/// The stored description of a gap.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct GapDetails {
+    pub table_oid: u32,
+    pub table_name: String,
+    pub rows: MissedRows,
+    pub interval: Option<SuspendedInterval>,
+    /// The reason and the remedy of the last failure to read the rows.
+    obstacle: Option<(String, String)>,
+}
+
+impl GapDetails {
+    /// The empty `in_table` keeps every release from taking the message for a record.
+    fn to_json(&self) -> String {
+        format!(r#"{{"gap":{},"in_table":{{}}}}"#, serde_json::json!(self))
+    }
+
+    fn error(&self) -> String {
+        let why = self.obstacle.as_ref().map(|(reason, remedy)| format!(": {}", Diagnosis::new(reason, remedy)));
+        format!("earlier rows of {} must be read from the table first{}", self.table_name, why.unwrap_or_default())
+    }
+}
+
+/// An open gap.
+#[derive(Clone, Debug)]
+pub(crate) struct Gap {
+    id: i64,
+    pub system_identifier: String,
+    /// The stream has all of the table's rows that commit at or after this position.
+    pub ends_at: Lsn,
+    pub details: GapDetails,
+}
+
+pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Gap>, QueryError> {
+    let gap = |(id, system_identifier, Lsn(position), Json(details))| Gap {
+        id,
+        system_identifier,
+        ends_at: Lsn(position + 1),
+        details,
+    };
+    Ok(query::read(client, WHAT).all(statement!(gaps, list), &[&slot]).await?.into_iter().map(gap).collect())
+}
+
+/// Returns whether the schema and the role's privileges allow gaps to be stored.
+pub(crate) async fn are_available(client: &Client) -> Result<bool, QueryError> {
+    let may_write = "SELECT has_table_privilege('walpost.parked_messages', 'INSERT')";
+    Ok(super::receipts::access(client).await? == super::receipts::ReceiptAccess::Writable
+        && has_current_format(client).await?
+        && query::read(client, WHAT).one(may_write, &[]).await?)
+}
+
+/// Opens a gap as part of the client's transaction, which must commit before the checkpoint passes `ends_at`.
+pub(crate) async fn open(
+    client: &Client,
+    config: &Settings,
+    table: &TableFacts,
+    rows: MissedRows,
+    ends_at: Lsn,
+    obstacle: Option<Diagnosis>,
+) -> Result<(), QueryError> {
+    let details = GapDetails {
+        table_oid: table.oid,
+        table_name: some_of(&[table.sql()]),
+        rows,
+        interval: interval::suspend(client, config.postgres.outbox(), table.oid).await?,
+        obstacle: obstacle.map(|why| (why.reason, why.remedy)),
+    };
+    let OrderingScope { topic, key } = OrderingScope::table(table.oid);
+    let position = Lsn(ends_at.0.saturating_sub(1));
+    let params: Params<'_> =
+        &[&config.postgres.slot, &position, &&*topic, &&*key, &details.to_json(), &details.error()];
+    query::write(client, WHAT).execute(statement!(gaps, open), params).await.map(drop)
+}
+
+impl Gap {
+    /// Stores why the rows could not be read.
+    pub(crate) async fn explain(&self, client: &Client, why: Diagnosis) -> Result<(), QueryError> {
+        let details = GapDetails { obstacle: Some((why.reason, why.remedy)), ..self.details.clone() };
+        let params: Params<'_> = &[&self.id, &details.to_json(), &details.error()];
+        query::write(client, WHAT).execute(statement!(gaps, explain), params).await.map(drop)
+    }
+
+    /// Releases the queue, in the transaction that has parked the rows. Returns false if the gap is no longer open.
+    pub(crate) async fn close(&self, client: &Client) -> Result<bool, QueryError> {
+        Ok(query::write(client, WHAT).execute(statement!(gaps, close), &[&self.id]).await? > 0)
+    }
+}
+
+/// Describes the gaps whose rows could not be read.
+pub(crate) fn problem(gaps: &[Gap]) -> Option<Diagnosis> {
+    let blocked = gaps.iter().map(|gap| &gap.details).filter(|gap| gap.obstacle.is_some());
+    let tables = some_of(&Vec::from_iter(blocked.clone().map(|gap| gap.table_name.clone())));
+    let (reason, remedy) = blocked.clone().next()?.obstacle.as_ref()?;
+    Some(Diagnosis::new(
+        format!("the rows of {tables} are waiting for a recovery, while the other tables continue: {reason}"),
+        remedy,
+    ))
+}
