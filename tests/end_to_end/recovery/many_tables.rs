@@ -23,13 +23,14 @@ fn an_interrupted_recovery_keeps_its_slot_and_its_completed_tables() {
     create_tenant(&outbox, "tenant_b");
     outbox.set("TABLE", "tenant_*.outbox").set("TOPIC", &topic).set("TOPICS_CREATE", "never");
     outbox.set("AUTO_RECOVER", "always").run("setup");
-    // Without space to park the row, the missing topic holds the recovery up.
-    outbox.set("PARKED_MAX_BYTES", "1").catch_up();
+    // Without space to park the rows, the missing topic holds the recovery up.
+    outbox.set("PARKED_MAX_ROWS", "1").catch_up();
     outbox.lose_slots();
     let add =
         |tenant, payload| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ({payload})"));
     add("tenant_a", 1);
-    add("tenant_b", 22);
+    add("tenant_b", 2);
+add("tenant_b", 4);
 
     let relay = outbox.walpost("run").spawn();
     relay.wait_status(seconds(60), "the progress", |status| status["remedy"].as_str()?.find("1 of 2 are complete"));
@@ -41,7 +42,7 @@ fn an_interrupted_recovery_keeps_its_slot_and_its_completed_tables() {
     kafka.create_topic(&second, 1, &[]);
     outbox.catch_up();
     let values = kafka.read(&[&first, &second]).into_iter().filter_map(|record| record.value);
-    assert_eq!(Vec::from_iter(values), ["1", "3", "22"].map(str::as_bytes));
+    assert_eq!(Vec::from_iter(values), [b"1", b"3", b"2", b"4"]);
 }
 
 #[test]
@@ -53,11 +54,11 @@ fn a_completed_table_is_read_again_if_the_new_slot_has_omitted_its_rows() {
     create_tenant(&outbox, "tenant_a");
     create_tenant(&outbox, "tenant_b");
     outbox.set("TABLE", "tenant_*.outbox").set("TOPIC", &topic).set("TOPICS_CREATE", "never").run("setup");
-    // Without space to park the row, the missing topic holds the recovery up.
-    outbox.set("PARKED_MAX_BYTES", "1").catch_up();
+    // Without space to park the rows, the missing topic holds the recovery up.
+    outbox.set("PARKED_MAX_ROWS", "1").catch_up();
     outbox.lose_slots();
     let sql = &outbox.sql;
-    sql.execute("insert into tenant_a.outbox (payload) values (1); insert into tenant_b.outbox (payload) values (22)");
+    sql.execute("insert into tenant_a.outbox (payload) values (1); insert into tenant_b.outbox (payload) values (2), (4)");
 
     let recover = outbox.walpost("recover --yes").spawn();
     wait_for(seconds(60), "the first table", || kafka.count(&[&first]) == 1);
