@@ -55,6 +55,9 @@ const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervals
                                -c default_transaction_read_only=off -c standard_conforming_strings=on \
                                -c default_transaction_isolation=read\\ committed -c jit=off -c walpost.session=on";
 
+/// If walpost's machine disappears, the server ends its idle sessions within half a minute, which releases their locks.
+const KEEPALIVES: &str = "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3";
+
 static REFUSALS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns how often a connection limit has refused this process, so that less urgent work can release its connection.
@@ -82,11 +85,11 @@ pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
     }
 }
 
-/// Returns the startup parameter `options`. The user's settings come first, so that walpost's take precedence.
+/// Returns the startup parameter `options`. Later settings take precedence, so the user can override only the keepalives.
 pub(crate) fn session_options(address: &ConnectionConfig) -> String {
     match &address.options {
-        Some(options) => format!("{options} {SESSION_OPTIONS}"),
-        None => SESSION_OPTIONS.to_owned(),
+        Some(options) => format!("{KEEPALIVES} {options} {SESSION_OPTIONS}"),
+        None => format!("{KEEPALIVES} {SESSION_OPTIONS}"),
     }
 }
 

@@ -159,7 +159,10 @@ LIMIT $3::int8
 SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
-       p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal
+       p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal,
+       (SELECT count(*) FROM walpost.parked_messages b
+        WHERE b.slot_name = p.slot_name AND b.topic = p.topic AND md5(b.key) = md5(p.key) AND b.key = p.key
+          AND length(b.key) > 0 AND b.state = 'waiting')
 FROM walpost.parked_messages p
 WHERE (p.slot_name = ANY ($1::text[])) IS TRUE AND p.id = $2::int8
 

@@ -38,8 +38,6 @@ const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 const REFUSAL_LASTS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(3600));
 /// The pause after a temporary failure doubles from the first value to the second.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
-/// The server releases the lock within half a minute if the relay's machine disappears, and a standby can then continue.
-const KEEPALIVES: &str = "SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3";
 
 /// Returns the hook for one relay.
 pub(crate) fn hook() -> Box<dyn RecoveryHook> {
@@ -265,8 +263,6 @@ impl Recovery<'_> {
             let progress = self.stored_progress(&plan.database).await?;
             self.screen(&plan, &self.tables_left(&plan, progress.as_ref())).await?;
         }
-        // Not every platform of the server supports these settings.
-        let _ = self.control.batch_execute(KEEPALIVES).await;
         self.execute(sink).await
     }
 

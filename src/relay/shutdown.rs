@@ -37,7 +37,7 @@ impl Shutdown {
     }
 
     /// Listens for signals, and ends the process with `exit_code` at the second signal, or `limit` after the first one
-    /// even if something still hangs.
+    /// even if something still hangs. SIGHUP is only logged.
     pub fn on_signals_within(limit: Duration, exit_code: u8) -> io::Result<Shutdown> {
         Shutdown::listen(Some(limit), exit_code)
     }
@@ -47,6 +47,9 @@ impl Shutdown {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let mut signals = {
             let _inside = runtime.enter();
+            if limit.is_some() {
+                runtime.spawn(log_hangups(signal(SignalKind::hangup())?));
+            }
             Signals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? }
         };
         let listen = async move {
@@ -83,6 +86,12 @@ impl Shutdown {
 
     pub fn is_asked(&self) -> bool {
         *self.asked.borrow()
+    }
+}
+
+async fn log_hangups(mut hangups: Signal) {
+    while hangups.recv().await.is_some() {
+        tracing::warn!("SIGHUP has no effect, and the relay continues; to apply new settings, restart it");
     }
 }
 

@@ -313,7 +313,7 @@ pub async fn wish(
 impl FromRow for ParkedDetails {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         Ok(ParkedDetails {
-            message: entry(row, 0)?,
+            message: entry(row, unsigned(row, 17)?)?,
             value: row.try_get(11)?,
             headers: row.try_get(12)?,
             row: row.try_get(13)?,

@@ -184,6 +184,7 @@ async fn session_settings_override_the_defaults_of_the_role() {
         ("statement_timeout", "0"),
         ("lock_timeout", "0"),
         ("jit", "off"),
+        ("tcp_keepalives_idle", "10"),
         ("default_transaction_isolation", "read committed"),
         ("default_transaction_read_only", "off"),
         ("idle_session_timeout", "0"),

@@ -138,3 +138,15 @@ fn a_stop_right_after_parking_causes_no_duplicates() {
     walpost("run --until-caught-up").succeeds(seconds(40));
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
+
+#[test]
+fn sighup_leaves_the_relay_running() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let relay = outbox.walpost("run --setup").spawn();
+    relay.wait_streaming();
+    relay.signal(libc::SIGHUP);
+    relay.wait_log("SIGHUP has no effect", seconds(30));
+    outbox.add("1");
+    outbox.wait_published("1");
+}

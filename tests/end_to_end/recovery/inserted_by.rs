@@ -5,7 +5,8 @@ use kit::*;
 const HISTORY: &str = "insert into outbox_messages (payload) select repeat('h', 1500) from generate_series(1, 12000)";
 
 fn pages_read(outbox: &ShortPayloadOutbox) -> i64 {
-    let is_alone = "select count(*) = 0 from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
+    let is_alone =
+        "select count(*) = 0 from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
     wait_for(seconds(30), "the sessions to report their statistics", || outbox.sql.is_true(is_alone));
     outbox.sql.execute("select pg_stat_force_next_flush()");
     outbox.sql.number("select heap_blks_read + heap_blks_hit from pg_statio_user_tables where schemaname = 'public'")

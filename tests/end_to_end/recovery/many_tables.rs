@@ -30,7 +30,7 @@ fn an_interrupted_recovery_keeps_its_slot_and_its_completed_tables() {
         |tenant, payload| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ({payload})"));
     add("tenant_a", 1);
     add("tenant_b", 2);
-add("tenant_b", 4);
+    add("tenant_b", 4);
 
     let relay = outbox.walpost("run").spawn();
     relay.wait_status(seconds(60), "the progress", |status| status["remedy"].as_str()?.find("1 of 2 are complete"));
@@ -58,7 +58,9 @@ fn a_completed_table_is_read_again_if_the_new_slot_has_omitted_its_rows() {
     outbox.set("PARKED_MAX_ROWS", "1").catch_up();
     outbox.lose_slots();
     let sql = &outbox.sql;
-    sql.execute("insert into tenant_a.outbox (payload) values (1); insert into tenant_b.outbox (payload) values (2), (4)");
+    sql.execute(
+        "insert into tenant_a.outbox (payload) values (1); insert into tenant_b.outbox (payload) values (2), (4)",
+    );
 
     let recover = outbox.walpost("recover --yes").spawn();
     wait_for(seconds(60), "the first table", || kafka.count(&[&first]) == 1);

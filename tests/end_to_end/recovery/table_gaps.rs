@@ -118,6 +118,7 @@ fn a_discarded_gap_releases_the_later_rows_and_is_never_pruned() {
     let id = outbox.sql.value("select id from walpost.parked_messages");
     outbox.run(&format!("parked retry {id}"));
     outbox.refuses("run --until-caught-up", 100);
+    assert_eq!(outbox.run(&format!("parked show {id} --json")).json()["behind"], 1);
     outbox.run(&format!("parked discard {id} --yes"));
     outbox.catch_up();
     outbox.run("prune --older-than 1h --yes");
