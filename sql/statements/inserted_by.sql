@@ -3,6 +3,7 @@
 -- for a condition on the xmin of a catalog row.
 SELECT json_build_object(
     'name', a.attname,
+    'default_set_by', d.xmin::text::int8,
     'is_reliable', NOT EXISTS (SELECT FROM pg_attrdef WHERE oid = d.oid AND is_new) AND NOT EXISTS (
         SELECT FROM pg_publication_rel
         WHERE prrelid = $1::oid AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = $2::text) AND is_new),

@@ -54,9 +54,9 @@ SELECT EXISTS (SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid =
                WHERE p.pubname = $1::text AND r.prrelid = $2::oid)
 
 -- name: lock_checkpoint
--- Returns the confirmed position, unless a recovery is under way or the fingerprint has changed. $1 slot, $2 fingerprint.
+-- Returns the confirmed position, unless the fingerprint has changed. $1 slot, $2 fingerprint.
 SELECT confirmed_lsn::text FROM walpost.checkpoint
-WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering' FOR UPDATE
+WHERE slot_name = $1::text AND fingerprint = $2::text FOR UPDATE
 
 -- name: published_name
 -- Returns the current name of a table if it is in the publication. $1 publication, $2 the table's oid.

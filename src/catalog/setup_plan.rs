@@ -185,8 +185,9 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let create = |file: &str| {
             let lacks_mark = wanted.grant_update.as_ref().filter(|mark| !preset_table(preset).has_column(mark));
             let add = |mark: &String| format!("\nALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark));
-            // Postgres chooses a free name for the index.
-            let file = file.replace("IF NOT EXISTS outbox_messages_recent ", "");
+            // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
+            let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
+            let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
             fill(&file, &[("outbox_messages", &table)]) + &lacks_mark.map(add).unwrap_or_default()
         };
         steps.push(match present.table {

@@ -14,6 +14,7 @@ use crate::recovery::{
 };
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
+use crate::table::added_entries;
 
 mod gaps;
 mod replaced;
@@ -120,6 +121,9 @@ impl RecoveryCommand {
     async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
+        if !self.dry_run {
+            added_entries::accept(&session, session.server_version(), config).await?;
+        }
         if self.join_replacements(&session, config, console).await? {
             return Ok(());
         }

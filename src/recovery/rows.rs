@@ -174,10 +174,9 @@ impl Recovery<'_> {
         let mut shortcut = None;
         if let RowsAtRisk::Since(horizon) = at_risk {
             is_at_risk = recovery::at_risk_condition(table, publication, horizon);
-            if let Some(column) = InsertedBy::since(&self.control, config, table, horizon).await? {
-                let last_id = self.last_id(config, table, &columns, wanted.gap).await?;
-                is_at_risk = format!("({}) AND {is_at_risk}", column.condition(horizon, last_id));
-                shortcut = Some((horizon, column.is_indexed));
+            if let Some((is_new, is_indexed)) = self.shortcut(config, table, &columns, horizon, wanted.gap).await? {
+                is_at_risk = format!("({is_new}) AND {is_at_risk}");
+                shortcut = Some((horizon, is_indexed));
             }
             if let Some(joined) = wanted.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN) {
                 is_at_risk = format!("({is_at_risk}) AND NOT ({})", joining::was_left(joined, config, table, &mapping));
@@ -272,20 +271,30 @@ impl Recovery<'_> {
         })
     }
 
-    /// Returns the column and the value of the last published row's key, if a sequence fills that column.
-    async fn last_id(
+    /// Returns the condition of a trustworthy [`InsertedBy`] column, and whether an index supports it.
+    async fn shortcut(
         &self,
         config: &Table,
         table: &TableFacts,
         columns: &[StreamedColumn],
+        horizon: u64,
         gap: Option<&GapDetails>,
-    ) -> Fallible<Option<(String, i64)>> {
+    ) -> Fallible<Option<(String, bool)>> {
+        let Some(column) = InsertedBy::since(&self.control, config, table, horizon).await? else { return Ok(None) };
         let watch = LastRowWatch::new(config, table);
-        let key = match gap.map(|gap| &gap.rows) {
-            Some(MissedRows::Since { last_row, .. }) => watch.integer_key(last_row),
-            _ => watch.integer_key(&watch.read(&self.control).await?),
+        let last_row = match gap.map(|gap| &gap.rows) {
+            Some(MissedRows::Since { last_row, .. }) => last_row.clone(),
+            _ => watch.read(&self.control).await?,
         };
-        Ok(key.filter(|(name, _)| columns.iter().any(|column| column.sequence && quote_ident(&column.name) == *name)))
+        match watch.meets(&self.control, &last_row, &column.is_false(horizon)).await {
+            Ok(false) => {}
+            Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => return Err(error.into()),
+            // A later step waits for the lock, or reports why the table cannot be read.
+            Ok(true) | Err(_) => return Ok(None),
+        }
+        let ascends = |name: &str| columns.iter().any(|column| column.sequence && quote_ident(&column.name) == name);
+        let last_id = watch.integer_key(&last_row).filter(|(name, _)| ascends(name));
+        Ok(Some((column.condition(horizon, last_id), column.is_indexed)))
     }
 
     /// Returns the condition that corresponds to the publication's row filter.

@@ -72,7 +72,12 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Gap>, QueryE
         ends_at: Lsn(position + 1),
         details,
     };
-    Ok(query::read(client, WHAT).all(statement!(gaps, list), &[&slot]).await?.into_iter().map(gap).collect())
+    Ok(query::read(client, WHAT)
+        .all_with(super::parked::BY_INDEX, statement!(gaps, list), &[&slot])
+        .await?
+        .into_iter()
+        .map(gap)
+        .collect())
 }
 
 /// Returns whether the schema and the role's privileges allow gaps to be stored.

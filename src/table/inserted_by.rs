@@ -1,8 +1,9 @@
 //! Uses a column that stores the inserting transaction's id, so that a recovery reads only the pages of the gap. Unlike
 //! `xmin`, such a column can be indexed, and survives an UPDATE. It is recognized by its default, whatever its name is.
 //!
-//! An application can write a false value. A recovery therefore also takes the rows with a zero or a NULL, and those with
-//! a higher id than the last published row. Cleanup keeps every other row that the recovery may have missed.
+//! An application can write a false value. A recovery ignores the column if the last published row has one. Otherwise,
+//! it also takes the rows with a zero or a NULL, and those with a higher id than that row. Cleanup keeps
+//! every other row that the recovery may have missed.
 
 use serde::Deserialize;
 
@@ -23,6 +24,7 @@ use crate::units::human_bytes;
 #[derive(Debug, Deserialize)]
 pub(crate) struct InsertedBy {
     name: String,
+    default_set_by: u32,
     /// Whether the default and the table's entry in the publication are older than the horizon.
     is_reliable: bool,
     /// Whether the rows from before the column have a zero in it.
@@ -59,6 +61,15 @@ impl InsertedBy {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns the condition for a row that was written after the default was set, but claims to be older than that.
+    pub(crate) fn is_false(&self, horizon: u64) -> String {
+        let default_age = format!("age('{}'::xid)", self.default_set_by);
+        let column = quote_ident(&self.name);
+        format!(
+            "age(xmin) < {default_age} AND {column} < {horizon}::int8 + age('{horizon}'::xid8::xid) - {default_age}"
+        )
     }
 
     /// Returns the condition for the rows that may have been inserted since `horizon`. `last_id` is the column and the

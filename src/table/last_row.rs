@@ -139,6 +139,20 @@ impl LastRowWatch {
         (column.key && INTEGERS.contains(&column.value_type_oid)).then(|| (quote_ident(&column.name), value))
     }
 
+    /// Returns whether a row from [`LastRowWatch::read`] exists and meets an SQL condition.
+    pub(crate) async fn meets(
+        &self,
+        client: &Client,
+        stored: &serde_json::Value,
+        condition: &str,
+    ) -> Result<bool, QueryError> {
+        let Some(row) = self.parse(stored) else { return Ok(false) };
+        let select = self.sql("SELECT FROM outbox_messages WHERE is_row", &row);
+        query::read(client, &self.table.sql())
+            .one_with(QUICK, &format!("SELECT EXISTS ({select} AND {condition})"), &[])
+            .await
+    }
+
     /// Returns whether the server has counted a deletion from the table.
     pub(crate) async fn has_deletions(&self, client: &Client) -> Result<bool, QueryError> {
         query::read(client, &self.table.sql()).one(statement!(notes, has_deletions), &[&self.table.oid]).await

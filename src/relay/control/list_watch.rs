@@ -46,6 +46,8 @@ pub struct ListWatch {
     has_receipts: bool,
     /// The open gaps, or `None` if the session cannot park.
     gaps: Option<Vec<Gap>>,
+    /// The number of checks that must look for new gaps. An added table can appear one check before its gap.
+    gap_checks: u8,
     stored_at: Instant,
 }
 
@@ -53,7 +55,7 @@ impl ListWatch {
     /// `first` is the [`catalog::recorded_table`] with which the session computes the fingerprint.
     pub fn new(config: Arc<Outbox>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
         joiner.set_tables(config.clone());
-        ListWatch { config, first, joiner, has_receipts, gaps: None, stored_at: Instant::now() }
+        ListWatch { config, first, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
     }
 
     /// `gaps` must have been read before the session's queues.
@@ -63,7 +65,10 @@ impl ListWatch {
 
     /// Returns whether a table has a gap for which the session would not hold back its rows.
     pub(super) async fn has_new_gap(&mut self, session: &SqlSession) -> Result<bool, QueryError> {
-        let Some(known) = &mut self.gaps else { return Ok(false) };
+        let Some(known) = self.gaps.as_mut().filter(|known| self.gap_checks > 0 || !known.is_empty()) else {
+            return Ok(false);
+        };
+        self.gap_checks = self.gap_checks.saturating_sub(1);
         let open = gaps::list(session, &self.config.postgres.slot).await?;
         let tables: HashSet<u32> = known.iter().map(|gap| gap.details.table_oid).collect();
         let has_new = open.iter().any(|gap| !tables.contains(&gap.details.table_oid));
@@ -104,6 +109,7 @@ impl ListWatch {
             catalog::inspect_tables(session, session.server_version(), config.tables_where(has_changed)).await?;
         let policies = if self.has_receipts { ReceiptPolicy::read_all(session, &changed).await? } else { Vec::new() };
         self.config = config.clone();
+        self.gap_checks = 2;
         self.joiner.set_tables(config.clone());
         let tables = changed.iter().map(|table| table.facts.clone()).collect();
         Ok(Some((ListChange { config, tables, policies }, changed)))

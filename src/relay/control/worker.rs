@@ -346,15 +346,21 @@ impl ControlWorker {
             if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
         let event = self.changed(session).await?;
         let Some(list) = self.list.as_mut().filter(|_| event.is_none()) else { return Ok(event) };
-        if within(list.has_new_gap(session)).await? {
-            let reason = "a table was added to the publication, and its earlier rows come first";
-            return Ok(Some(ControlConnectionEvent::CheckpointLost(reason.to_owned())));
-        }
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.config, &tables, &change.policies);
             self.notes.update(&change.config, &tables);
             change
         });
+        let reason = match within(list.has_new_gap(session)).await {
+            Ok(has_new) => {
+                has_new.then(|| "a table was added to the publication, and its earlier rows come first".into())
+            }
+            // The session would otherwise never learn of the change.
+            Err(error) => Some(error.text()),
+        };
+        if let Some(reason) = reason {
+            return Ok(Some(ControlConnectionEvent::CheckpointLost(reason)));
+        }
         let news = TableNews { checked_to, change, problem: list.problem() };
         self.emit(ControlConnectionEvent::Tables(news));
         Ok(None)

@@ -63,3 +63,18 @@ fn a_column_that_is_younger_than_the_gap_is_not_trusted() {
     outbox.catch_up();
     outbox.wait_first_arrivals("1 before");
 }
+
+#[test]
+fn a_column_that_the_application_sets_is_not_trusted() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = "id uuid primary key default gen_random_uuid(), inserted_by bigint default txid_current()";
+    let outbox =
+        ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({columns}, {EVENT_COLUMNS})"));
+    outbox.run("setup");
+    outbox.sql.execute("insert into outbox_messages (payload, inserted_by) values (1, 7)");
+    outbox.catch_up();
+    outbox.lose_slots();
+    outbox.sql.execute("insert into outbox_messages (payload, inserted_by) values (2, 7)");
+    outbox.run("recover --yes");
+    outbox.wait_first_arrivals("1 2");
+}

@@ -181,6 +181,20 @@ fn a_migration_can_add_its_own_table_to_the_publication() {
 }
 
 #[test]
+fn a_table_can_be_added_to_the_publication_during_a_recovery() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (mut outbox, role) = tenants_without_a_slot(&postgres);
+    outbox.sql.execute("update tenant_a.outbox set payload = null where payload = 'a2'");
+    outbox.set("ON_POISON", "stop").refuses("run --until-caught-up", 100);
+    outbox.sql.execute(&format!("{}; grant pg_read_all_data to {role}", create_tenant("b")));
+    add(&outbox, "b1");
+    outbox.sql.execute("alter publication walpost add table tenant_b.outbox");
+    outbox.sql.execute("update tenant_a.outbox set payload = 'a2' where payload is null");
+    outbox.catch_up();
+    outbox.wait_first_arrivals("a1 a2 z2 b1");
+}
+
+#[test]
 fn a_recovery_that_fills_parking_continues_after_a_retry_or_a_discard() {
     let postgres = Postgres::start_major(MAJOR);
     postgres.waive_audit("large", "its message is discarded");
