@@ -259,6 +259,9 @@ impl Recovery<'_> {
                 "",
             ));
         }
+        if self.limits_lock_waits() {
+            query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
+        }
         if let Work::Rows(plan) = self.plan().await? {
             let progress = self.stored_progress(&plan.database).await?;
             self.screen(&plan, &self.tables_left(&plan, progress.as_ref())).await?;

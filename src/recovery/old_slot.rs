@@ -75,6 +75,18 @@ impl Recovery<'_> {
             },
             to,
         };
+        // A deleted row must not overtake the surviving rows before it, so those come from the slot too.
+        let mut widened = tables.to_vec();
+        if tables.iter().any(|table| table.row_filter.is_some()) {
+            let search =
+                async { CopiedSlot::open_original(&self.connector, &section).await?.last_rows(&self.control).await };
+            let last_deleted = search.await.map_err(|error| failed(name, error))?;
+            for table in &mut widened {
+                table.filtered_after = last_deleted.get(&table.facts.oid).copied().unwrap_or(Lsn::INVALID);
+            }
+            self.free_slot(plan).await?;
+        }
+        let section = SlotSection { tables: widened.iter().collect(), ..section };
         let mut publisher = WaitingRowsPublisher {
             client: &self.control,
             config: &Arc::new(self.config.clone()),

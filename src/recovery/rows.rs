@@ -131,8 +131,8 @@ impl TableRowSelection {
             (ErrorKind::NotPermitted, _, Some(failure)) => {
                 let reason = format!("the role may not read all rows of {table}: {failure}");
                 let remedy = format!(
-                    "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also \
-                     run ALTER ROLE ... BYPASSRLS as a superuser"
+                    "run `walpost setup --grants ROLE` as the owner, which does GRANT SELECT ON {table} and grants the \
+                     use of its schema; if the table has row security, also run ALTER ROLE ... BYPASSRLS as a superuser"
                 );
                 Failure::new(FailureKind::NotPermitted, reason, remedy)
             }

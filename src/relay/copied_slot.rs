@@ -210,6 +210,24 @@ impl<'a> CopiedSlot<'a> {
 
     /// Returns the commit LSN of each table's first row. It stops reading when it has found `enough` tables.
     pub async fn first_rows(mut self, client: &Client, enough: usize) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
+        let found = self.find_rows(client, enough, Lsn::min).await?;
+        self.close().await?;
+        Ok(found)
+    }
+
+    /// Returns the commit LSN of each table's last row, as far as the server can send the section.
+    pub(crate) async fn last_rows(mut self, client: &Client) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
+        let found = self.find_rows(client, usize::MAX, Lsn::max).await?;
+        let _ = self.close().await;
+        Ok(found)
+    }
+
+    async fn find_rows(
+        &mut self,
+        client: &Client,
+        enough: usize,
+        choose: fn(Lsn, Lsn) -> Lsn,
+    ) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
         let mut ticks = tokio::time::interval(KEEP_ALIVE_EVERY);
         let mut found = BTreeMap::new();
         let mut commit_lsn = Lsn::INVALID;
@@ -218,7 +236,10 @@ impl<'a> CopiedSlot<'a> {
             for event in &events {
                 match event {
                     SourceEvent::Begin { final_lsn, .. } => commit_lsn = *final_lsn,
-                    SourceEvent::Row(row) => _ = found.entry(row.relation.oid).or_insert(commit_lsn),
+                    SourceEvent::Row(row) => {
+                        let known = found.entry(row.relation.oid).or_insert(commit_lsn);
+                        *known = choose(*known, commit_lsn);
+                    }
                     SourceEvent::Commit { .. } | SourceEvent::Ignored(_) => {}
                 }
             }
@@ -230,7 +251,6 @@ impl<'a> CopiedSlot<'a> {
                 }
             }
         }
-        self.close().await?;
         Ok(found)
     }
 

@@ -14,13 +14,17 @@ use crate::pgoutput::{Relation, Row, SourceEvent};
 use crate::postgres::query::{self, Param};
 use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
+use crate::units::Lsn;
 
 /// An outbox table, and what walpost's publication sends of it.
+#[derive(Clone)]
 pub struct WantedTable {
     pub facts: TableFacts,
     pub row_filter: Option<String>,
     /// Whether a row that lacks a column of the filter passes it. Otherwise, such a row is an error.
     pub filter_is_optional: bool,
+    /// The filter applies only to the transactions that commit after this position.
+    pub filtered_after: Lsn,
     descendants: Vec<u32>,
     omitted_columns: Vec<String>,
 }
@@ -31,6 +35,7 @@ impl WantedTable {
         Ok(WantedTable {
             row_filter: own.row_filter().map(str::to_owned),
             filter_is_optional: false,
+            filtered_after: Lsn::INVALID,
             descendants: connector::descendants(client, facts.oid).await?,
             omitted_columns: own.without(&columns).into_iter().map(str::to_owned).collect(),
             facts,
@@ -103,13 +108,14 @@ struct Conversion {
 /// Selects the rows of the wanted tables from one stream.
 pub(super) struct RowSelector<'a> {
     tables: Vec<&'a WantedTable>,
+    commit_lsn: Lsn,
     /// The latest form of each streamed relation, and its conversion if it belongs to a wanted table.
     relations: HashMap<u32, (Arc<Relation>, Option<Arc<Conversion>>)>,
 }
 
 impl<'a> RowSelector<'a> {
     pub(super) fn new(tables: Vec<&'a WantedTable>) -> RowSelector<'a> {
-        RowSelector { tables, relations: HashMap::new() }
+        RowSelector { tables, commit_lsn: Lsn::INVALID, relations: HashMap::new() }
     }
 
     /// Removes the unwanted rows from `events`, and converts the others.
@@ -141,10 +147,18 @@ impl<'a> RowSelector<'a> {
             });
         }
         let converted = wanted.into_iter().filter_map(|entry| match entry {
-            (SourceEvent::Row(row), Some(conversion)) => verdicts[conversion.table].next().unwrap_or(true).then(|| {
-                let values = conversion.columns.iter().filter_map(|index| row.values.get(*index).cloned()).collect();
-                SourceEvent::Row(Row { relation: conversion.relation.clone(), frame: row.frame, values })
-            }),
+            (SourceEvent::Row(row), Some(conversion)) => {
+                let passes = verdicts[conversion.table].next().unwrap_or(true);
+                (passes || self.commit_lsn <= self.tables[conversion.table].filtered_after).then(|| {
+                    let values =
+                        conversion.columns.iter().filter_map(|index| row.values.get(*index).cloned()).collect();
+                    SourceEvent::Row(Row { relation: conversion.relation.clone(), frame: row.frame, values })
+                })
+            }
+            (event @ SourceEvent::Begin { final_lsn, .. }, _) => {
+                self.commit_lsn = final_lsn;
+                Some(event)
+            }
             (event, _) => Some(event),
         });
         Ok(converted.collect())
