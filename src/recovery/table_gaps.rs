@@ -10,7 +10,7 @@ use super::rows::{TableRowSelection, WantedRows};
 use super::{RECOVER, Recovery, SlotHandling, replication_failed, start_sink, try_again};
 use crate::catalog::{self, InspectedTable, Inspection};
 use crate::config::ParkedLimits;
-use crate::failure::{Failure, Fallible};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::TableReadingCommand;
 use crate::operations::slot_admin::lock;
 use crate::postgres::query;
@@ -69,10 +69,15 @@ impl Recovery<'_> {
             let listed = config.tables_where(|table| table.oid == gap.details.table_oid);
             let result = match catalog::inspect_tables(&self.control, database.version, listed).await?.pop() {
                 Some(table) => self.close_gap(&gap, &table, &database, joined.get(&table.facts.oid)).await,
+                // This process may have other settings than the relay, which is no reason to give rows up.
+                None if !catalog::tables_with_oids(&self.control, &[gap.details.table_oid]).await?.is_empty() => {
+                    let remedy = "select the table in the settings, or give its rows up with `walpost parked discard`";
+                    Err(Failure::new(FailureKind::Configuration, "the settings do not select the table", remedy))
+                }
                 None => {
                     let position = gap.ends_at;
                     tracing::warn!(
-                        "table {name} was dropped or is no longer served, so some of its events before {position} may never reach Kafka"
+                        "table {name} was dropped, so some of its events before {position} may never reach Kafka"
                     );
                     gap.close(&self.control).await.map(|_| 0).map_err(Failure::from)
                 }

@@ -159,7 +159,7 @@ impl Run<'_> {
         // A parked message among the rows of a gap can be parked twice, as the manual says.
         let may_mismatch = self.history.layout == Layout::Tenants && self.too_large.is_none();
         let (cause, repair) = match obstacle {
-            Obstacle::Locked => ("begin; lock tenant_0.outbox", "select pg_sleep(2); commit"),
+            Obstacle::Locked => ("begin; lock tenant_0.outbox", "commit"),
             Obstacle::Mismatched if may_mismatch => (
                 "alter table tenant_0.outbox rename payload to old",
                 "alter table tenant_0.outbox rename old to payload",
@@ -171,6 +171,10 @@ impl Run<'_> {
         let relay = self.relay.as_ref().expect("a relay");
         if matches!(obstacle, Obstacle::Mismatched) {
             self.wait("the other tenants", || self.is_streaming());
+        }
+        if matches!(obstacle, Obstacle::Locked) {
+            let is_blocked = "select count(*) > 0 from pg_locks where not granted";
+            self.wait("the relay to meet the lock", || self.is_streaming() || self.outbox.sql.is_true(is_blocked));
         }
         migration.execute(repair);
         if std::mem::take(&mut self.owes_warning) {
