@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::background;
-use crate::postgres::{Connector, query, refusals_by_limit};
+use crate::postgres::{Connector, query, refusals};
 use crate::relay::shutdown::Shutdown;
 use crate::status::{ProcessStatus, State};
 
@@ -136,16 +136,17 @@ impl CleanupScheduler {
         tables: &mut ScheduledTables,
         start: impl Fn(Rc<ScheduledTable>),
     ) -> Fallible {
-        let refusals = refusals_by_limit();
+        let earlier_refusals = refusals();
         tables.started().for_each(&start);
         let mut turn = shared.turn().await;
         loop {
             tables.call(&shared.session, &start).await?;
             drop(turn);
             sleep(PASS_EVERY).await;
-            if refusals_by_limit() != refusals {
-                let reason = "cleanup has released its connection, because a connection limit has refused the relay";
-                return Err(Failure::new(FailureKind::Temporary, reason, "allow the relay's role more connections"));
+            if refusals() != earlier_refusals {
+                let reason = "cleanup has released its connection, because a connection limit or a shutdown has refused the relay";
+                let remedy = "unless Postgres is restarting, allow the relay's role more connections";
+                return Err(Failure::new(FailureKind::Temporary, reason, remedy));
             }
             turn = shared.turn().await;
             if !tables.need_connection() || self.is_standby() && !self.last_pass.is_asked() {

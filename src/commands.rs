@@ -20,6 +20,7 @@ mod progress;
 mod prune;
 mod recover;
 mod relay_settings;
+mod selection;
 mod replay;
 mod run;
 pub mod setup;

@@ -50,7 +50,7 @@ use socket::Socket;
 /// time and must write the checkpoint. A serializable reader could make the application's transactions fail, and JIT
 /// compilation takes longer than walpost's statements. The last setting is a marker for [`after_login`].
 const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 \
-                               -c timezone=UTC -c statement_timeout=0 -c lock_timeout=0 \
+                               -c statement_timeout=0 -c lock_timeout=0 \
                                -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
                                -c default_transaction_read_only=off -c standard_conforming_strings=on \
                                -c default_transaction_isolation=read\\ committed -c jit=off -c walpost.session=on";
@@ -58,23 +58,25 @@ const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervals
 /// If walpost's machine disappears, the server ends its idle sessions within half a minute, which releases their locks.
 const KEEPALIVES: &str = "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3";
 
+/// An SQL expression for the time zone that the session had before [`after_login`] changed it to UTC.
+pub(crate) const DEFAULT_ZONE: &str = "coalesce(current_setting('walpost.zone', true), 'UTC')";
+
 static REFUSALS: AtomicU64 = AtomicU64::new(0);
 
-/// Returns how often a connection limit has refused this process, so that less urgent work can release its connection.
-pub fn refusals_by_limit() -> u64 {
+/// Returns how often a connection limit or a shutdown has refused this process, so that less urgent work can release its
+/// connection.
+pub fn refusals() -> u64 {
     REFUSALS.load(Ordering::Relaxed)
 }
 
-/// Returns the first statement of a session. It fails before setting anything if [`SESSION_OPTIONS`] did not arrive,
+/// Returns the first statements of a session. They fail before setting anything if [`SESSION_OPTIONS`] did not arrive,
 /// because a pooler may be configured to ignore them, and would then pass later settings on to other clients.
 ///
 /// `transaction_timeout` would end a WAL sender in the middle of a long transaction. It cannot be among the options,
 /// because it exists only from PostgreSQL 17 on.
-pub(crate) fn after_login(server_version: u32) -> &'static str {
-    match server_version {
-        170_000.. => "SELECT current_setting('walpost.session'); SET transaction_timeout = 0",
-        _ => "SELECT current_setting('walpost.session')",
-    }
+pub(crate) fn after_login(server_version: u32, further: &str) -> String {
+    let timeout = if server_version >= 170_000 { "SET transaction_timeout = 0" } else { "" };
+    format!("SELECT current_setting('walpost.session'); {}; {further}; {timeout}", statement!(session, use_utc))
 }
 
 /// Interprets a failure of [`after_login`].
@@ -85,7 +87,8 @@ pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
     }
 }
 
-/// Returns the startup parameter `options`. Later settings take precedence, so the user can override only the keepalives.
+/// Returns the startup parameter `options`. Later settings take precedence, so the user can set only the keepalives
+/// and [`DEFAULT_ZONE`].
 pub(crate) fn session_options(address: &ConnectionConfig) -> String {
     match &address.options {
         Some(options) => format!("{KEEPALIVES} {options} {SESSION_OPTIONS}"),
@@ -143,6 +146,11 @@ impl Connector {
         servers.into_iter().filter_map(|server| Connector::to(self.postgres.clone(), Some(server)).ok()).collect()
     }
 
+    /// Returns the one of [`Connector::each_host`] that leads to the server of a session.
+    pub(crate) fn host_of(&self, session: &SqlSession) -> Option<Connector> {
+        Connector::to(self.postgres.clone(), Some(session.server.clone())).ok()
+    }
+
     /// Returns a digest of the current hosts, ports and database. The order of the hosts does not affect it.
     pub fn address_digest(&self) -> Result<String, ConnectionStringError> {
         let mut address = self.address()?;
@@ -193,7 +201,10 @@ impl Connector {
             true => Box::pin(primary::connect(self, address, login)).await,
             false => dial::connect(address, login).await,
         };
-        if self.only.is_none() && session.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooManyConnections) {
+        let refusal = session.as_ref().err().map(ConnectError::kind);
+        if refusal == Some(ErrorKind::ShuttingDown)
+            || self.only.is_none() && refusal == Some(ErrorKind::TooManyConnections)
+        {
             REFUSALS.fetch_add(1, Ordering::Relaxed);
         }
         session
@@ -209,6 +220,7 @@ fn read(source: Option<&SecretSource>, what: &'static str) -> Result<Option<Secr
 pub struct SqlSession {
     pub client: Client,
     server_version: u32,
+    server: Server,
     target: String,
     ending: oneshot::Receiver<CloseReason>,
     closed: Option<CloseReason>,
@@ -319,8 +331,16 @@ impl SessionHandshake for SqlSessionHandshake<'_> {
             // The session may already have been dropped.
             let _ = report.send(closed);
         });
-        let session = SqlSession { client, server_version, target: entry.target.clone(), ending, closed: None };
-        let begun = session.batch_execute(after_login(server_version)).await;
+        let session = SqlSession {
+            client,
+            server_version,
+            server: entry.server.clone(),
+            target: entry.target.clone(),
+            ending,
+            closed: None,
+        };
+        let begun =
+            session.batch_execute(&after_login(server_version, statement!(session, end_if_unacknowledged))).await;
         begun.map_err(|error| options_lost(ConnectionFailure::from_client(&error)))?;
         Ok(session)
     }
@@ -376,9 +396,9 @@ mod tests {
 
     #[test]
     fn walpost_session_settings_come_last_and_take_precedence() {
-        let address = ConnectionConfig::parse("host=h user=u options='-c timezone=CET'", &|_| None).unwrap();
+        let address = ConnectionConfig::parse("host=h user=u options='-c datestyle=SQL'", &|_| None).unwrap();
         let options = session_options(&address);
-        assert!(options.find("timezone=CET") < options.find("timezone=UTC"), "{options}");
+        assert!(options.find("datestyle=SQL") < options.find("datestyle=ISO"), "{options}");
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
-pub use summary::{KeyFigure, Severity, outbox_title, readiness, severity, state_title, summaries};
+pub use summary::{KeyFigure, Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
 pub use traces::{TraceExporter, TracesError};
 
 /// The interval at which a state that is not ready is logged again.
@@ -169,6 +169,7 @@ impl Telemetry {
         status.in_flight.messages = Some(counted(self.metrics.in_flight_messages.get()));
         status.in_flight.bytes = Some(counted(self.metrics.in_flight_bytes.get()));
         status.published = Some(self.metrics.messages_published.get());
+        status.parked = status.leader.as_ref().map_or(status.parked, |leader| leader.parked);
         status
     }
 

@@ -3,6 +3,8 @@
 
 pub(crate) mod added_entries;
 pub(crate) mod cleanup;
+pub(crate) mod creation_time;
+pub(crate) mod criteria;
 pub(crate) mod days;
 pub(crate) mod evidence;
 pub(crate) mod find;
@@ -12,6 +14,7 @@ pub(crate) mod last_row;
 mod lookup;
 pub(crate) mod marks;
 pub(crate) mod order;
+pub(crate) mod polling_relay;
 pub mod reader;
 pub(crate) mod receipts;
 pub mod recovery;

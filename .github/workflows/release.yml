@@ -40,6 +40,7 @@ jobs:
     timeout-minutes: 15
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/checkout@v4
         with:
@@ -49,6 +50,15 @@ jobs:
           path: dist
           merge-multiple: true
       - run: scripts/release finish dist
+      - run: |
+          : "${REGISTRY:?set the repository variable REGISTRY to the host of its container registry}"
+          buildah login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY" <<<"$TOKEN"
+          helm registry login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY" <<<"$TOKEN"
+          scripts/release push dist "$REGISTRY/$GITHUB_REPOSITORY"
+        shell: bash
+        env:
+          REGISTRY: ${{ vars.REGISTRY }}
+          TOKEN: ${{ github.token }}
       - run: scripts/release notes | gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file -
         shell: bash
         env:

@@ -74,6 +74,9 @@ clean_rows WHERE has_receipt AND is_candidate AND is_due AND is_unlocked
 -- The witnesses of those rows that still need their receipts.
 SELECT row_witness FROM outbox_messages WHERE has_receipt AND is_candidate
 
+-- name: marked
+SELECT count(*) FROM outbox_messages WHERE has_receipt AND NOT (is_candidate)
+
 -- name: are_young
 -- Returns whether 20 of the rows with these keys exist, of which none is due. A row that has no age is not counted.
 SELECT count(*) = 20 AND NOT bool_or(due)

@@ -101,3 +101,9 @@ SET definition = definition || jsonb_build_object(
     'refusals', jsonb_strip_nulls(coalesce(definition -> 'refusals', '{}') || jsonb_build_object($2::text,
         $3::text::jsonb)))
 WHERE outbox = $1::text
+
+-- name: retire
+-- Copies the definition of a table to a label of its own. $1 outbox, $2 the table's name, $3 its oid.
+INSERT INTO walpost.definitions
+SELECT outbox, table_name || ' #' || table_oid, table_oid, definition - 'settings' FROM walpost.definitions
+WHERE outbox = $1::text AND table_name = $2::text AND table_oid = $3::oid ON CONFLICT DO NOTHING

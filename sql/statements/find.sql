@@ -6,10 +6,16 @@ SELECT facts::text, row_values FROM (
                'created_ms', CASE WHEN isfinite(row_created_at) THEN (extract(epoch FROM row_created_at) * 1000)::int8 END,
                'id', row_id::text, 'is_marked', row_mark IS NOT NULL, 'is_passed', (row_passes) IS TRUE,
                'is_before_slot', (row_before_slot) IS TRUE, 'is_before_interval', (row_before_interval) IS TRUE,
+               'is_before_settings', (row_before_settings) IS NOT FALSE,
                'is_confirmed', row_confirmed, 'is_discarded', (row_discarded) IS TRUE, 'is_withheld', (row_withheld) IS TRUE) AS facts,
            ARRAY[column_values] AS row_values, row_number() OVER (ORDER BY ordering) AS place
     FROM outbox_messages WHERE is_selected ORDER BY 3 DESC LIMIT $1::int8) newest
 ORDER BY place
+
+-- name: is_before_settings
+-- A condition on a row of the outbox. A definition is written only if it changes.
+age(xmin) > (SELECT min(age(d.xmin)) FROM walpost.definitions d
+             WHERE d.outbox = outbox_name AND (d.table_oid = outbox_oid OR d.definition ? 'settings'))
 
 -- name: value
 CASE WHEN num_nulls(column_name) = 0 THEN convert_to(concat(column_name), stream_encoding) END
@@ -25,3 +31,8 @@ WHERE slot_name = ANY ($1::text[]) AND (key = ANY ($2::bytea[]) OR message_id = 
 -- $1 outbox, $2 a message id.
 SELECT outcome, (extract(epoch FROM recorded_at) * 1000)::int8 FROM walpost.unsent_messages
 WHERE outbox = $1::text AND rtrim(message_id) = $2::text ORDER BY id DESC LIMIT 1
+
+-- name: time
+-- Returns the moment $2 seconds before the time $1, as text and in milliseconds since 1970.
+SELECT to_json(moment) #>> '{}', extract(epoch FROM moment)::float8 * 1000
+FROM (SELECT $1::text::timestamptz - make_interval(secs => $2::float8)) given (moment)

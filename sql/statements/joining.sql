@@ -62,3 +62,8 @@ WHERE slot_name = $1::text AND fingerprint = $2::text FOR UPDATE
 -- Returns the current name of a table if it is in the publication. $1 publication, $2 the table's oid.
 SELECT r.prrelid::regclass::text FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
 WHERE p.pubname = $1::text AND r.prrelid = $2::oid
+
+-- name: is_unclaimed
+-- Returns whether a table is younger than a publication, and no other one lists it. $1 publication, $2 the table's oid.
+SELECT EXISTS (SELECT FROM pg_publication p WHERE p.pubname = $1::text AND p.oid < $2::oid
+               AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = $2::oid AND prpubid <> p.oid))

@@ -10,10 +10,9 @@ JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = 'walpos
 WHERE c.slot_name = $1::text AND c.state = 'streaming' AND c.holder IS NOT NULL
 
 -- name: write
--- The commit waits neither for the disk nor for a synchronous standby. $1 slot, $2 holder, $3 state, $4 reason, $5
--- remedy.
+-- The commit waits neither for the disk nor for a synchronous standby. $1 slot, $2 holder, $3 the status.
 UPDATE walpost.checkpoint
-SET leader_status = jsonb_build_object('holder', $2::text, 'state', $3::text, 'reason', $4::text, 'remedy', $5::text)
+SET leader_status = jsonb_build_object('holder', $2::text) || $3::text::jsonb
 WHERE slot_name = $1::text AND holder = $2::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
 
 -- name: reserve_slot

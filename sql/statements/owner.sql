@@ -1,7 +1,8 @@
 -- name: current
 -- The publication $2, as its part of the fingerprint, its owner and its other attributes.
 SELECT 'publication=' || p.oid || '/' || p.xmin::text || ' ' AS version, p.pubowner::text AS owner,
-       to_jsonb(p) - 'pubowner' AS options
+       to_jsonb(p) - 'pubowner' AS options,
+       EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND to_jsonb(r) ->> 'prqual' IS NOT NULL) AS filters
 FROM pg_publication p WHERE p.pubname = $2::text
 
 -- name: remember
@@ -26,3 +27,9 @@ WITH change AS ({change}),
 UPDATE walpost.checkpoint
 SET fingerprint = replace(fingerprint, old_version, version), notes = jsonb_set(notes, '{publication}', note)
 FROM change WHERE slot_name = $1::text
+
+-- name: sent_every_row
+-- Returns whether the publication in the checkpoint of slot $1 had no row filter, and no change of it was recorded.
+SELECT EXISTS (SELECT FROM walpost.checkpoint c, jsonb_extract_path(c.notes, 'publication') stored
+               WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, stored ->> 'version')
+                 AND c.fingerprint NOT LIKE '% changed' AND stored -> 'filters' = 'false')

@@ -175,6 +175,12 @@ WHERE (slot_name = ANY ($1::text[])) IS TRUE AND (id = ANY ($3::int8[]) OR $4::b
   AND state <> $2::text
 RETURNING id
 
+-- name: remaining
+-- $1 the ids.
+SELECT coalesce(json_agg(m ORDER BY id), '[]')::text
+FROM (SELECT id, state, error, slot_name IN (SELECT slot_name FROM pg_replication_slots WHERE active) AS has_relay
+      FROM walpost.parked_messages WHERE id = ANY ($1::int8[])) m
+
 -- name: value
 -- Reads a value that stayed in the outbox when its message was parked, as bytes. The placeholders are value,
 -- outbox_messages and is_row. value is the column if that is a bytea, and otherwise the expression `text`. Only the

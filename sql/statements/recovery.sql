@@ -58,10 +58,11 @@ SET state = 'signed_off', holder = NULL, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'recovering'
 
 -- name: streamed_columns
--- Describes a table's columns as the stream does, with the base type in place of a domain. $1 the table's oid.
+-- Describes a table's columns for `StreamedColumn`. $1 the table's oid.
 SELECT coalesce(jsonb_agg(jsonb_build_object(
            'name', a.attname,
            'type_oid', made_of.oid::int8,
+           'announced_type_oid', CASE made_of.oid WHEN 'bytea'::regtype THEN made_of.oid ELSE a.atttypid END::int8,
            'generated', a.attgenerated,
            'sequence', made_of.oid IN (20, 21, 23) AND (
                a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, 0) LIKE '%nextval(%', false)),

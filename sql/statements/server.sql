@@ -44,7 +44,7 @@ SELECT jsonb_build_object(
 -- Describes this server as a member of its cluster. Every role can see whether a WAL receiver exists.
 SELECT jsonb_build_object(
     'instance', concat_ws(' ', pg_postmaster_start_time(), current_setting('port')),
-    'receives_wal', EXISTS (SELECT FROM pg_stat_wal_receiver)
+    'receives_wal', {receives_wal}
 )::text
 
 -- name: pending_setting

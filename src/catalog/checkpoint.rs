@@ -93,7 +93,7 @@ impl HoldingCommand {
 pub struct CheckpointHolder {
     name: String,
     /// `None` for a relay.
-    command: Option<HoldingCommand>,
+    pub(super) command: Option<HoldingCommand>,
 }
 
 impl CheckpointHolder {

@@ -7,7 +7,7 @@ use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, Tab
 use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::message::identity::{IdentityColumn, IdentityColumns};
-use crate::message::outbox::{Field, MARK, Mapping, MappingError};
+use crate::message::outbox::{Field, MARK, Mapping, MappingError, is_schedule};
 use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
@@ -208,4 +208,18 @@ pub(crate) fn warnings(config: &Table, table: &TableFacts) -> Vec<Diagnosis> {
         Router::of_table(config).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
     };
     Mapping::warnings(&relation, config).into_iter().chain(unused_template()).collect()
+}
+
+/// Warns about a column that seems to schedule rows, unless the relay checks it in each row.
+pub(crate) fn unchecked_schedule(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
+    mapping(config, table).ok().filter(|mapping| mapping.found(Field::AvailableAt).is_none())?;
+    let column = &table.columns.iter().find(|column| is_schedule(&column.name))?.name;
+    Some(Diagnosis::new(
+        format!(
+            "the column {} of {} may mark scheduled rows, but walpost never delays a row",
+            quote_ident(column),
+            table.sql()
+        ),
+        format!("insert each row when it is due, and set columns.available_at = {column:?} to be warned of early rows"),
+    ))
 }

@@ -126,24 +126,31 @@ pub enum ResumeVerdict {
 }
 
 /// The remedy if a checkpoint identifies the rows at risk.
-const RECOVER: &str = "`walpost recover` republishes the rows that may be missing, and continues without a gap \
-                       (preview it with --dry-run); `walpost setup --accept-gap` reports which rows may be missing \
-                       and continues without them";
+const RECOVER: &str = "run `walpost recover`, which publishes the missing rows from the table";
 /// The remedy for a new table, about which the checkpoint has no information.
-pub const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a \
-                           gap (preview it with --dry-run); `walpost setup --accept-gap` continues without its \
-                           existing rows";
+pub const RECOVER_ALL: &str = "run `walpost recover --all-rows`, which publishes every row of the table. Only if Kafka \
+                               already has those rows, run `walpost setup --accept-gap` instead";
 /// The remedy if two outboxes were configured with the same slot.
 const OWN_SLOT: &str =
     "if it is a second outbox, give it its own slot and publication (postgres.slot, postgres.publication)";
 /// The remedy if there is no checkpoint.
 const ACCEPT: &str =
     "if consumers are missing rows, republish them from the table; `walpost setup --accept-gap` then continues";
-const RECOVERING: &str = "if no `walpost recover`, `walpost backfill` or `walpost hand-back` is running, run the \
-                          interrupted command again: a recovery starts over, and duplicates the rows that it has \
-                          already published; `walpost setup --accept-gap` abandons the recovery";
-const RECOVERS_ITSELF: &str = "a running relay completes the recovery unless its status says otherwise; `walpost \
-                               recover` also completes it, and `walpost setup --accept-gap` abandons it";
+
+/// Returns the remedy for a recovery that has not finished.
+fn finish_recovery(checkpoint: &Checkpoint) -> String {
+    let command = match checkpoint.holder.as_ref().and_then(|holder| holder.command) {
+        Some(HoldingCommand::Run) => {
+            return "a running relay completes the recovery unless its status says otherwise; `walpost recover` also \
+                    completes it"
+                .to_owned();
+        }
+        Some(HoldingCommand::Backfill) => "walpost backfill --where-unpublished",
+        Some(HoldingCommand::HandBack) => "walpost hand-back",
+        _ => "walpost recover",
+    };
+    format!("unless that command is still running, run `{command}` again")
+}
 
 /// Applies the rules in the module's documentation.
 pub fn judge(resume_facts: &ResumeFacts<'_>) -> ResumeVerdict {
@@ -157,8 +164,7 @@ pub fn judge(resume_facts: &ResumeFacts<'_>) -> ResumeVerdict {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");
-        let remedy = if checkpoint.is_held_by(HoldingCommand::Run) { RECOVERS_ITSELF } else { RECOVERING };
-        return ResumeVerdict::Recovering(Diagnosis::new(reason, remedy));
+        return ResumeVerdict::Recovering(Diagnosis::new(reason, finish_recovery(checkpoint)));
     }
     let confirmed = resume_facts.confirmed(resume_facts.memory);
     let lost =
@@ -190,7 +196,15 @@ impl ResumeFacts<'_> {
     }
 
     fn missing_rows(&self, reason: String) -> Diagnosis {
-        Diagnosis::new(reason, if self.checkpoint.is_some() { RECOVER } else { ACCEPT })
+        let remedy = match self.checkpoint {
+            None => ACCEPT,
+            Some(checkpoint) if checkpoint.system_identifier != self.identity.system_identifier => {
+                &format!("after pg_upgrade, run `walpost recover --after-pg-upgrade`. Otherwise, {RECOVER_ALL}")
+            }
+            Some(checkpoint) if checkpoint.database_oid != self.identity.database_oid => RECOVER_ALL,
+            Some(_) => RECOVER,
+        };
+        Diagnosis::new(reason, remedy)
     }
 }
 
@@ -356,31 +370,26 @@ fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
             "run `walpost recover` as the owner of the table and the publication, which continues without a gap",
         ));
     }
-    let remedy = match &what.0[..] {
-        [PublicationChange::OtherTable] => &format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
-        changes if changes.contains(&PublicationChange::TableReplaced) => RECOVER_ALL,
-        _ => RECOVER,
+    let reason = format!("the publication or its table has changed: {what}; {rows} may not be in the stream");
+    Some(Diagnosis::new(reason, remedy_for(&what.0)))
+}
+
+/// Returns the remedy for the state `publication_changed`. `recover` refuses a publication that does not send the
+/// table's rows.
+pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
+    use PublicationChange::{
+        Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, Undone,
     };
-    // `recover` refuses a publication that does not send the table's rows.
-    let first = match what.0[0] {
-        _ if what.0.contains(&PublicationChange::TableReplaced) => "",
-        PublicationChange::PublicationDropped | PublicationChange::NoTables => {
-            "if you have not yet done so, first fix the publication with `walpost setup`; then "
-        }
-        PublicationChange::Children => {
-            "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then "
-        }
-        PublicationChange::OtherTable
-        | PublicationChange::TableReplaced
-        | PublicationChange::Persistence
-        | PublicationChange::Undone => "",
+    let first = match changes {
+        [OtherTable] => return format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
+        [.., TableDropped] => return format!("once the table exists again, {RECOVER_ALL}"),
+        _ if changes.contains(&TableReplaced) => return RECOVER_ALL.to_owned(),
+        [PublicationDropped | NoTables, ..] => "first fix the publication with `walpost setup`, as its owner; then ",
+        [Children, ..] => "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then ",
+        [OtherTable | Persistence | Undone, ..] => "",
         _ => "if the publication omits the table's rows, first fix it with `walpost setup`; then ",
     };
-    let remedy = format!("{first}{remedy}");
-    Some(Diagnosis::new(
-        format!("the publication or its table has changed: {what}; {rows} may not be in the stream"),
-        remedy,
-    ))
+    format!("{first}{RECOVER}")
 }
 
 fn at_risk(confirmed: Option<Lsn>) -> String {

@@ -42,8 +42,10 @@ impl InspectedTable {
         if !config.outbox.kind().separates_tables() {
             return problem;
         }
-        // A migration of one tenant must not stop the others. Its rows are parked if they lack a message id.
-        let ids = columns::without_own_ids(config, facts).filter(|_| !config.is_pattern_match());
+        // A migration of one table must not stop the others. Its rows are parked if they lack a message id. The first
+        // table may have been relayed alone until now, with integer ids.
+        let ids =
+            columns::without_own_ids(config, facts).filter(|_| !config.is_pattern_match() && config.listed.entry == 0);
         ids.or(problem).or(publication.sharing_problem(facts))
     }
 }

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::TableFacts;
 use super::provider::Provider;
 use super::synchronous::{self, SynchronousStandbys};
+use crate::diagnosis::Diagnosis;
 use crate::postgres::{Client, QueryError, query};
 
 /// The oldest supported version, which is the first with logical messages in pgoutput and with slot statistics.
@@ -78,6 +79,15 @@ impl ServerFacts {
         wal_level == "logical" || (wal_level == "replica" && self.version >= 190_000)
     }
 
+    /// Returns a diagnosis if `wal_level` does not allow logical decoding.
+    pub(crate) fn without_decoding(&self) -> Option<Diagnosis> {
+        let level = self.settings.get("wal_level").filter(|level| !self.decodes_at(&level.setting))?;
+        let pending = if level.pending_restart { " (a new value takes effect at the next restart)" } else { "" };
+        let reason =
+            format!("wal_level is {}, but logical decoding requires wal_level = logical{pending}", level.setting);
+        Some(Diagnosis::new(reason, self.provider().logical_decoding()))
+    }
+
     /// Returns the value of a numeric setting, in the setting's own unit.
     pub fn number(&self, name: &str) -> Option<i64> {
         self.setting(name)?.parse().ok()
@@ -133,7 +143,13 @@ pub struct MemberFacts {
 
 /// Reads the server's place in its cluster.
 pub async fn member(client: &Client) -> Result<MemberFacts, QueryError> {
-    query::read(client, "the WAL receiver").json(statement!(server, member), &[]).await
+    let read = query::read(client, "the WAL receiver");
+    let statement = |receives_wal| statement!(server, member).replace("{receives_wal}", receives_wal);
+    match read.json(&statement("EXISTS (SELECT FROM pg_stat_wal_receiver)"), &[]).await {
+        // feature_not_supported: Aurora's replicas share the primary's storage.
+        Err(error) if error.sqlstate() == Some("0A000") => read.json(&statement("pg_is_in_recovery()"), &[]).await,
+        member => member,
+    }
 }
 
 /// Returns the value that a setting will have after a restart. Returns `None` if the role may not read the

@@ -28,6 +28,10 @@ const YOUNG_BATCHES: u32 = 2;
 /// Each pass also handles this many batches beyond that point, so that every receipt is eventually reached.
 const ROTATING_BATCHES: u32 = 10;
 
+/// Rows that are already marked are reported in the third pass that finds any, because a restart can also repeat rows,
+/// and then at an interval of the second number of such passes.
+const MARKS_WARNING: (u32, u32) = (3, 600);
+
 /// The pause between two passes of pruning, if each lookup reads all of a large table.
 const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
 
@@ -84,6 +88,8 @@ pub(super) struct AfterPublishJob {
     sweeps: SweepTracker,
     /// Whether parked messages that have receipts are ignored. A sweep for their sake would read every marked row.
     trusts_receipts: bool,
+    /// The number of passes that have found rows that were already marked.
+    passes_with_marks: u32,
     /// The [`parked::changes`] before the parked messages were last counted.
     parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
@@ -106,6 +112,16 @@ impl AfterPublishJob {
             let rows = pass.step(session, outbox, Some(cleaner)).await?;
             changed += rows;
             context.on_changed(cleaner.mode, rows).await;
+        }
+        if pass.marked_before > 0 {
+            self.passes_with_marks += 1;
+            if self.passes_with_marks % MARKS_WARNING.1 == MARKS_WARNING.0 {
+                tracing::warn!(
+                    "rows of {} are already marked when walpost has published them. If a polling relay is running, each \
+                     event is published twice, so stop that relay. After a replay or a recovery, no action is needed",
+                    outbox.table.sql()
+                );
+            }
         }
         let pause = pause_after_receipts(changed, pass.has_left_rows, started.elapsed(), context.lacks_index);
         self.next_at = pause.map(|pause| Instant::now() + pause);

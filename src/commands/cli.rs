@@ -112,8 +112,8 @@ pub enum Command {
     /// commit order. Some of them may be duplicates. The records have their original message ids and the header
     /// `origin`, but no token. A new slot then continues from exactly the point at which the table was read.
     ///
-    /// If the command is interrupted, run it again, and it starts over. It cannot recover rows that have been deleted
-    /// from the table.
+    /// If the command is interrupted, run it again. It cannot recover rows that are neither in the table nor in the
+    /// slot.
     Recover(recover::RecoverArgs),
     /// List, retry or discard messages that could not be sent
     ///
@@ -137,6 +137,9 @@ pub enum Command {
     /// The command deletes a few thousand rows at a time, and only rows that are known to be in Kafka. For example, it
     /// keeps the rows of parked messages and the rows from before the slot. If prune.older_than is set, a running relay
     /// does the same, normally once a minute.
+    ///
+    /// The age is prune.older_than, unless --older-than or --until is given. These two options apply only to
+    /// postgres.table, or to the table that --in-table names.
     Prune(prune::PruneArgs),
     /// Continue from the position of a Debezium connector's slot
     ///
@@ -222,7 +225,8 @@ impl ParsedArguments {
     fn parser() -> clap::Command {
         fn with_hidden_settings(command: clap::Command) -> clap::Command {
             let command = command.args(SettingFlags::arguments().map(|argument| argument.hide(true)));
-            command.after_help(help::SEE_MAIN_HELP).mut_subcommands(with_hidden_settings)
+            let ending = help::after_options(&command, help::SEE_MAIN_HELP);
+            command.after_help(ending).mut_subcommands(with_hidden_settings)
         }
         help::with_grouped_commands(SettingFlags::add_to(TopLevelCommand::command()))
             .mut_subcommands(with_hidden_settings)
@@ -231,7 +235,8 @@ impl ParsedArguments {
     /// Returns the description for the manual pages, in which only the main page lists the global settings.
     pub fn manual() -> clap::Command {
         fn refer_to_main_page(command: clap::Command) -> clap::Command {
-            command.after_long_help(help::SEE_MAIN_PAGE).mut_subcommands(refer_to_main_page)
+            let ending = help::after_options(&command, help::SEE_MAIN_PAGE);
+            command.after_long_help(ending).mut_subcommands(refer_to_main_page)
         }
         SettingFlags::add_to(TopLevelCommand::command()).mut_subcommands(refer_to_main_page)
     }

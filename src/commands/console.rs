@@ -52,6 +52,26 @@ impl Write for Console<'_> {
     }
 }
 
+/// Prints a warning to standard error.
+pub(super) fn warn(text: &str) {
+    let _ = writeln!(io::stderr(), "warning: {}", printable(text));
+}
+
+/// Escapes the characters that control a terminal or the direction of text, in a form that is also valid in JSON.
+pub(super) fn printable(line: &str) -> String {
+    let is_control = |it: char| {
+        it.is_control() || matches!(it, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    line.chars().map(|it| if is_control(it) { format!("\\u{:04x}", u32::from(it)) } else { it.to_string() }).collect()
+}
+
+/// Quotes text for a command that the user may copy.
+pub(super) fn shell_word(text: &str) -> String {
+    let is_plain = text.starts_with(char::is_alphanumeric)
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
 fn ignore_broken_pipe(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) }
 }

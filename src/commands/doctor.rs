@@ -16,6 +16,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
+use crate::table::polling_relay::skipped_backfill;
 
 mod after_publish;
 mod certificates;
@@ -156,7 +157,16 @@ async fn inspect(
         Some(setting) if setting.pending_restart => catalog::server::pending_setting(session, "wal_level").await,
         _ => None,
     };
-    let mut inspection = Inspection::read_leniently(session, config, &name).await?;
+    let wal_level_pending = pending.as_deref();
+    let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
+    let mut inspection = match Inspection::read_leniently(session, config, &name).await {
+        // Aurora's WAL functions fail until logical decoding is enabled.
+        Err(error) if server.without_decoding().is_some() => {
+            let rest = CheckResult::skip("postgres", format!("the other Postgres checks cannot run: {}", error.text()));
+            return Ok([server::checks(&input), vec![rest]].concat().into());
+        }
+        inspection => inspection?,
+    };
     let is_changed = inspection.checkpoint.as_ref().is_some_and(|stored| stored.fingerprint != inspection.fingerprint);
     if inspection.table().is_some() && inspection.checkpoint_error.as_ref().is_none_or(QueryError::is_absent) {
         inspection.infer_checkpoint(session, &config.outbox, true).await?;
@@ -168,9 +178,7 @@ async fn inspect(
     let columns = mapped.as_ref().and_then(|mapped| mapped.as_deref().ok());
 
     let address = connector.describe();
-    let wal_level_pending = pending.as_deref();
     let mut checks = connection::checks(&address, session.target(), &link, &inspection.identity, replication);
-    let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
     checks.extend(server::checks(&input));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     let is_whole = !matches!(subject, Subject::Table(_));
@@ -186,6 +194,7 @@ async fn inspect(
         ));
     }
     if let Some(table) = table {
+        checks.extend(table::schedule(config, table));
         checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
     }
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
@@ -222,8 +231,14 @@ async fn inspect(
             false => 1,
         };
         let conflict = store::shards::conflict(config, shard_count);
-        let problem = conflict.or(inspection.all_tables(session, &config.outbox).await?.err());
+        let tables = inspection.all_tables(session, &config.outbox).await?;
         let why = "`walpost run` will not start streaming";
+        if let Ok(tables) = &tables {
+            let skipped = skipped_backfill(session, &config.outbox, inspection.checkpoint.as_ref(), tables).await;
+            checks.extend(skipped.map(|skipped| CheckResult::of(CheckSeverity::Warn, "table.backlog", why, skipped)));
+            checks.extend(list::message_ids(tables));
+        }
+        let problem = conflict.or(tables.err());
         checks.extend(problem.map(|problem| CheckResult::of(CheckSeverity::Fail, "publication.table", why, problem)));
     }
     let mut history = inspection.slot_history(config, None);

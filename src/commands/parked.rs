@@ -2,8 +2,10 @@
 //! This command stores a request in the table, which a running relay applies within a second or two.
 
 use std::io::Write;
+use std::time::Duration;
 
 use serde_json::{Value as Json, json};
+use tokio::time::{Instant, sleep};
 
 use crate::commands::Console;
 use crate::config::{Outbox, Settings};
@@ -16,6 +18,11 @@ use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
 use crate::store::shards::is_slot_of;
 use crate::units::{counted, human_bytes, human_seconds};
+
+/// `show` prints this much of each field.
+const SHOWN_CHARACTERS: usize = 2_000;
+/// How long `retry` and `discard` wait for a running relay.
+const OUTCOME_WITHIN: Duration = Duration::from_secs(5);
 
 /// The subcommands of `walpost parked`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -203,16 +210,27 @@ fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> Fallible 
     for (name, value) in document.as_object().into_iter().flatten() {
         match value {
             Json::Null => {}
-            Json::String(text) => writeln!(out, "{name:<11}  {}", EscapedText(text))?,
+            Json::String(text) => writeln!(out, "{name:<11}  {}", abridged(text))?,
             Json::Array(members) => {
                 for member in members {
-                    writeln!(out, "{name:<11}  {}", EscapedText(&member.to_string()))?;
+                    writeln!(out, "{name:<11}  {}", abridged(&member.to_string()))?;
                 }
             }
-            other => writeln!(out, "{name:<11}  {}", EscapedText(&other.to_string()))?,
+            other => writeln!(out, "{name:<11}  {}", abridged(&other.to_string()))?,
         }
     }
     Ok(())
+}
+
+fn abridged(text: &str) -> String {
+    match text.char_indices().nth(SHOWN_CHARACTERS) {
+        Some((end, _)) => format!(
+            "{}... ({} in all; --json prints everything)",
+            EscapedText(&text[..end]),
+            human_bytes(text.len() as u64)
+        ),
+        None => EscapedText(text).to_string(),
+    }
 }
 
 async fn resolve(
@@ -232,13 +250,34 @@ async fn resolve(
     } else if changed.is_empty() {
         writeln!(out, "nothing to do: no parked message needs a decision, or the request was already stored")?;
     } else {
-        let count = counted(changed.len() as u64, "message");
-        writeln!(
-            out,
-            "{count} to {resolution}: the running relay applies the request within a second or two, and then publishes \
-             the queued messages"
-        )?;
-        writeln!(out, "`walpost parked list` shows the remaining messages")?;
+        print_outcome(session, resolution, &changed, out).await?;
+    }
+    Ok(())
+}
+
+/// Waits briefly for the relay, and prints what has become of the messages.
+async fn print_outcome(session: &SqlSession, resolution: &str, ids: &[i64], out: &mut dyn Write) -> Fallible {
+    let deadline = Instant::now() + OUTCOME_WITHIN;
+    let mut left = parked::remaining(session, ids).await?;
+    while Instant::now() < deadline && left.iter().any(|it| it.state == resolution && it.has_relay) {
+        sleep(Duration::from_millis(200)).await;
+        left = parked::remaining(session, ids).await?;
+    }
+    if let done @ 1.. = ids.len() - left.len() {
+        let verb = if resolution == "retry" { "retried successfully" } else { "discarded" };
+        writeln!(out, "{} {verb}; any messages that were queued behind follow", counted(done as u64, "message"))?;
+    }
+    let (failed, open): (Vec<_>, Vec<_>) = left.iter().partition(|message| message.state == "parked");
+    if let Some(first) = failed.first() {
+        writeln!(out, "{} parked again; see `walpost parked list`", counted(failed.len() as u64, "message"))?;
+        writeln!(out, "  message {}: {}", first.id, EscapedText(&first.error))?;
+    }
+    if let Some(first) = open.first() {
+        let next = match first.has_relay {
+            true => "the relay has not finished yet, and `walpost parked list` will show the result",
+            false => "the request is stored until a relay runs",
+        };
+        writeln!(out, "{} to {resolution}: {next}", counted(open.len() as u64, "message"))?;
     }
     Ok(())
 }

@@ -6,13 +6,17 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
+use crate::catalog;
 use crate::commands::progress::bar;
+use crate::commands::selection::{SelectionArgs, TableFailures, ZoneWarning};
 use crate::commands::{Console, relay_settings};
 use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
 use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
+use crate::table::creation_time::Readings;
+use crate::table::criteria::{RowCriteria, TimeBound};
 use crate::table::days::{self, PrunedPartitions};
 use crate::table::last_row::{self, LastRowWatch};
 use crate::table::receipts::ReceiptScan;
@@ -22,13 +26,8 @@ use crate::units::{counted, human_seconds};
 /// The arguments of `walpost prune`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PruneArgs {
-    /// Delete only rows that are at least this old, such as 7d or 12h [default: prune.older_than]
-    #[arg(long, value_name = "AGE", value_parser = crate::config::duration)]
-    pub older_than: Option<Duration>,
-    /// Prune only this table [default: postgres.table with --older-than, and otherwise every table that has
-    /// prune.older_than]
-    #[arg(long, value_name = "TABLE")]
-    pub in_table: Option<String>,
+    #[command(flatten)]
+    pub selection: SelectionArgs,
     /// Also delete rows that may never have been published, such as rows from before the slot or from an accepted gap
     #[arg(long)]
     pub include_earlier: bool,
@@ -48,9 +47,8 @@ pub struct PruneArgs {
 
 impl PruneArgs {
     pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        if self.older_than.is_none()
-            && Outbox::declared(config).tables().iter().all(|table| table.own.prune.older_than.is_none())
-        {
+        let has_age = self.selection.older_than.is_some() || self.selection.until.is_some();
+        if !has_age && Outbox::declared(config).tables().iter().all(|table| table.own.prune.older_than.is_none()) {
             return Err(no_age());
         }
         let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
@@ -61,38 +59,50 @@ impl PruneArgs {
         {
             tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
         }
-        let tables: Vec<Table> = match &self.in_table {
-            Some(table) => vec![config.named(table).ok_or_else(|| Failure::unknown_table(table))?],
-            // An age on the command line applies to `postgres.table` only.
-            None if self.older_than.is_some() => {
-                config.tables_where(|table| table.entry == 0 && table.state == TableState::Served)
-            }
-            None => config.tables(),
+        // The age is part of the cleanup's mode.
+        let criteria = SelectionArgs { older_than: None, ..self.selection.clone() }.criteria(session).await?;
+        let now_ms = catalog::clock_ahead_ms(session).await? + jiff::Timestamp::now().as_millisecond();
+        let age_of = |until: &TimeBound| Duration::from_millis(now_ms.saturating_sub(until.ms).max(0).unsigned_abs());
+        let age = self.selection.older_than.or(criteria.until.as_ref().map(age_of));
+        // A short age must not reach a table whose settings keep its rows, unless the user names that table.
+        let tables = match &criteria.ids {
+            _ if has_age => self.selection.main_tables(config, "an age on the command line")?,
+            Some(_) => self.selection.main_tables(config, "an id")?,
+            None => self.selection.tables(config, config.tables())?,
         };
-        let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.own.prune.older_than)?)));
-        let ages: Vec<_> = ages.collect();
+        let ages = Vec::from_iter(tables.iter().filter_map(|table| Some((table, age.or(table.own.prune.older_than)?))));
         if ages.is_empty() && !tables.is_empty() {
             return Err(no_age());
         }
+        let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
         for (config, older_than) in ages {
-            self.prune(session, config, older_than, console).await?;
+            let pruning = async {
+                let cleaner = outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
+                zone_warning.check(session, &cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both).await?;
+                self.prune(session, config, cleaner, older_than, &criteria, console).await
+            };
+            failures.tolerate(config, pruning.await)?;
         }
-        Ok(())
+        failures.finish()
     }
 
     async fn prune(
         &self,
         session: &SqlSession,
         config: &Table,
+        mut cleaner: Cleaner,
         older_than: Duration,
+        criteria: &RowCriteria,
         console: &mut Console<'_>,
     ) -> Fallible {
-        let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
-        let outbox = &cleaner.outbox;
-        if days::is_by_day(session, &outbox.table).await? {
-            return self.prune_days(session, config, cleaner, older_than, console).await;
+        let is_by_age = *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() };
+        if is_by_age && days::is_by_day(session, &cleaner.outbox.table).await? {
+            return self.prune_days(session, config, &cleaner, older_than, console).await;
         }
-        let evidence = &outbox.horizon(session, self.include_earlier).await??;
+        let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
+        let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
+        cleaner.restrict(&mut evidence, &is_selected);
+        let (cleaner, evidence, outbox) = (&cleaner, &evidence, &cleaner.outbox);
         let table = outbox.table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let mut expected = 0;

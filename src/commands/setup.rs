@@ -96,6 +96,9 @@ pub struct SetupArgs {
     /// Continue after a lost slot or a gap without recovering, and print which rows may be missing
     #[arg(long)]
     pub accept_gap: bool,
+    /// With --accept-gap, do not ask for confirmation on a terminal
+    #[arg(long, requires = "accept_gap")]
+    pub yes: bool,
     /// Let standby servers synchronize the slot, so that it survives a failover (PostgreSQL 17 or later)
     ///
     /// The command also prints the settings that the standby servers need. Stop the relay first, unless `walpost setup`
@@ -119,6 +122,9 @@ impl SetupArgs {
         }
         if self.without_slot {
             return self.print_migration(config, out).await;
+        }
+        if self.accept_gap && !self.yes && !self.print {
+            gap::confirm(out)?;
         }
         match connect::postgres(config, APPLICATION_NAME).await {
             Ok((_, session)) => {
@@ -144,7 +150,8 @@ impl SetupArgs {
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
-            grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
+            grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. }))
+                || config.is_pruned_by_relay(),
             row_filter: Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
             ..DesiredState::new(config, table)
         }
@@ -190,6 +197,7 @@ impl SetupArgs {
             plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
         }
         plan.notes.extend(columns::warnings(config, table).iter().map(ToString::to_string));
+        plan.notes.extend(columns::unchecked_schedule(config, table).map(|warning| warning.to_string()));
         plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
         Ok(plan)
     }
@@ -205,6 +213,10 @@ pub struct Setup<'a> {
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
     pub async fn run(&mut self, config: &Settings) -> Fallible {
+        // This comes first, because Aurora's WAL functions fail until logical decoding is enabled.
+        if !self.args.print {
+            refuse_if(server::server(self.client).await?.without_decoding())?;
+        }
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, config).await?;
         let config = &self.find_tables(config).await?;
@@ -331,12 +343,6 @@ impl Setup<'_> {
 
     async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> Fallible {
         require_primary(database)?;
-        if let Some(level) = server.settings.get("wal_level").filter(|level| !server.decodes_at(&level.setting)) {
-            let pending = if level.pending_restart { " (a new value takes effect at the next restart)" } else { "" };
-            let reason =
-                format!("wal_level is {}, but logical decoding requires wal_level = logical{pending}", level.setting);
-            return refuse(reason, server.provider().logical_decoding());
-        }
         let limit = server.number("max_replication_slots").unwrap_or(i64::MAX);
         let slots: Vec<&str> = server.slots.iter().map(|slot| slot.name.as_str()).collect();
         if database.slot.is_none() && slots.len() as i64 >= limit {

@@ -102,9 +102,7 @@ fn without_relay(config: &Settings, error: &RequestError, found: Option<(SlotSta
     let remedy = match (error, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => {
             reason += ". The slot is lost";
-            "Run `walpost recover`, which republishes the rows that may be missing and creates a new slot (preview it \
-             with --dry-run). `walpost setup --accept-gap` continues without those rows instead. Then start the relay \
-             with `walpost run`."
+            "Run `walpost recover`, which publishes the missing rows from the table. Then start the relay with `walpost run`."
         }
         (
             RequestError::Unauthorized(_)
@@ -302,7 +300,7 @@ mod tests {
     async fn a_lost_slot_is_reported_without_a_relay() {
         let slot = SlotStatus { wal_status: Some(WalStatus::Lost), ..Default::default() };
         let text = printed(&config(None), false, Some((slot, None))).await;
-        assert!(text.contains("The slot is lost") && text.contains("--accept-gap"), "{text}");
+        assert!(text.contains("The slot is lost") && !text.contains("--accept-gap"), "{text}");
     }
 
     #[tokio::test]

@@ -9,7 +9,7 @@ use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::{Outbox, Settings};
-use crate::failure::{Failure, Fallible};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::quote_ident;
 use crate::operations::shards;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
@@ -112,7 +112,7 @@ impl TeardownArgs {
             if self.keep_publication {
                 return Some("--keep-publication was given".to_owned());
             }
-            (!owned).then(|| format!("it belongs to {owner}, who can drop it with DROP PUBLICATION {publication_name}"))
+            (!owned).then(|| format!("it belongs to {owner}, who can drop it with `walpost teardown` or DROP PUBLICATION {publication_name}"))
         });
 
         writeln!(out, "This drops:")?;
@@ -134,7 +134,12 @@ impl TeardownArgs {
         }
 
         if database.slot.is_some() {
-            slot::drop(client, name).await?;
+            slot::drop(client, name).await.map_err(|error| match Failure::from(error) {
+                error if error.kind() == FailureKind::NotPermitted => error.with_remedy(
+                    "run `walpost teardown` as the relay's role, which can drop the slot, and then again as this role",
+                ),
+                error => error,
+            })?;
             writeln!(out, "slot {name}: dropped")?;
         }
         if database.checkpoint.is_some() {

@@ -137,6 +137,13 @@ impl ConnectorTranslator<'_> {
         }
     }
 
+    /// Reports an option that walpost neither translates nor knows to be harmless.
+    fn unknown(&mut self, key: &str) {
+        if self.options.take(key).is_some() {
+            self.out.unknown(&self.options.name(key));
+        }
+    }
+
     /// Writes a setting, with those of `keys` that are set as its origin.
     fn set(&mut self, setting: &str, value: impl Into<toml::Value>, keys: &[&str]) {
         let keys = keys.iter().filter(|key| self.options.has(key));

@@ -149,6 +149,16 @@ impl Outbox {
         }
     }
 
+    /// Returns the table of a streamed row. A match of a pattern gets the name that the row has, so that a later
+    /// renaming does not change the row's topic.
+    pub fn of_row(&self, oid: u32, schema: &str, name: &str) -> Table {
+        let mut table = self.list.with_oid(oid).map_or_else(|| self.of_table(schema, name), |it| self.for_table(it));
+        if table.is_pattern_match() {
+            table.own.columns.stored.table = Some(TableName::qualified(schema, name));
+        }
+        table
+    }
+
     /// Returns the table that the user names on the command line.
     pub fn named(&self, name: &str) -> Option<Table> {
         let wanted = TableName::parse(name).ok()?;
@@ -162,6 +172,11 @@ impl Outbox {
 impl Table {
     pub fn is_pattern_match(&self) -> bool {
         self.outbox.list.is_pattern(self.listed.entry)
+    }
+
+    /// Returns whether the relay's stored settings prune this table.
+    pub fn is_pruned_by_relay(&self) -> bool {
+        self.record_settings.comparison.iter().flat_map(|it| &it.pruned).any(|name| name == self.entry_name())
     }
 
     /// Returns the name or the pattern of the table's entry.

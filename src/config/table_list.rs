@@ -38,6 +38,8 @@ pub enum TableState {
 pub enum TableOrigin {
     /// The table did not exist at this Unix time, so none of its rows can have been published.
     New { absent_at: i64 },
+    /// The table is older than its section in the settings, which has applied since this transaction.
+    Named { since: i64 },
     /// Another relay may have served the table.
     Older,
     /// The table has the name of the earlier table with this OID, and may hold a restored history.

@@ -228,7 +228,7 @@ macro_rules! sql_types {
 }
 sql_types!(str => TEXT TEXT_ARRAY, String => TEXT TEXT_ARRAY, Lsn => TEXT TEXT_ARRAY, bool => BOOL BOOL_ARRAY);
 sql_types!(i32 => INT4 INT4_ARRAY, i64 => INT8 INT8_ARRAY, u32 => OID OID_ARRAY, f64 => FLOAT8 FLOAT8_ARRAY);
-sql_types!([u8] => BYTEA BYTEA_ARRAY, Vec<u8> => BYTEA BYTEA_ARRAY);
+sql_types!([u8] => BYTEA BYTEA_ARRAY, Vec<u8> => BYTEA BYTEA_ARRAY, i16 => INT2 INT2_ARRAY);
 
 impl<T: SqlParameterType + ?Sized> SqlParameterType for &T {
     const TYPE: Type = T::TYPE;

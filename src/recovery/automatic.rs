@@ -74,7 +74,7 @@ fn outcome_of(error: &Failure) -> RecoveryOutcome {
         let remedy = "restore the connection to Kafka; walpost then recovers by itself, so do not change the slot";
         RecoveryOutcome::Waiting(Diagnosis::new("Kafka is unreachable", remedy))
     } else {
-        RecoveryOutcome::Refused(error.to_string())
+        RecoveryOutcome::Refused(error.diagnosis.clone())
     }
 }
 

@@ -25,7 +25,7 @@ use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
-use crate::store::{backlog, definition, gaps, interval, notes, parked, table_list};
+use crate::store::{backlog, definition, gaps, interval, notes, owner, parked, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
@@ -228,8 +228,13 @@ impl Recovery<'_> {
 
     /// Returns whether the horizon will pass rows whose records are not in Kafka. An earlier publication may have omitted
     /// rows, and other settings produce other records.
-    fn breaks_interval(&self, plan: &RecoveryPlan) -> bool {
-        plan.publication_changed() || !self.config.differences_from_relay().is_empty()
+    async fn breaks_interval(&self, plan: &RecoveryPlan) -> Fallible<bool> {
+        // pg_upgrade recreates the publication, and keeps the OIDs of the tables.
+        let is_only_upgraded = self.kind.is_after_upgrade()
+            && plan.checkpoint.system_identifier != plan.database.identity.system_identifier
+            && plan.tables().all(|rows| rows.row_filter.is_none())
+            && owner::sent_every_row(&self.control, &plan.checkpoint.slot_name).await?;
+        Ok(plan.publication_changed() && !is_only_upgraded || !self.config.differences_from_relay().is_empty())
     }
 
     /// Lets the horizon cover the rows that are written from now on.
@@ -293,7 +298,7 @@ impl Recovery<'_> {
         };
         let finishing = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new));
         let begun;
-        if self.breaks_interval(plan) {
+        if self.breaks_interval(plan).await? {
             begun = interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?;
             self.begin_intervals(&recovered).await;
         } else {

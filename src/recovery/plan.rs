@@ -292,10 +292,7 @@ impl Recovery<'_> {
 pub(super) fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> Failure {
     let upgrade =
         "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
-    let remedy = format!(
-        "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, and `walpost \
-         setup --accept-gap` continues without recovering",
-        if matches!(cause, RowsAtRiskError::Cluster { .. }) { upgrade } else { "" }
-    );
+    let remedy =
+        format!("{}{RECOVER_ALL}", if matches!(cause, RowsAtRiskError::Cluster { .. }) { upgrade } else { "" });
     Failure::new(FailureKind::Decision, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
 }

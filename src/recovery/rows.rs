@@ -338,7 +338,7 @@ impl Recovery<'_> {
                  of {changing}"
             ),
             format!(
-                "manual decision required: if {changing} is never updated, run `walpost recover --filtered-rows skip`; to \
+                "if {changing} is never updated, run `walpost recover --filtered-rows skip`; to \
                  publish these rows too, use `--filtered-rows publish`"
             ),
         ))

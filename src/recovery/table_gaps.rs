@@ -8,7 +8,7 @@ use super::obstacles::advice;
 use super::plan::rows_unknown;
 use super::rows::{TableRowSelection, WantedRows};
 use super::{RECOVER, Recovery, SlotHandling, replication_failed, start_sink, try_again};
-use crate::catalog::{self, InspectedTable, Inspection};
+use crate::catalog::{self, InspectedTable, Inspection, columns};
 use crate::config::ParkedLimits;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::TableReadingCommand;
@@ -121,7 +121,8 @@ impl Recovery<'_> {
             MissedRows::Existing(rows) => {
                 // Postgres may not stream the rows of a transaction that was open when the entry was added.
                 joining::wait_for_writers(&self.control, &table.facts).await?;
-                wanted.existing = Some(rows);
+                let mapping = columns::mapping(&table.config, &table.facts)?;
+                wanted.existing = Some(rows.widened(&self.control, &table.config, &table.facts, &mapping).await?);
             }
         }
         let rows = self.table_rows(table, database.version, wanted).await?;

@@ -27,6 +27,7 @@ use crate::units::Lsn;
 mod connector_watch;
 mod list_watch;
 mod recovery_notes;
+mod shutdown_watch;
 mod status_writer;
 mod table_watch;
 mod transactions;
@@ -84,6 +85,8 @@ pub enum ControlConnectionEvent {
     Tables(TableNews),
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
+    /// A routine change in the database requires a new session.
+    Outdated(String),
     /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
     /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added`

@@ -52,8 +52,8 @@ pub enum RecoveryOutcome {
     Pending(String),
     /// The recovery needs no command, but cannot continue while this problem lasts.
     Waiting(Diagnosis),
-    /// An operator must decide, for this reason.
-    Refused(String),
+    /// An operator must decide, for this reason. Without a remedy of its own, that of the state applies.
+    Refused(Diagnosis),
     /// The problem is not one from which a relay recovers.
     NotApplicable,
 }
@@ -97,9 +97,13 @@ impl Relay {
                 self.blocked(state, Diagnosis::new(reason, problem.remedy), FailureKind::Decision)
             }
             RecoveryOutcome::Refused(because) => {
-                let reason = format!("{}; walpost does not recover by itself, because {because}", why.reason);
+                let reason = format!(
+                    "walpost does not recover by itself, because {}. A recovery is needed because {}",
+                    because.reason, why.reason
+                );
+                let remedy = if because.remedy.is_empty() { why.remedy } else { because.remedy };
                 let state = if state == State::Recovering { State::Lost } else { state };
-                self.blocked(state, Diagnosis::new(reason, why.remedy), FailureKind::Decision)
+                self.blocked(state, Diagnosis::new(reason, remedy), FailureKind::Decision)
             }
             RecoveryOutcome::NotApplicable => self.blocked(state, why, FailureKind::Decision),
         }

@@ -322,6 +322,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 }
             }
             ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            ControlConnectionEvent::Outdated(text) => return Err(SessionError::Outdated(text)),
             ControlConnectionEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
             ControlConnectionEvent::Parked { added, flushed } => {
                 self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))

@@ -48,6 +48,7 @@ use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
 use crate::store::{leader, owner};
 use crate::table::added_entries;
+use crate::table::polling_relay::skipped_backfill;
 use crate::units::Lsn;
 
 mod begin;
@@ -255,6 +256,9 @@ impl SessionStarter {
         }
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
+            if let Some(why) = skipped_backfill(&control, &self.config, inspection.checkpoint.as_ref(), &tables).await {
+                return Err(StartBlocked::Misconfigured(why));
+            }
             self.warn_about_earlier_rows(&control, &inspection).await?;
             self.prepare_topic_gate(&control, &inspection).await?;
             self.join_before_catching_up(&control, &inspection).await?;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::health::State;
+use super::health::{ParkedStatus, State};
 
 /// The field `leader` of the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +17,11 @@ pub struct LeaderStatus {
     pub state: Option<State>,
     pub reason: Option<String>,
     pub remedy: Option<String>,
+    /// A standby shows these two in the fields of its own status.
+    #[serde(skip_serializing)]
+    pub parked: ParkedStatus,
+    #[serde(skip_serializing)]
+    pub cleanup_error: Option<String>,
 }
 
 impl LeaderStatus {

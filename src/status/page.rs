@@ -9,7 +9,7 @@ use openssl::{base64, sha::sha256};
 use super::describe::{facts, or_unknown};
 use super::health::{ShardStatus, SlotStatus, Status};
 use super::recent::{EventStatus, RecentActivity, TopicStatus};
-use super::summary::{Severity, outbox_title, readiness, severity, state_title, summaries};
+use super::summary::{Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 mod chart;
@@ -62,7 +62,7 @@ pub(crate) fn main(status: &Status) -> String {
 }
 
 fn state(page: &mut String, status: &Status) {
-    let (class, sign) = match severity(status.outbox_state()) {
+    let (class, sign) = match overall_severity(status) {
         Severity::Good => ("good", "✓"),
         Severity::Busy => ("busy", "…"),
         Severity::Bad => ("bad", "✕"),

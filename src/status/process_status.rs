@@ -104,6 +104,8 @@ impl ProcessStatus {
 
     /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
+        // Each leader passes this on to its standbys.
+        self.relays().iter().for_each(|relay| relay.update(|status| status.cleanup_error = self.cleanup.failure()));
         let now = self.now();
         let topics = self.topics();
         self.samples().add(Instant::now(), &now, topics);
@@ -135,11 +137,12 @@ impl ProcessStatus {
     /// Returns the current status without the recent activity.
     pub fn now(&self) -> Status {
         let mut each: Vec<Status> = self.relays().iter().map(|relay| relay.status()).collect();
+        let of_leader = each.iter().find_map(|status| status.leader.as_ref()?.cleanup_error.clone());
         let status = match each.as_slice() {
             [_] => each.remove(0),
             _ => aggregate(&self.outbox, each),
         };
-        Status { cleanup_error: self.cleanup.failure(), ..status }
+        Status { cleanup_error: self.cleanup.failure().or(of_leader), ..status }
     }
 
     /// Returns whether the main loop of every relay has started.

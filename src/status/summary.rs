@@ -22,7 +22,7 @@ pub struct KeyFigure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     Good,
-    /// The state is temporary.
+    /// The state is temporary, or only a part of the work is blocked.
     Busy,
     Bad,
 }
@@ -44,6 +44,15 @@ pub fn severity(state: State) -> Severity {
     }
 }
 
+/// Returns the severity of the whole status, which is not good while a key is blocked or cleanup fails.
+pub fn overall_severity(status: &Status) -> Severity {
+    if needs_attention(status) { Severity::Busy } else { severity(status.outbox_state()) }
+}
+
+fn needs_attention(status: &Status) -> bool {
+    status.outbox_state().is_ready() && (status.parked.messages > Some(0) || status.cleanup_error.is_some())
+}
+
 /// Names the database, table and slot of the relay, so that two deployments can be told apart.
 pub fn outbox_title(status: &Status) -> String {
     let slot = Some(status.slot.name.as_deref().unwrap_or("not known yet"));
@@ -56,7 +65,8 @@ pub fn outbox_title(status: &Status) -> String {
 pub fn readiness(status: &Status) -> &'static str {
     match status.state {
         state if state.is_ready() && !status.outbox_state().is_ready() => "ready, but the leader is not",
-        state if state.needs_decision() => "not ready: manual decision required",
+        _ if needs_attention(status) && status.cleanup_error.is_some() => "ready, but cleanup is failing",
+        _ if needs_attention(status) => "ready, but messages are parked",
         state if state.is_ready() => "ready",
         _ => "not ready",
     }

@@ -28,7 +28,7 @@ mod list;
 mod settings;
 mod sweep;
 
-pub(crate) use joined::{JoinRecord, was_served};
+pub(crate) use joined::{JoinRecord, retire, was_served};
 pub(crate) use list::{refresh, store_all};
 use settings::StoredSettings;
 pub(crate) use settings::{complete, store_settings};
@@ -270,7 +270,8 @@ pub(crate) async fn store(
         return Ok(None);
     }
     let stored = read(client, config, Some(table)).await?;
-    let definition = StoredTableDefinition::new(config, table, &mapping, writer, stored.as_ref());
+    let mut definition = StoredTableDefinition::new(config, table, &mapping, writer, stored.as_ref());
+    joined::follow_sibling(client, config, &mut definition.mapping).await?;
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(config, table, &stored, &definition)) {
         let name = table.sql();
         let parked = query::read(client, "walpost.parked_messages");

@@ -14,6 +14,8 @@ use crate::units::Lsn;
 
 const TIMELINES: &str = "timelines";
 pub(crate) const TOPICS: &str = "topics";
+/// Unlike [`TOPICS`], this note also has the topics of the current and earlier templates.
+pub(crate) const USED_TOPICS: &str = "used_topics";
 const PHANTOMS: &str = "phantoms";
 const FAILOVERS_MAX: usize = 5;
 /// Only the last epochs of a timeline can reach its end.

@@ -7,11 +7,13 @@ use serde::de::DeserializeOwned;
 use crate::postgres::{Client, QueryError, query};
 
 /// The status that a leader writes about itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct LeaderReport {
     pub state: &'static str,
     pub reason: String,
     pub remedy: Option<String>,
+    pub parked: serde_json::Value,
+    pub cleanup_error: Option<String>,
 }
 
 /// Reads the leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`].
@@ -22,8 +24,7 @@ pub(crate) async fn read<T: DeserializeOwned>(client: &Client, slot: &str) -> Re
 
 /// Writes the leader's status, provided that the checkpoint belongs to `holder`.
 pub(crate) async fn write(client: &Client, slot: &str, holder: &str, report: &LeaderReport) -> Result<(), QueryError> {
-    let LeaderReport { state, reason, remedy } = report;
-    let params: query::Params<'_> = &[&slot, &holder, state, reason, &remedy.as_deref()];
+    let params: query::Params<'_> = &[&slot, &holder, &serde_json::json!(report).to_string()];
     query::checkpoint(client, "write").execute(statement!(leader, write), params).await.map(drop)
 }
 

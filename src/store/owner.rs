@@ -31,6 +31,12 @@ pub(crate) async fn has_changed(client: &Client, config: &Settings) -> Result<bo
     query::checkpoint(client, "read").one(&sql("SELECT EXISTS ({change})"), params).await
 }
 
+/// Returns whether the checkpoint's publication is known to have sent every row up to the horizon.
+pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    Ok(notes::is_available(client).await?
+        && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
+}
+
 /// Accepts a new owner, if there is one. The new `xmin` could also hide a change that was reverted, so
 /// the horizon is no longer evidence for the existing rows.
 pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Result<(), QueryError> {

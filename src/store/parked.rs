@@ -310,6 +310,19 @@ pub async fn wish(
     write(client).all(statement!(parked, wish), &[&slots, &state, &ids, &all]).await
 }
 
+/// A message that is still in the table after a request.
+#[derive(serde::Deserialize)]
+pub(crate) struct RemainingMessage {
+    pub id: i64,
+    pub state: String,
+    pub error: String,
+    pub has_relay: bool,
+}
+
+pub(crate) async fn remaining(client: &Client, ids: &[i64]) -> Result<Vec<RemainingMessage>, QueryError> {
+    read(client).json(statement!(parked, remaining), &[&ids]).await
+}
+
 impl FromRow for ParkedDetails {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         Ok(ParkedDetails {

@@ -36,6 +36,8 @@ pub(crate) enum ExistingRows {
     None,
     /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
     Since(i64),
+    /// The unmarked rows that this or a later transaction has written.
+    WrittenSince(i64),
     Unmarked,
     All,
 }

@@ -92,5 +92,9 @@ async fn missed_rows(client: &Client, table: &InspectedTable) -> Result<Option<E
     let watches = Watches::read(client, config).await?;
     let since = watches.of(config.entry_name());
     let is_new = watches.is_new(client, facts, since).await?;
-    Ok(Some(if is_new { ExistingRows::Since(since.time) } else { ExistingRows::None }))
+    Ok(Some(match is_new {
+        true => ExistingRows::Since(since.time),
+        false if config.is_pattern_match() => ExistingRows::None,
+        false => ExistingRows::WrittenSince(since.transaction),
+    }))
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::evidence::{HorizonEvidence, InspectedOutbox, created_at};
+use super::creation_time;
+use super::evidence::{HorizonEvidence, InspectedOutbox};
 use super::unsent::UnsentKind;
 use crate::catalog::RowAccessKind;
 use crate::catalog::row_moves::new_rows_are_marked;
@@ -141,7 +142,7 @@ impl Cleaner {
             let reason = format!("SQL cannot compute the message ids of {name}, so parked rows cannot be recognized");
             return unsupported(reason, "set columns.message_id to a column, or to a path without a filter");
         };
-        let created_at = created_at(table, mapping);
+        let created_at = creation_time::latest(table, mapping);
         let mut candidate = "true".to_owned();
         let mut due = "true".to_owned();
         let mut assignment = String::new();
@@ -185,6 +186,14 @@ impl Cleaner {
             ("clean_rows", action),
         ];
         Ok(Cleaner { outbox: outbox.clone(), mode, words })
+    }
+
+    /// Leaves out the rows that do not meet an SQL condition, both here and in the evidence for a sweep.
+    pub(crate) fn restrict(&mut self, evidence: &mut HorizonEvidence, condition: &str) {
+        let due = self.words.iter_mut().filter(|(word, _)| *word == "is_due").map(|(_, due)| due);
+        for part in due.chain(&mut evidence.covers) {
+            *part = format!("({part} AND {condition})");
+        }
     }
 
     /// Fills in a statement's placeholders. `overrides` take precedence.

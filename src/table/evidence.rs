@@ -71,11 +71,14 @@ impl HorizonScope {
         } else {
             (format!("tableoid = {oid}::oid"), (!table.children.is_empty()).then_some("other tables inherit from it"))
         };
+        let is_replaced =
+            |(column, _): &(String, i64)| interval::integer_id(table, mapping) != Some(quote_ident(column));
+        let other_id = first_id.as_ref().is_some_and(is_replaced).then_some("another column has become its id");
         let mut condition = format!("{} AND {place} AND {contains}", is_same_table(table));
         if let Some(is_doubtful) = super::inserted_by::is_doubtful(client, config, table, mapping).await? {
             condition += &format!(" AND NOT ({is_doubtful})");
         }
-        Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows), first_id })
+        Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows).or(other_id), first_id })
     }
 }
 

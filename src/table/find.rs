@@ -1,6 +1,5 @@
 //! Reads the rows that `walpost find` asks for, with what Postgres knows about each. This changes nothing.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -9,54 +8,17 @@ use super::evidence::{InspectedOutbox, created_at};
 use super::unsent::UnsentKind;
 use super::{order, recovery};
 use crate::catalog::TableFacts;
-use crate::message::outbox::{Field, Mapping};
+use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::oid::INTEGERS;
 use crate::pgoutput::{Row, Value};
 use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
 use crate::store::backlog;
+use crate::store::receipts::ReceiptAccess;
 
 /// The planner's cost of a sequential scan of about 50,000 narrow rows.
 const LARGE_SCAN_COST: f64 = 1_000.0;
-const UUID_OID: u32 = 2950;
-
-/// Returns a condition that a field has one of these values, or `None` if SQL cannot compute the field. A column is
-/// compared in its own type, so that an index can be used.
-pub(crate) fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
-    let is_message_id = field == Field::MessageId;
-    let field = if is_message_id && mapping.found(field).is_none() { Field::Id } else { field };
-    let reader = mapping.found(field)?;
-    let column = mapping.column(field).and_then(|index| table.columns.get(index));
-    let column = column.filter(|it| reader.alternatives().count() == 1 && (it.not_null || !is_message_id));
-    let is_uuid = |text: &str| {
-        text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-            && text.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-')
-    };
-    let (expression, sql_type, is_valid): (_, _, fn(&str) -> bool) = match column.map(|column| column.value_type_oid) {
-        Some(UUID_OID) => (reader.sql()?, "uuid", is_uuid),
-        Some(oid) if INTEGERS.contains(&oid) => (reader.sql()?, "int8", |text| text.parse::<i64>().is_ok()),
-        None if is_message_id => (mapping.message_id_sql()?, "text", |_| true),
-        _ => (reader.first_value_sql("text")?, "text", |_| true),
-    };
-    let is_binary = column.is_some_and(|column| column.type_name == "bytea");
-    let text = |value: &String| {
-        if is_binary && !value.starts_with("\\x") { format!("\\x{}", hex::encode(value)) } else { value.clone() }
-    };
-    let literals =
-        Vec::from_iter(values.iter().filter(|value| is_valid(value)).map(|value| quote_literal(&text(value))));
-    Some(format!("{expression} = ANY (ARRAY[{}]::{sql_type}[])", literals.join(", ")))
-}
-
-/// Returns a condition that a row was created in this period of milliseconds, or has no creation time.
-pub(crate) fn is_within(table: &TableFacts, mapping: &Mapping, period: &Range<i64>) -> String {
-    let Some(time) = created_at(table, mapping) else { return "true".to_owned() };
-    let limits = [(">=", period.start), ("<", period.end)].into_iter().filter(|(_, ms)| ![0, i64::MAX].contains(ms));
-    let within =
-        limits.fold("true".to_owned(), |all, (is, ms)| format!("{all} AND {time} {is} to_timestamp({ms} / 1000.0)"));
-    format!("({within} OR {time} IS NULL)")
-}
 
 /// Returns whether Postgres would read much of a large table to evaluate a condition.
 pub(crate) async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &str) -> Result<bool, QueryError> {
@@ -79,6 +41,8 @@ pub(crate) struct TableRowFacts {
     pub is_before_slot: bool,
     /// Whether the row existed when the slot was set up, its table joined, or a gap was accepted.
     pub is_before_interval: bool,
+    /// Whether the stored settings or columns have changed since the row was written.
+    pub is_before_settings: bool,
     /// Whether the relay has certainly read past the row.
     pub is_confirmed: bool,
     pub is_discarded: bool,
@@ -109,6 +73,13 @@ pub(crate) async fn rows(
     let before_slot = backlog::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
     let before_interval =
         outbox.scope.first_id.as_ref().map(|(column, first)| format!("{} < {first}", quote_ident(column)));
+    let before_settings = match outbox.receipts {
+        ReceiptAccess::Writable => fill(
+            statement!(find, is_before_settings),
+            &[("outbox_name", &quote_literal(&outbox.name)), ("outbox_oid", &format!("{}::oid", table.oid))],
+        ),
+        _ => "true".to_owned(),
+    };
     let ordering = order::of_old_rows(client, table, mapping, &columns, condition).await?;
     let words = [
         ("outbox_messages", &*name),
@@ -121,6 +92,7 @@ pub(crate) async fn rows(
         ("row_passes", &outbox.passes()),
         ("row_before_slot", before_slot.as_deref().unwrap_or("false")),
         ("row_before_interval", before_interval.as_deref().unwrap_or("false")),
+        ("row_before_settings", &before_settings),
         ("row_confirmed", is_confirmed.as_deref().unwrap_or("false")),
         ("row_discarded", &outbox.is_discarded()),
         ("row_withheld", &outbox.is_unsent(&[UnsentKind::Withheld])),

@@ -38,9 +38,27 @@ impl ExistingRows {
         match origin {
             _ if config.is_development => Some(ExistingRows::Unmarked),
             TableOrigin::New { absent_at } => Some(ExistingRows::Since(absent_at)),
+            TableOrigin::Named { since } => Some(ExistingRows::WrittenSince(since)),
             TableOrigin::Older => Some(ExistingRows::None),
             TableOrigin::Replaces(_) => None,
         }
+    }
+
+    /// Includes the earlier rows of a table that was evidently created for this relay: it is younger than the publication,
+    /// belongs to no other, and has no history.
+    pub(crate) async fn widened(
+        self,
+        client: &Client,
+        config: &Table,
+        table: &TableFacts,
+        mapping: &Mapping,
+    ) -> Result<ExistingRows, QueryError> {
+        let params: query::Params<'_> = &[&config.postgres.publication, &table.oid];
+        let is_own = matches!(self, ExistingRows::WrittenSince(_))
+            && created_at(table, mapping).is_some()
+            && query::read(client, "the table").one(statement!(joining, is_unclaimed), params).await?
+            && !has_history(client, table, mapping).await?;
+        Ok(if is_own { ExistingRows::Unmarked } else { self })
     }
 
     pub(crate) fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
@@ -53,6 +71,9 @@ impl ExistingRows {
             is_wanted: match (self, created_at(table, mapping)) {
                 (ExistingRows::Since(time), Some(created_at)) => {
                     format!("(({created_at} < to_timestamp({})) IS NOT TRUE)", time - LOADED_AFTER_SECONDS)
+                }
+                (ExistingRows::WrittenSince(transaction), _) => {
+                    format!("({})", recovery::written_since(transaction.unsigned_abs()))
                 }
                 _ => (self != ExistingRows::None).to_string(),
             },
@@ -158,6 +179,7 @@ pub(crate) async fn join(client: &Client, config: &Table, rows: ExistingRows) ->
         return Err(JoinError::temporary("it was renamed"));
     }
     let mapping = check(client, version, &table).await?;
+    let rows = rows.widened(client, config, &table.facts, &mapping).await?;
     let joined =
         Joining { client, version, config, table: &table.facts, mapping, copied: None }.run(rows, &first).await?;
     session.commit(transaction).await?;
@@ -239,10 +261,10 @@ impl Joining<'_> {
     async fn run(mut self, rows: ExistingRows, first: &TableFacts) -> Result<Joined, JoinError> {
         let Joining { client, version, config, table, .. } = self;
         let (name, slot) = (table.sql(), &config.postgres.slot);
+        self.remove_predecessor().await?;
         if let Some(refusal) = definition::store(client, config, table, DefinitionWriter::Join).await? {
             return Err(JoinError::Unsuitable(refusal));
         }
-        self.remove_predecessor().await?;
         let watches = Watches::read(client, config).await?;
         let mut conditions = rows.conditions(config, table, &self.mapping);
         let oldest_open = watches.now.transaction.unsigned_abs();
@@ -262,7 +284,7 @@ impl Joining<'_> {
         let values = sent.iter().map(|it| {
             let words = [
                 ("column_name", &*quote_literal(&it.name)),
-                ("column_type", &it.type_oid.to_string()),
+                ("column_type", &it.announced_type_oid.to_string()),
                 ("column_value", &quote_ident(&it.name)),
             ];
             fill(statement!(joining, value), &words)
@@ -350,6 +372,8 @@ impl Joining<'_> {
         }
         if *is_development {
             development::discard_parked(self.client, &postgres.slot, oid).await?;
+        } else if self.config.is_pattern_match() {
+            definition::retire(self.client, self.config, oid).await?;
         }
         let name: Option<String> = query::read(self.client, "the publication")
             .first(statement!(joining, published_name), &[&postgres.publication, &oid])

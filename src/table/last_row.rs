@@ -13,15 +13,16 @@ use tokio_postgres::Client;
 use super::cleanup::CleanupMode;
 use super::evidence::created_at;
 use super::recovery::written_since;
+use crate::catalog::row_moves::new_rows_are_marked;
 use crate::catalog::{TableFacts, columns};
-use crate::config::Table;
+use crate::config::{AfterPublish, Table};
 use crate::message::identity::{IdentityColumns, RowKey};
 use crate::names::quote_ident;
 use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
-use crate::store::notes;
 use crate::store::receipts::SettledRows;
+use crate::store::{backlog, notes};
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
@@ -49,6 +50,8 @@ pub(crate) struct LastRowWatch {
     pub table: TableFacts,
     identity: IdentityColumns,
     created_at: Option<String>,
+    /// The condition that a row is marked, if walpost marks rows.
+    has_own_mark: Option<String>,
     /// The age at which walpost deletes published rows.
     pub deletes_after: Option<Duration>,
     /// The due time of the previous row, if the lookup found it.
@@ -58,7 +61,10 @@ pub(crate) struct LastRowWatch {
 impl LastRowWatch {
     pub(crate) fn new(config: &Table, table: &TableFacts) -> LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
+        let marks = config.own.after_publish == AfterPublish::Mark && !new_rows_are_marked(table);
+        let mark = backlog::mark(config, table).filter(|_| marks);
         LastRowWatch {
+            has_own_mark: mark.map(|mark| format!("{} IS NOT NULL", mark.value)),
             slot: config.postgres.slot.clone(),
             outbox: config.postgres.outbox().to_owned(),
             table: table.clone(),
@@ -82,6 +88,7 @@ impl LastRowWatch {
             ("outbox_messages", &*self.table.sql()),
             ("is_row", &terms.collect::<Vec<_>>().join(" AND ")),
             ("row_created_at", created_at.unwrap_or("to_timestamp(0)")),
+            ("has_own_mark", self.has_own_mark.as_deref().unwrap_or("false")),
             ("is_newer", &written_since(row.stored_by)),
         ];
         fill(statement, &words)

@@ -55,6 +55,8 @@ pub(crate) struct ReceiptScan {
     pub young_batches: u32,
     /// Whether a row still needs its receipt, because it was locked or is too young.
     pub has_left_rows: bool,
+    /// The number of newly published rows that were found to be marked already.
+    pub marked_before: u64,
     is_sampling: bool,
 }
 
@@ -102,7 +104,9 @@ impl ReceiptScan {
             receipts.chunk_by(|a, b| (&a.key_columns, &a.witness_columns) == (&b.key_columns, &b.witness_columns))
         {
             let result = apply(client, outbox, cleaner, batch, self.is_sampling).await?;
-            (changed, remaining) = (changed + result.0, remaining + result.1);
+            changed += result.changed;
+            remaining += result.remaining;
+            self.marked_before += if stage == Some(&"new") { result.marked_before } else { 0 };
         }
         self.young_batches = if remaining * 2 > size { self.young_batches + 1 } else { 0 };
         // A pass must not follow the arriving receipts one small batch after another.
@@ -114,15 +118,22 @@ impl ReceiptScan {
     }
 }
 
-/// Applies receipts that have the same columns, in one transaction. Returns how many rows were changed, and how many
-/// were left.
+/// The numbers of rows in one batch of receipts.
+#[derive(Default)]
+struct AppliedRows {
+    changed: u64,
+    remaining: usize,
+    marked_before: u64,
+}
+
+/// Applies receipts that have the same columns, in one transaction.
 async fn apply(
     client: &Client,
     outbox: &InspectedOutbox,
     cleaner: Option<&Cleaner>,
     receipts: &[StoredReceipt],
     is_sampling: bool,
-) -> Result<(u64, usize), QueryError> {
+) -> Result<AppliedRows, QueryError> {
     let table = outbox.table.sql();
     let mode = cleaner.map(|cleaner| cleaner.mode);
     let rows = query::to(client, mode.map_or("read", CleanupMode::verb), &table);
@@ -133,6 +144,7 @@ async fn apply(
     let params: Vec<&dyn Param> = [&witnesses].into_iter().chain(&key_columns).map(|array| array as _).collect();
     let mut changed = 0;
     let mut remaining = HashSet::new();
+    let mut marked_before = 0;
     let transaction;
     // The receipts prove nothing if one of their columns was dropped or renamed.
     let has_key = lookup::has_key(&outbox.table, &receipts[0].key_columns, &key_columns);
@@ -146,7 +158,7 @@ async fn apply(
         };
         let are_young = || sql(statement!(cleanup, are_young), "");
         if is_sampling && rows.one_with("SET LOCAL enable_seqscan = off", &are_young(), &params).await? {
-            return Ok((0, witnesses.len()));
+            return Ok(AppliedRows { remaining: witnesses.len(), ..AppliedRows::default() });
         }
         let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);
         match cleaner {
@@ -155,6 +167,10 @@ async fn apply(
         }
         if changed < witnesses.len() as u64 || !outbox.identity.is_unique {
             remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), ""), &params).await?);
+        }
+        if mode == Some(CleanupMode::Mark) && changed + (remaining.len() as u64) < witnesses.len() as u64 {
+            let marked: i64 = rows.one(&sql(statement!(cleanup, marked), ""), &params).await?;
+            marked_before = marked.unsigned_abs().saturating_sub(changed);
         }
     } else {
         transaction = rows.begin("").await?;
@@ -182,7 +198,7 @@ async fn apply(
         query::write(client, WHAT).execute(statement!(receipts, advance), &[&removed, &marked, &waiting]).await?;
     }
     rows.commit(transaction).await?;
-    Ok((changed, remaining.len()))
+    Ok(AppliedRows { changed, remaining: remaining.len(), marked_before })
 }
 
 /// Returns those of these tables that have receipts to apply.

@@ -148,6 +148,8 @@ pub struct StreamedColumn {
     pub name: String,
     /// For a domain, its base type.
     pub type_oid: u32,
+    /// The type that a streamed row has, which is the domain itself unless that is made of `bytea`.
+    pub announced_type_oid: u32,
     pub generated: GeneratedKind,
     /// Whether it is an integer from a sequence, so that its order is close to that of the inserts.
     pub sequence: bool,
@@ -180,7 +182,7 @@ pub fn streamed_relation(
         GeneratedKind::Stored | GeneratedKind::No => listed.is_none_or(|listed| listed.contains(&column.name)),
     };
     let columns = columns.iter().filter(is_sent);
-    let columns = columns.map(|c| Column { name: c.name.clone(), type_oid: c.type_oid, key: false });
+    let columns = columns.map(|c| Column { name: c.name.clone(), type_oid: c.announced_type_oid, key: false });
     Relation { oid: table.oid, schema: table.schema.clone(), name: table.name.clone(), columns: columns.collect() }
 }
 

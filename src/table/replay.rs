@@ -3,10 +3,12 @@
 
 use tokio_postgres::Client;
 
+use super::creation_time::Readings;
+use super::criteria::{CriteriaError, RowCriteria};
 use super::evidence::InspectedOutbox;
+use super::order;
 use super::recovery::{self, RowSelection};
 use super::unsent::UnsentKind;
-use super::{find, order};
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -15,66 +17,13 @@ use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;
 
-/// The user's criteria. A row must meet all of them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReplayFilter {
-    /// The earliest creation time, in any form that Postgres accepts.
-    pub since: Option<String>,
-    /// The creation time before which the selection ends.
-    pub until: Option<String>,
-    pub ids: Option<(i64, i64)>,
-    pub aggregate_type: Option<String>,
-    /// A row must have one of these keys, unless the list is empty.
-    pub aggregate_ids: Vec<String>,
-    /// A row must have one of these message ids, unless the list is empty.
-    pub message_ids: Vec<String>,
-}
-
-impl ReplayFilter {
-    /// Builds the SQL condition. `value` returns the expression of a field as the given SQL type. The error is the
-    /// field for which the table has no column.
-    fn sql(&self, value: impl Fn(Field, &str) -> Option<String>) -> Result<String, Field> {
-        let of = |field, sql_type| value(field, sql_type).ok_or(field);
-        let one_of = |texts: &[String]| texts.iter().map(|text| quote_literal(text)).collect::<Vec<_>>().join(", ");
-        let mut conditions = vec!["true".to_owned()];
-        if let Some(since) = &self.since {
-            conditions.push(format!("{} >= {}", of(Field::CreatedAt, "timestamptz")?, quote_literal(since)));
-        }
-        if let Some(until) = &self.until {
-            conditions.push(format!("{} < {}", of(Field::CreatedAt, "timestamptz")?, quote_literal(until)));
-        }
-        if let Some((first, last)) = self.ids {
-            conditions.push(format!("{} BETWEEN {first} AND {last}", of(Field::Id, "bigint")?));
-        }
-        if let Some(aggregate_type) = &self.aggregate_type {
-            conditions.push(format!("{} = {}", of(Field::AggregateType, "text")?, quote_literal(aggregate_type)));
-        }
-        if !self.aggregate_ids.is_empty() {
-            conditions.push(format!("{} IN ({})", of(Field::AggregateId, "text")?, one_of(&self.aggregate_ids)));
-        }
-        if !self.message_ids.is_empty() {
-            conditions.push(format!("{} IN ({})", of(Field::MessageId, "text")?, one_of(&self.message_ids)));
-        }
-        Ok(conditions.join(" AND "))
-    }
-}
-
 /// The reasons why rows cannot be selected for a replay.
 #[derive(Debug, thiserror::Error)]
-pub enum ReplayFilterError {
-    #[error(
-        "rows of {0} cannot be selected with --ids, because its ids do not have the type integer or bigint; select \
-         them with --message, or by another criterion"
-    )]
-    NoIntegerId(String),
+pub(crate) enum ReplayFilterError {
     #[error("no single column identifies the rows of {0}; set columns.id or columns.message_id to such a column")]
     NoId(String),
-    #[error(
-        "rows of {table} cannot be selected by {name}, because no column is mapped to it or its setting uses a filter; \
-         set columns.{name} to a column or a JSON field, or select the rows by another criterion",
-        name = .field.name()
-    )]
-    NoColumn { table: String, field: Field },
+    #[error(transparent)]
+    Criteria(#[from] CriteriaError),
     #[error(transparent)]
     Read(#[from] QueryError),
 }
@@ -107,39 +56,30 @@ pub(crate) struct SkippedRowCounts {
 pub(crate) async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
-    choice: &ReplayFilter,
+    choice: &RowCriteria,
     ordering_scope: Option<&str>,
 ) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
     let has_integer_ids = integer_id(table, mapping).is_some();
-    if choice.ids.is_some() && !has_integer_ids {
-        return Err(ReplayFilterError::NoIntegerId(name));
-    }
     let id_column = id_column(table, mapping).ok_or_else(|| ReplayFilterError::NoId(name.clone()))?;
     let row_id = quote_ident(&id_column.name);
     let id_type = if has_integer_ids { "bigint".to_owned() } else { id_column.type_name.clone() };
-    let value = |field, sql_type: &str| match field {
-        Field::Id => Some(row_id.clone()),
-        Field::MessageId => mapping.message_id_sql(),
-        _ => mapping.found(field)?.first_value_sql(sql_type),
-    };
-    let chosen = choice.sql(value).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
-    // These forms can use an index.
-    let among = |field, texts: &[String]| find::is_among(table, mapping, field, texts).filter(|_| !texts.is_empty());
-    let keys = among(Field::AggregateId, &choice.aggregate_ids).unwrap_or_else(|| "true".to_owned());
-    let selected = format!(
-        "{chosen} AND {keys} AND {}",
-        among(Field::MessageId, &choice.message_ids).as_deref().unwrap_or("true")
-    );
+    let chosen = choice.sql(table, mapping, Readings::Either)?;
+    let keys = RowCriteria { keys: choice.keys.clone(), ..RowCriteria::default() }.values_sql(table, mapping)?;
     let columns = recovery::columns(client, table.oid).await?;
     let order_by = order::of_old_rows(client, table, mapping, &columns, &keys).await?;
     let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
     let is_concerned = match ordering_scope {
-        None => selected,
-        Some(_) if choice.aggregate_ids.is_empty() && order_by == row_id => format!(
-            "{row_id} >= (SELECT min({row_id}) FROM {name} WHERE {selected}) AND {row_id} <= (SELECT max({row_id}) FROM {name})"
-        ),
+        None => chosen.clone(),
+        Some(_) if choice.keys.is_empty() && has_integer_ids && order_by == row_id => {
+            // Without OFFSET, Postgres would walk the primary key from the oldest row to the first chosen one.
+            let first =
+                format!("SELECT min(id)::int8 FROM (SELECT {row_id} FROM {name} WHERE {chosen} OFFSET 0) chosen (id)");
+            let first: Option<i64> = query::read(client, &name).one(&first, &[]).await?;
+            let last = format!("SELECT max({row_id}) FROM {name}");
+            first.map_or("false".to_owned(), |first| format!("{row_id} BETWEEN {first} AND ({last})"))
+        }
         Some(_) => keys,
     };
     let words = [
@@ -209,30 +149,5 @@ impl RowsToReplay {
             unmarked_only: false,
         };
         selection.sql()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replay_criteria_are_quoted_and_must_all_match() {
-        let choice = ReplayFilter {
-            since: Some("2026-12-01'".to_owned()),
-            ids: Some((-3, 9)),
-            aggregate_ids: vec!["a".to_owned(), "b\\".to_owned()],
-            ..ReplayFilter::default()
-        };
-        let column = |field: Field, sql_type: &str| {
-            (field != Field::AggregateType).then(|| format!("{}::{sql_type}", field.name()))
-        };
-        assert_eq!(
-            choice.sql(column).unwrap(),
-            "true AND created_at::timestamptz >= '2026-12-01''' AND id::bigint BETWEEN -3 AND 9 AND \
-             aggregate_id::text IN ('a', E'b\\\\')"
-        );
-        let choice = ReplayFilter { aggregate_type: Some("order".to_owned()), ..ReplayFilter::default() };
-        assert_eq!(choice.sql(column), Err(Field::AggregateType));
     }
 }

@@ -3,4 +3,5 @@
 mod bench;
 mod find;
 mod output;
+mod selection;
 mod tail;

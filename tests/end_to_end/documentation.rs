@@ -2,5 +2,6 @@
 
 mod examples;
 mod guides;
+mod output;
 mod production;
 mod sql_blocks;

@@ -4,6 +4,7 @@ mod checkpoint;
 mod failover;
 mod history_fork;
 mod idle_slot;
+mod maintenance;
 mod omitted_rows;
 mod patroni;
 mod phantoms;

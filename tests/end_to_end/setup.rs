@@ -1,5 +1,6 @@
 //! Installing walpost, `setup`, `doctor`, and the errors that a new user meets first.
 
+mod advice;
 mod first_errors;
 mod guide;
 mod installed;

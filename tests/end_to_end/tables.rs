@@ -1,5 +1,6 @@
 //! Outbox tables of any shape, several tables, and shards.
 
+mod added;
 mod custom;
 mod known;
 mod migrations;

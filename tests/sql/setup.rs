@@ -142,7 +142,7 @@ async fn a_lost_slot_is_never_recreated_silently() {
     database.insert().await;
     let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.kind() == FailureKind::Decision, "{error:?}");
-    assert!(error.to_string().contains("--accept-gap"), "{error}");
+    assert!(error.to_string().contains("walpost recover"), "{error}");
     assert_eq!(database.slot_at().await, None);
     let said = database.setup(accept_gap()).await;
     assert!(said.contains("at most 2 of the rows that are in public.outbox_messages now"), "{said}");

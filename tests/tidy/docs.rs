@@ -194,8 +194,9 @@ fn shell_words(line: &str) -> Vec<String> {
 fn the_index_lists_every_page_once() {
     let index = RepositoryFile::read("docs/README.md").text;
     let rows_with = |page: &str| index.matches(&format!("]({page}) |")).count();
-    let pages =
-        files(&["docs"], &[".md"]).into_iter().filter_map(|page| Some(page.path.strip_prefix("docs/")?.to_owned()));
+    // A page that only points to its successor exists because the messages of earlier releases name it.
+    let pages = files(&["docs"], &[".md"]).into_iter().filter(|page| !page.text.contains("This page has moved"));
+    let pages = pages.filter_map(|page| Some(page.path.strip_prefix("docs/")?.to_owned()));
     let wrong = pages.filter(|page| page != "README.md" && !page.starts_with("decisions/") && rows_with(page) != 1);
     assert_no_violations("docs/README.md has one row for each page:", wrong.collect());
 }

@@ -183,7 +183,7 @@ fn a_slot_ahead_of_the_confirmed_position_is_a_gap() {
     };
     assert_eq!((recorded, slot_at), (Lsn(0x0fff), Lsn(0x1000)));
     assert!(reason.contains("0/1000") && reason.contains("0/FFF"), "{reason}");
-    assert!(remedy.contains("--accept-gap"), "{remedy}");
+    assert!(remedy.contains("run `walpost recover`") && !remedy.contains("--accept-gap"), "{remedy}");
     // Also after a failover, which the reason names.
     let promoted = case(|c| {
         c.checkpoint.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
@@ -293,7 +293,7 @@ fn a_missing_or_invalidated_slot_is_lost_if_walpost_has_used_it() {
             panic!("{reason} is not lost");
         };
         assert!(said.contains(reason) && said.contains("0/1000"), "{said}");
-        assert!(remedy.contains("--accept-gap"));
+        assert!(remedy.contains("run `walpost recover`") && !remedy.contains("--accept-gap"));
     }
     let ResumeVerdict::Lost(Diagnosis { reason, .. }) =
         with_slot(|s| s.health.invalidation_reason = Some("idle_timeout".into()))

@@ -15,6 +15,42 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Other commands", &["demo", "completions", "man", "version"]),
 ];
 
+/// The examples in the help of the commands, without the name of the program.
+pub(super) const EXAMPLES: [&str; 25] = [
+    "setup --create-table --grants relay",
+    "setup --print --without-slot",
+    "doctor --config /etc/walpost/walpost.toml",
+    "config check",
+    "config import connector.json",
+    "teardown --keep-publication",
+    "run --setup",
+    "run --until-caught-up --http off",
+    "status --check",
+    "top --http 127.0.0.1:9465",
+    "find --key 4711 --since 2h",
+    "find --id 1042 --json",
+    "tail --compare --records --seconds 60",
+    "phantoms --json",
+    "bench",
+    "recover --dry-run",
+    "parked list",
+    "parked retry 17",
+    "replay --since 1h --dry-run",
+    "replay --key 4711 --to orders.again",
+    "prune --older-than 7d --dry-run",
+    "take-over debezium",
+    "backfill --where-unpublished --dry-run",
+    "hand-back",
+    "completions bash",
+];
+
+/// Returns the text that follows the options of a command.
+pub(super) fn after_options(command: &Command, ending: &str) -> String {
+    let own = EXAMPLES.iter().filter(|example| example.split(' ').next() == Some(command.get_name()));
+    let lines = Vec::from_iter(own.map(|example| format!("  walpost {example}\n")));
+    if lines.is_empty() { ending.to_owned() } else { format!("Examples:\n{}\n{ending}", lines.concat()) }
+}
+
 pub(super) const AFTER_SHORT_HELP: &str = "\
 Run `walpost COMMAND --help` for the options of a command, and `walpost --help` for variables, examples and exit \
 codes.";

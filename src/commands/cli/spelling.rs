@@ -81,6 +81,13 @@ fn looks_like_flag(argument: &str) -> bool {
     argument.strip_prefix("--").is_some_and(|name| name.len() <= 24 && name.split('-').all(is_word))
 }
 
+/// Returns an example if the error belongs to a command that selects rows.
+fn example_for(error: &clap::Error) -> Option<&'static str> {
+    let usage = error.get(ContextKind::Usage)?.to_string();
+    let command = usage.split_whitespace().find(|word| ["find", "replay", "prune"].contains(word))?;
+    super::help::EXAMPLES.into_iter().find(|example| example.starts_with(command))
+}
+
 /// Hides the arguments that clap quotes in its error, because an unexpected argument may be a password.
 pub(crate) fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap::Error {
     let flags = flags(command);
@@ -122,6 +129,13 @@ pub(crate) fn without_secrets(mut error: clap::Error, command: &clap::Command) -
                 error.remove(ContextKind::SuggestedArg);
                 error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
             }
+        }
+        if !is_flag
+            && !name.ends_with(".toml")
+            && let Some(example) = example_for(&error)
+        {
+            let tip = format!("a value must follow an option, such as 'walpost {example}'");
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
         }
     }
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {

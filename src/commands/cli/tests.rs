@@ -264,3 +264,13 @@ fn an_unrecognized_argument_is_described_but_not_echoed() {
     assert!(error("run --port 9464").contains("'--http'"));
     assert!(error("runs").contains("'runs'"));
 }
+
+#[test]
+fn every_example_is_valid_and_a_bare_value_gets_a_tip() {
+    for example in help::EXAMPLES {
+        let parsed = ParsedArguments::try_parse_from(["walpost"].into_iter().chain(example.split(' ')));
+        assert!(parsed.is_ok(), "{example}: {parsed:?}");
+    }
+    let error = ParsedArguments::try_parse_from(["walpost", "find", "4711"]).unwrap_err().to_string();
+    assert!(error.contains("such as 'walpost find --key 4711 --since 2h'"), "{error}");
+}

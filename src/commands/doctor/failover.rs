@@ -132,7 +132,6 @@ pub(crate) async fn note_recovery(input: &FailoverInput<'_>, position: &mut Chec
         && let Ok(Some(_)) = auto_recovery::cause(&history, config.auto_recover, note.as_ref(), &address)
         && let Ok(None) = automatic::obstacle(session, config).await
     {
-        "streaming resumes only after the missing rows have been recovered".clone_into(&mut position.why);
         position.remedy.insert_str(0, "a running relay recovers by itself, or its status says why not; otherwise, ");
     }
 }

@@ -1,7 +1,7 @@
 //! Checks the tables of a list that are missing, dropped, or waiting to join.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog;
+use crate::catalog::{self, InspectedTable, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::operations::connect;
 use crate::postgres::{QueryError, SqlSession};
@@ -53,10 +53,12 @@ pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<
     if let Some((_, problem)) = JoinAttempts::default().problem(config, true) {
         checks.push(CheckResult::of(CheckSeverity::Fail, "table.exists", WHY, problem));
     }
-    let waiting = list
-        .tables()
-        .iter()
-        .filter(|it| matches!(it.state, TableState::Waiting(TableOrigin::New { .. } | TableOrigin::Older)));
+    let waiting = list.tables().iter().filter(|it| {
+        matches!(
+            it.state,
+            TableState::Waiting(TableOrigin::New { .. } | TableOrigin::Named { .. } | TableOrigin::Older)
+        )
+    });
     let version = session.server_version();
     let first = waiting.clone().take(1).map(|table| config.for_table(table)).collect();
     for table in catalog::inspect_tables(session, version, first).await? {
@@ -75,4 +77,11 @@ pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<
         });
     }
     Ok(checks)
+}
+
+/// Reports the first of several tables whose message ids are not unique across tables.
+pub(super) fn message_ids(tables: &[InspectedTable]) -> Option<CheckResult> {
+    let mut tables = tables.iter().filter(|table| table.config.outbox.kind().separates_tables());
+    let problem = tables.find_map(|table| columns::without_own_ids(&table.config, &table.facts))?;
+    Some(CheckResult::of(CheckSeverity::Fail, "table.message_id", "a row without a message id is parked", problem))
 }

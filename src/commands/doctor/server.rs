@@ -220,10 +220,7 @@ fn sender_timeout(server: &ServerFacts) -> CheckResult {
         return CheckResult::skip(name, "the server does not show this setting");
     };
     let why = match ms {
-        0 => {
-            "the server does not detect that a relay has vanished, so the slot stays in use until the TCP connection \
-             times out"
-        }
+        0 => return CheckResult::ok(name, "wal_sender_timeout is disabled; walpost sets 60 s for its own connection"),
         1..SENDER_TIMEOUT_MS => "a pause of this length on either side closes the replication connection",
         _ => return CheckResult::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
     };
@@ -438,7 +435,7 @@ mod tests {
             s.synchronous.names = "*".into();
             s.synchronous.standbys = vec!["s1".into()];
         });
-        case("server.sender_timeout", Warn, "60s", |s| set(s, "wal_sender_timeout", "0", Some("ms"), false));
+        case("server.sender_timeout", Warn, "60s", |s| set(s, "wal_sender_timeout", "2000", Some("ms"), false));
         case("server.idle_slot_timeout", Warn, "60 s", |s| {
             set(s, "idle_replication_slot_timeout", "60", Some("s"), false);
         });

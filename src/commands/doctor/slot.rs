@@ -67,7 +67,7 @@ fn history(resume_facts: &ResumeFacts<'_>) -> CheckResult {
         ResumeVerdict::Lost(diagnosis)
         | ResumeVerdict::Gap { diagnosis, .. }
         | ResumeVerdict::PublicationChanged(diagnosis) => {
-            fail("manual decision required: the relay keeps running, but publishes nothing", diagnosis)
+            fail("streaming resumes only after the missing rows have been recovered", diagnosis)
         }
         ResumeVerdict::Recovering(diagnosis) => fail("no relay can stream until the recovery has finished", diagnosis),
         ResumeVerdict::Refused(diagnosis) => {

@@ -84,6 +84,17 @@ pub(crate) fn updates(config: &Table, table: &TableFacts, (inserted, updated): (
     })
 }
 
+/// Says how a column that schedules rows is treated.
+pub(crate) fn schedule(config: &Table, table: &TableFacts) -> Option<CheckResult> {
+    let name = "table.schedule";
+    if let Some(warning) = columns::unchecked_schedule(config, table) {
+        return Some(CheckResult::of(CheckSeverity::Warn, name, "a scheduled row would be published early", warning));
+    }
+    let mapping = columns::mapping(config, table).ok()?;
+    let column = mapping.found(Field::AvailableAt)?.name();
+    Some(CheckResult::ok(name, format!("walpost never delays a row, and warns if its {column} lies in the future")))
+}
+
 /// Warns about message ids that a promoted standby can assign again.
 pub(crate) fn reusable_ids(config: &Table, table: &TableFacts) -> Option<CheckResult> {
     let mapping = columns::mapping(config, table).ok()?;

@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use openssl::sha::sha256;
 
+use super::EVENTS_MAX;
 use super::event::{Event, Fate, RelayFacts};
-use super::{EVENTS_MAX, Wanted, warn};
+use super::records::Content;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, columns};
+use crate::commands::console::warn;
+use crate::commands::selection::{SelectionArgs, ZoneWarning};
 use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
-use crate::failure::{Failure, Fallible};
+use crate::failure::Fallible;
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::operations::slot_admin::{inspect, refuse};
@@ -21,8 +23,12 @@ use crate::pgoutput::oid::TIMESTAMPTZ;
 use crate::postgres::query::{Json, Params};
 use crate::postgres::{QueryError, SqlSession, query};
 use crate::status::LeaderStatus;
-use crate::store::leader;
+use crate::store::failovers::{TOPICS, USED_TOPICS};
 use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::{leader, notes};
+use crate::table::creation_time::Readings;
+use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
+use crate::table::evidence::created_at;
 use crate::table::find::{self, TableRowFacts};
 
 /// How much earlier than its row a record may appear to be, because clocks differ, and if the time has no zone.
@@ -30,6 +36,7 @@ const CLOCK_ERROR_MS: (i64, i64) = (60_000, 15 * 3_600_000);
 
 /// Everything that the command has found so far.
 pub(super) struct Findings {
+    pub criteria: RowCriteria,
     pub events: Vec<Event>,
     /// The reasons why there may be more events.
     pub doubts: BTreeSet<String>,
@@ -42,16 +49,26 @@ pub(super) struct Findings {
     pub key_selects_partition: bool,
     /// Whether a record's message id is the id of its row.
     pub id_is_message_id: bool,
+    zone_warning: ZoneWarning,
+}
+
+/// What identifies a wanted event whose row was deleted.
+#[derive(Clone, Debug)]
+pub(super) enum Wanted {
+    Key(String),
+    MessageId(String),
 }
 
 pub(super) async fn read(
     session: &SqlSession,
     config: &Outbox,
-    table: Option<&str>,
-    wanted: &Wanted,
+    selection: &SelectionArgs,
+    criteria: RowCriteria,
 ) -> Fallible<Findings> {
     let relay = relay_facts(session, config).await?;
     let mut found = Findings {
+        criteria,
+        zone_warning: ZoneWarning::default(),
         events: Vec::new(),
         doubts: BTreeSet::new(),
         relay,
@@ -60,24 +77,21 @@ pub(super) async fn read(
         key_selects_partition: true,
         id_is_message_id: false,
     };
-    let tables = match table {
-        Some(table) => vec![config.named(table).ok_or_else(|| Failure::unknown_table(table))?],
-        None => {
-            found.templates.extend(config.list.entries().iter().map(|entry| entry.settings.topic.clone()));
-            found.templates.extend(config.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
-            config.existing_tables()
-        }
-    };
-    for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
-        match found.add_rows(session, table, wanted).await {
-            // A privilege is missing, or a time limit was reached.
-            Err(error) if matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03")) => {
-                _ = found.doubts.insert(error.to_string())
-            }
-            result => result?,
-        }
+    if selection.in_table.is_none() {
+        found.templates.extend(config.list.entries().iter().map(|entry| entry.settings.topic.clone()));
+        found.templates.extend(config.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
     }
-    if let Err(error) = found.add_messages(session, config, wanted).await {
+    let tables = selection.tables(config, config.existing_tables())?;
+    for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
+        let Err(error) = found.add_rows(session, table).await else { continue };
+        // A privilege is missing, or a time limit was reached.
+        let is_limit = matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03"));
+        if !is_limit && error.cause::<CriteriaError>().is_none() && !config.kind().separates_tables() {
+            return Err(error);
+        }
+        found.doubts.insert(format!("{} was not searched: {error}", table.facts.sql()));
+    }
+    if let Err(error) = found.add_messages(session, config).await {
         found.doubts.insert(error.text());
     }
     Ok(found)
@@ -85,7 +99,13 @@ pub(super) async fn read(
 
 async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
-    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None };
+    let mut relay = RelayFacts {
+        waiting,
+        stopped_ms: Some(0),
+        kafka_cluster_id: None,
+        topics: BTreeSet::new(),
+        epochs: Vec::new(),
+    };
     for shard in &shards::of(session, config).await? {
         let database = inspect(session, shard).await?.permitted()?;
         database.require_table(config)?;
@@ -112,13 +132,19 @@ async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFac
         let stopped = database.checkpoint.as_ref().filter(|_| database.slot_holder().is_none());
         let stopped = stopped.map(|it| jiff::Timestamp::now().as_millisecond() - (it.age_seconds * 1000.0) as i64);
         relay.stopped_ms = relay.stopped_ms.zip(stopped).map(|(one, other)| one.max(other));
+        if let Some(checkpoint) = &database.checkpoint {
+            relay.epochs.push(checkpoint.epoch.unsigned_abs());
+            for key in [TOPICS, USED_TOPICS] {
+                relay.topics.extend(notes::read::<Vec<String>>(session, slot, key).await?.unwrap_or_default());
+            }
+        }
         relay.kafka_cluster_id = database.checkpoint.and_then(|it| it.kafka_cluster_id);
     }
     Ok(relay)
 }
 
 impl Findings {
-    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable, wanted: &Wanted) -> Fallible {
+    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable) -> Fallible {
         let InspectedTable { config, facts, .. } = table;
         let (name, mapping) = (facts.sql(), columns::mapping(config, facts)?);
         let mut router = Router::of_table(config)?;
@@ -130,18 +156,23 @@ impl Findings {
         self.key_selects_partition &= config.own.connect.key.is_none() && mapping.found(Field::Partition).is_none();
         self.id_is_message_id |=
             mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
-        let field = if wanted.field == Field::Id && mapping.found(Field::Id).is_none() {
-            Field::MessageId
-        } else {
-            wanted.field
-        };
-        self.id_is_message_id |= field != wanted.field;
-        let Some(is_wanted) = find::is_among(facts, &mapping, field, std::slice::from_ref(&wanted.value)) else {
-            self.doubts.insert(format!("{name} was not searched, because SQL cannot compute columns.{}", field.name()));
-            return Ok(());
-        };
-        let condition = format!("{is_wanted} AND {}", find::is_within(facts, &mapping, &wanted.period));
+        self.id_is_message_id |= mapping.found(Field::Id).is_none();
+        let mut condition = self.criteria.values_sql(facts, &mapping)?;
+        if self.criteria.has_period() && created_at(facts, &mapping).is_some() {
+            self.zone_warning.check(session, facts, &mapping, Readings::Either).await?;
+            let is_within = self.criteria.period_sql(facts, &mapping, Readings::Either)?;
+            let time = mapping.sql(Field::CreatedAt).unwrap_or_default();
+            condition += &format!(" AND ({is_within} OR {time} IS NULL)");
+        } else if self.criteria.has_period() {
+            warn(&format!("the period does not apply to the rows of {name}, because they have no creation time"));
+        }
         if find::needs_large_scan(session, facts, &condition).await? {
+            let field = match &self.criteria {
+                RowCriteria { ids: Some(_), .. } => Field::Id,
+                RowCriteria { message_ids, .. } if !message_ids.is_empty() => Field::MessageId,
+                RowCriteria { keys, .. } if !keys.is_empty() => Field::AggregateId,
+                _ => Field::CreatedAt,
+            };
             let column = mapping.column(field).and(mapping.sql(field));
             let remedy = column
                 .map_or("--since".to_owned(), |column| format!("CREATE INDEX CONCURRENTLY ON {name} (({column}))"));
@@ -166,7 +197,9 @@ impl Findings {
         {
             let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
             let not_before_ms =
-                known.created_ms.filter(|_| config.own.connect.timestamp.is_none()).map_or(0, |ms| (ms - error).max(0));
+                known.created_ms.filter(|_| config.own.connect.timestamp.is_none()).map(|ms| ms - error);
+            let past = 0..jiff::Timestamp::now().as_millisecond();
+            let not_before_ms = not_before_ms.filter(|ms| past.contains(ms)).unwrap_or(0);
             self.events.push(Event {
                 table: Some(name.clone()),
                 not_before_ms,
@@ -177,12 +210,18 @@ impl Findings {
     }
 
     /// Adds what `walpost.parked_messages` and `walpost.unsent_messages` say.
-    async fn add_messages(&mut self, session: &SqlSession, config: &Outbox, wanted: &Wanted) -> Result<(), QueryError> {
+    async fn add_messages(&mut self, session: &SqlSession, config: &Outbox) -> Result<(), QueryError> {
         let id_of =
             |event: &Event| String::from_utf8_lossy(event.message_id.as_deref().unwrap_or_default()).into_owned();
-        let wanted_id = self.wanted_id(wanted);
-        let ids = Vec::from_iter(self.events.iter().map(id_of).chain(wanted_id.map(str::to_owned)));
-        let keys = Vec::from_iter((wanted.field == Field::AggregateId).then_some(wanted.value.as_bytes()));
+        let wanted = self.wanted();
+        let (mut keys, mut wanted_ids) = (Vec::new(), Vec::new());
+        for wanted in &wanted {
+            match wanted {
+                Wanted::Key(key) => keys.push(key.as_bytes()),
+                Wanted::MessageId(id) => wanted_ids.push(id.clone()),
+            }
+        }
+        let ids = Vec::from_iter(self.events.iter().map(id_of).chain(wanted_ids.clone()));
         let params: Params<'_> =
             &[&shards::with_parked_messages(session, config).await?, &keys, &ids, &(10 * EVENTS_MAX as i64)];
         let parked = query::read(session, "walpost.parked_messages")
@@ -201,11 +240,11 @@ impl Findings {
                     Diagnosis::new(format!("the relay has been asked to {request} it"), &self.relay.waiting.remedy)
                 }
             };
-            let is_wanted = wanted_id == Some(&message_id) || key.as_deref().is_some_and(|key| keys.contains(&key));
+            let is_wanted = wanted_ids.contains(&message_id) || key.as_deref().is_some_and(|key| keys.contains(&key));
             let (stated, parked_id, key) = (Some((Fate::Parked, why)), Some(id), key.map(Bytes::from));
             if let Some(event) = self.events.iter_mut().find(|it| it.parked_id.is_none() && id_of(it) == message_id) {
                 (event.stated, event.parked_id) = (stated, parked_id);
-            } else if is_wanted && wanted.period.contains(&time_ms) {
+            } else if is_wanted && self.criteria.period().contains(&time_ms) {
                 self.events.push(Event {
                     message_id: Some(message_id.into()),
                     key,
@@ -226,16 +265,32 @@ impl Findings {
             event.stated =
                 unsent(session, config, &id_of(event)).await?.and_then(|it| it.stated).or(event.stated.take());
         }
-        if let Some(id) = wanted_id.filter(|_| self.events.is_empty()) {
-            self.events.extend(unsent(session, config, id).await?);
+        for id in &wanted_ids {
+            if !self.has_message(id) {
+                self.events.extend(unsent(session, config, id).await?);
+            }
         }
         Ok(())
     }
 
-    /// Returns the wanted message id, if the user has given it directly or as the id of its row.
-    pub(super) fn wanted_id<'a>(&self, wanted: &'a Wanted) -> Option<&'a str> {
-        (wanted.field == Field::MessageId || wanted.field == Field::Id && self.id_is_message_id)
-            .then_some(&wanted.value)
+    /// Returns nothing if the criteria can be checked only on a row.
+    pub(super) fn wanted(&self) -> Vec<Wanted> {
+        let RowCriteria { ids, aggregate_type: None, keys, message_ids, .. } = &self.criteria else {
+            return Vec::new();
+        };
+        match (ids, &keys[..], &message_ids[..]) {
+            (None, keys, []) => keys.iter().cloned().map(Wanted::Key).collect(),
+            (None, [], ids) => ids.iter().cloned().map(Wanted::MessageId).collect(),
+            (Some(RowIds::One(id)), [], []) if self.id_is_message_id => vec![Wanted::MessageId(id.clone())],
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) fn has_message(&self, id: &str) -> bool {
+        self.events
+            .iter()
+            .filter_map(|event| event.message_id.as_ref())
+            .any(|it| it.eq_ignore_ascii_case(id.as_bytes()))
     }
 }
 
@@ -265,6 +320,7 @@ fn describe(config: &Table, router: &mut Router, row: &Row, known: TableRowFacts
         time_ms: known.created_ms,
         message_id: copy(Some(&readable.message_id)),
         event_type: copy(readable.event_type.as_ref()),
+        aggregate_id: copy(readable.aggregate_id.as_ref()),
         key: copy(router.key(&readable, row).as_ref()),
         topic: router.topic(&readable, row).ok().map(|topic| topic.to_string()),
         ..Event::default()
@@ -273,8 +329,8 @@ fn describe(config: &Table, router: &mut Router, row: &Row, known: TableRowFacts
         |reason| Some((Fate::Skipped, Diagnosis::new(reason, "no action is needed if that setting is intended")));
     match mapping.message(row).and_then(|message| router.route_from_table(&message, row, TableReadingCommand::Replay)) {
         Ok(PublishOrSkip::Publish(record)) => {
-            (event.digest, event.partition_hash) =
-                (Some(sha256(record.value.as_deref().unwrap_or_default())), Some(record.partition_hash));
+            event.content = Some(Content::of_row(&record, config));
+            event.partition_hash = Some(record.partition_hash);
         }
         Ok(PublishOrSkip::Skip(_)) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
         // The relay parks or skips the row when it reads it.

@@ -1,11 +1,17 @@
 //! Describes one event that `walpost find` has found, and decides its fate. This module performs no I/O.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::records::Content;
+use crate::commands::console::shell_word;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::QuotedBytes;
 use crate::table::find::TableRowFacts;
+
+pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they have received the message id";
 
 /// The names that `--json` prints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -21,7 +27,7 @@ pub(super) enum Fate {
     Discarded,
     /// The relay has passed the row, and a complete search has not found its record.
     Missing,
-    /// Kafka could not give an answer.
+    /// The command cannot tell.
     Unknown,
 }
 
@@ -43,8 +49,13 @@ pub(super) struct Event {
     pub event_type: Option<Bytes>,
     pub key: Option<Bytes>,
     pub topic: Option<String>,
-    /// The digest of the record's value, which tells events apart if their ids recur.
-    pub digest: Option<[u8; 32]>,
+    /// The key before its conversion.
+    pub aggregate_id: Option<Bytes>,
+    pub content: Option<Content>,
+    /// Describes a record that may or may not be this event's.
+    pub similar_record: Option<String>,
+    /// Whether the event is known only from a record that another producer may have written.
+    pub may_be_foreign: bool,
     /// The hash that selects the partition, if the row can become a record.
     pub partition_hash: Option<u32>,
     /// The earliest timestamp that the record can have.
@@ -65,6 +76,10 @@ pub(super) struct RelayFacts {
     /// The time since which no relay has been streaming, if none is.
     pub stopped_ms: Option<i64>,
     pub kafka_cluster_id: Option<String>,
+    /// The topics to which a relay is known to have published.
+    pub topics: BTreeSet<String>,
+    /// The current epoch of each slot.
+    pub epochs: Vec<u64>,
 }
 
 /// One line of `--json`.
@@ -88,7 +103,23 @@ pub(super) struct EventReport {
 }
 
 impl Event {
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.row.as_ref().is_some_and(|row| row.is_confirmed)
+    }
+
+    /// Returns a doubt unless the oldest record of a topic shows that the topic existed when the row was streamed.
+    pub(super) fn predates(&self, topic: &str, oldest_ms: Option<i64>) -> Option<Diagnosis> {
+        let existed = oldest_ms.zip(self.time_ms).is_some_and(|(oldest, created)| oldest <= created);
+        let was_streamed = self.row.as_ref().is_some_and(|row| !row.is_before_interval);
+        let reason = format!("the topic {topic} has no record from before the row, so it may have been recreated");
+        (was_streamed && !existed).then(|| Diagnosis::new(reason, ASK_CONSUMERS))
+    }
+
     fn fate(&self, relay: &RelayFacts) -> (Fate, Diagnosis) {
+        if self.may_be_foreign {
+            let reason = "this record has no row, and another relay or service may have written it";
+            return (Fate::Unknown, Diagnosis::new(reason, "check which producers write to the topic"));
+        }
         if !self.places.is_empty() {
             return (Fate::Published, Diagnosis::new("", ""));
         }
@@ -98,26 +129,43 @@ impl Event {
         let row = self.row.clone().unwrap_or_default();
         let id = shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
         let table = shell_word(self.table.as_deref().unwrap_or_default());
-        let replay =
-            format!("to publish it, stop the relay and run `walpost replay --in-table {table} --message {id}`");
+        let replay = format!("stop the relay and run `walpost replay --in-table {table} --message-id {id}`");
+        let if_lacking = &*format!("if the consumers have not received the event, {replay}");
         let is_unread = !row.is_confirmed && relay.stopped_ms.is_some_and(|stopped| self.not_before_ms > stopped);
-        let (fate, reason, remedy) = match &self.doubt {
+        let (fate, reason, remedy) = match (&self.similar_record, &self.doubt) {
+            (Some(record), _) => (Fate::Unknown, record.as_str(), "compare that record with the row"),
             _ if !row.is_passed => (Fate::Filtered, "the publication excludes the row", "check route.row_filter"),
+            _ if row.is_marked && (row.is_before_slot || row.is_before_interval) => (
+                Fate::BeforeSlot,
+                "the row is marked as published, and is older than the slot or lies in a gap that was accepted",
+                "no action is needed if a polling relay has published it",
+            ),
             _ if row.is_before_slot => (
                 Fate::BeforeSlot,
                 "the row was committed before the slot or the publication included its table",
-                &*replay,
+                if_lacking,
             ),
-            Some(doubt) if !is_unread => return (Fate::Unknown, doubt.clone()),
-            _ if row.is_before_interval && (row.is_confirmed || row.is_marked) => {
-                (Fate::BeforeSlot, "the row is older than the slot, or lies in a gap that was accepted", &*replay)
+            (_, Some(doubt)) if !is_unread => return (Fate::Unknown, doubt.clone()),
+            _ if row.is_before_interval && row.is_confirmed => {
+                (Fate::BeforeSlot, "the row is older than the slot, or lies in a gap that was accepted", if_lacking)
             }
+            _ if row.is_marked => (
+                Fate::Unknown,
+                "the row is marked as published, but its record was not found. Another relay may have sent it in \
+                 another form",
+                ASK_CONSUMERS,
+            ),
             _ if !row.is_confirmed => return (Fate::Pending, relay.waiting.clone()),
+            _ if row.is_before_settings => (
+                Fate::Unknown,
+                "the record was not found, but the relay may have published the row with earlier settings",
+                "if the row had another topic then, add --in-topic",
+            ),
             _ => (
                 Fate::Missing,
-                "the relay has passed the row, but its topic does not have the record: the topic may be compacted or \
-                 recreated, a gap may have been accepted, or the row or the settings have changed since",
-                &*replay,
+                "the relay has passed the row, but its topic does not have the record. The row may have been updated \
+                 since, or Kafka may have lost the record",
+                if_lacking,
             ),
         };
         (fate, Diagnosis::new(reason, remedy))
@@ -146,13 +194,6 @@ impl Event {
             remedy: Some(remedy).filter(|it| !it.is_empty()),
         }
     }
-}
-
-/// Quotes a row's text for a command that the user may copy.
-fn shell_word(text: &str) -> String {
-    let is_plain = text.starts_with(char::is_alphanumeric)
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-".contains(it));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 /// Sorts events from the oldest to the newest. The rows of a table must already be in order, and stay so. A row's

@@ -1,37 +1,37 @@
 //! Looks for the records of the wanted events in Kafka. Every function blocks.
 //!
 //! A key's partitions are read for the whole period, because rows may have been deleted. The record of a row is sought
-//! from the row's creation on, and in other partitions only if it should have been found, because partitions can be added.
+//! from the row's creation on. Timestamps can mislead and partitions can be added, so a search that finds nothing is
+//! repeated without these shortcuts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use indicatif::ProgressBar;
-use openssl::sha::sha256;
 
-use super::database::Findings;
-use super::event::{Event, Place};
-use super::{EVENTS_MAX, FindArgs, Wanted};
+use super::database::{Findings, Wanted};
+use super::event::{ASK_CONSUMERS, Event};
+use super::records::{Candidate, UNIQUE_ID_BYTES, plain_header};
+use super::{EVENTS_MAX, FindArgs};
+use crate::commands::console::warn;
 use crate::commands::progress::bar;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::read_back::search::{Coverage, SearchRange, TopicSearch};
 use crate::kafka::reader::ConsumedRecord;
 use crate::kafka::sample::SampleError;
-use crate::message::outbox::Field;
-use crate::message::router::{partition, plain_id, plain_key};
+use crate::message::router::{partition, plain_key};
 use crate::relay::phantoms::topic_pattern;
+use crate::status::metrics::OTHER;
+use crate::table::criteria::RowIds;
 
 /// Without a terminal, the progress is printed at this interval.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// A row that the relay may not have reached is sought among only this many recent records of other partitions.
 const RECENT_RECORDS: u64 = 1_000;
-/// A shorter message id may be a number that recurs after a reset, so the record's value must match too.
-const UNIQUE_ID_BYTES: usize = 26;
 
-pub(super) fn search(config: &Settings, args: &FindArgs, wanted: &Wanted, found: &mut Findings) {
+pub(super) fn search(config: &Settings, args: &FindArgs, found: &mut Findings) {
     let kafka = TopicSearch::connect(config).map_err(|error| {
         Diagnosis::new(format!("Kafka could not be read: {error}"), "check the connection with `walpost doctor`")
     });
@@ -53,12 +53,12 @@ pub(super) fn search(config: &Settings, args: &FindArgs, wanted: &Wanted, found:
     let mut search = Search {
         config,
         args,
-        wanted,
         found,
         kafka,
         progress: bar("searched", args.max_records),
         printed_at: Instant::now(),
         complete: BTreeMap::new(),
+        later_records: 0,
     };
     search.find_deleted_rows();
     search.find_rows(false);
@@ -69,13 +69,33 @@ pub(super) fn search(config: &Settings, args: &FindArgs, wanted: &Wanted, found:
 struct Search<'a> {
     config: &'a Settings,
     args: &'a FindArgs,
-    wanted: &'a Wanted,
     found: &'a mut Findings,
     kafka: &'a TopicSearch,
     progress: ProgressBar,
     printed_at: Instant,
     /// The partitions that were read from their beginning to their end.
     complete: BTreeMap<(String, Vec<i32>), Coverage>,
+    /// The number of wanted records without a row that were published after the period.
+    later_records: u64,
+}
+
+/// What the settings and the relay's notes say about a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum TopicUse {
+    Own,
+    /// The topic matches a template, which another outbox may have too.
+    Matching,
+    /// A row could have named the topic.
+    Unlikely,
+}
+
+/// The purpose of reading a range.
+#[derive(Clone, Copy)]
+enum Sought<'a> {
+    /// The records of the events with these indexes, until each has one.
+    Rows(&'a [usize]),
+    /// All records with this message id, or with these bytes as their key.
+    Records(&'a Wanted, &'a [u8], TopicUse),
 }
 
 impl Search<'_> {
@@ -83,97 +103,105 @@ impl Search<'_> {
         self.args.max_records.saturating_sub(self.progress.position())
     }
 
-    /// Returns the topics that the settings can produce. If rows can name any topic, those of the template come first,
-    /// and the others are marked as unlikely.
-    fn topics(&self) -> BTreeSet<(bool, String)> {
+    /// Returns the topics in which the records of deleted rows can be, the most likely first.
+    fn topics(&self) -> BTreeSet<(TopicUse, String)> {
         if let Some(topic) = &self.args.in_topic {
-            return BTreeSet::from([(false, topic.clone())]);
+            return BTreeSet::from([(TopicUse::Own, topic.clone())]);
         }
-        let Findings { templates, events, .. } = &*self.found;
+        let Findings { templates, events, relay, .. } = &*self.found;
         let (open, constant): (Vec<_>, Vec<_>) =
             templates.iter().filter(|it| *it != "{topic}").partition(|it| it.contains('{'));
         let patterns = Vec::from_iter(open.into_iter().filter_map(|template| topic_pattern(template)));
-        let visible = self.kafka.topics.keys().filter(|topic| !topic.starts_with("__"));
         let of_rows = events.iter().filter(|event| event.row.is_some()).filter_map(|event| event.topic.as_ref());
-        let likely = BTreeSet::from_iter(
-            visible.clone().filter(|topic| patterns.iter().any(|it| it.is_match(topic))).chain(constant).chain(of_rows),
-        );
-        let all = likely.iter().copied().chain(visible.filter(|_| templates.contains("{topic}")));
-        all.map(|topic| (!likely.contains(topic), topic.clone())).collect()
+        // The notes do not say which table has used a topic.
+        let noted = relay.topics.iter().filter(|topic| *topic != OTHER && self.args.selection.in_table.is_none());
+        let mut topics = BTreeMap::from_iter(of_rows.chain(constant).chain(noted).map(|topic| (topic, TopicUse::Own)));
+        for topic in self.kafka.topics.keys().filter(|topic| !topic.starts_with("__")) {
+            let is_matching = patterns.iter().any(|it| it.is_match(topic));
+            if is_matching || templates.contains("{topic}") {
+                let otherwise = if is_matching { TopicUse::Matching } else { TopicUse::Unlikely };
+                topics.entry(topic).or_insert(if relay.topics.contains(topic) { TopicUse::Own } else { otherwise });
+            }
+        }
+        topics.into_iter().map(|(topic, topic_use)| (topic_use, topic.clone())).collect()
     }
 
     fn find_deleted_rows(&mut self) {
-        let by_key = self.wanted.field == Field::AggregateId;
-        if !by_key && !self.found.events.is_empty() {
-            return;
+        let mut wanted = self.found.wanted();
+        wanted.retain(|it| matches!(it, Wanted::Key(_)) || !self.config.headers.id.is_empty());
+        let has_the_row = matches!(self.found.criteria.ids, Some(RowIds::One(_))) && !self.found.events.is_empty();
+        if wanted.is_empty() && !has_the_row {
+            let doubt =
+                "deleted rows cannot be found by these criteria; use --key or --message-id alone to include them";
+            self.found.doubts.insert(doubt.to_owned());
         }
-        if !by_key && (self.found.wanted_id(self.wanted).is_none() || self.config.headers.id.is_empty()) {
-            self.found
-                .doubts
-                .insert("records do not carry this id, so a deleted row cannot be found by it; use --key".to_owned());
-            return;
+        for wanted in &wanted {
+            let mut doubts = self.find_records(wanted, self.found.criteria.period().end);
+            if self.found.events.is_empty() && self.found.criteria.until.is_some() {
+                doubts = self.find_records(wanted, i64::MAX);
+            }
+            self.found.doubts.extend(doubts);
         }
-        let key = self
-            .found
-            .events
-            .iter()
-            .find_map(|event| event.key.clone())
-            .unwrap_or_else(|| self.wanted.value.clone().into());
+        if self.later_records > 0 && self.found.events.is_empty() {
+            let doubt = "matching records were published after the period, and their rows may be older; omit --until";
+            self.found.doubts.insert(doubt.to_owned());
+        }
+    }
+
+    /// Looks for the records of a key or a message id, and returns the reasons why there may be more.
+    fn find_records(&mut self, wanted: &Wanted, until_ms: i64) -> Vec<String> {
+        let is_found = |found: &Findings| matches!(wanted, Wanted::MessageId(id) if found.has_message(id));
+        let (Wanted::Key(text) | Wanted::MessageId(text)) = wanted;
+        let by_key = matches!(wanted, Wanted::Key(_));
+        let has_one_key = self.found.criteria.keys.len() == 1;
+        let of_row =
+            self.found.events.iter().find(|it| has_one_key || it.aggregate_id.as_deref() == Some(text.as_bytes()));
+        let key = of_row.and_then(|event| event.key.clone()).unwrap_or_else(|| text.clone().into());
         let hash =
             (by_key && self.found.key_selects_partition).then(|| partition::hash(self.config.route.partitioner, &key));
-        let topics = self.topics();
+        let is_distinctive = !by_key && text.len() >= UNIQUE_ID_BYTES;
+        let (topics, mut doubts) = (self.topics(), Vec::new());
         if topics.is_empty() {
-            self.found
-                .doubts
-                .insert("no topic matches route.topic; either none exists, or the ACLs hide them".to_owned());
+            doubts.push("no topic matches route.topic; either none exists, or the ACLs hide them".to_owned());
         }
         let has_rows = !self.found.events.is_empty();
-        let mut likely = topics.iter().filter(|(is_unlikely, _)| !is_unlikely).count() as u64;
-        for (is_unlikely, topic) in &topics {
-            // Another service's topic may have the same key.
-            let is_distinctive = !by_key && self.wanted.value.len() >= UNIQUE_ID_BYTES;
-            if !by_key && !self.found.events.is_empty() {
+        let period = self.found.criteria.period().start..until_ms;
+        let mut likely = topics.iter().filter(|(topic_use, _)| *topic_use != TopicUse::Unlikely).count() as u64;
+        for (topic_use, topic) in &topics {
+            if is_found(self.found) {
                 break;
             }
-            if *is_unlikely && !is_distinctive && !self.found.rows_name_topics {
-                if self.found.events.is_empty() {
-                    super::warn(
-                        "only the topics of route.topic were searched; if the row named its own topic, add --in-topic",
-                    );
+            if *topic_use == TopicUse::Unlikely && !is_distinctive && !self.found.rows_name_topics {
+                if self.found.events.is_empty() && until_ms == i64::MAX {
+                    warn("only the outbox's known topics were searched; if the row named another, add --in-topic");
                 }
                 break;
             }
             let max_records = self.records_left() / (likely.max(1) + u64::from(has_rows));
             likely = likely.saturating_sub(1);
+            let sought = Sought::Records(wanted, &key, *topic_use);
             let result = self.kafka.partitions(topic).and_then(|count| {
-                let partitions = (0..count)
-                    .filter(|number| hash.is_none_or(|hash| hash % count == *number))
-                    .map(u32::cast_signed)
-                    .collect();
-                let range = SearchRange {
-                    topic,
-                    partitions,
-                    period: self.wanted.period.clone(),
-                    max_records,
-                    prefers_newest: true,
-                };
-                let coverage = self.read(&range, None)?;
+                if count == 0 && self.found.relay.topics.contains(topic) {
+                    doubts.push(format!("the relay has used the topic {topic}, which does not exist now"));
+                }
+                let partitions = (0..count).filter(|number| hash.is_none_or(|hash| hash % count == *number));
+                let partitions = partitions.map(u32::cast_signed).collect();
+                let range =
+                    SearchRange { topic, partitions, period: period.clone(), max_records, prefers_newest: true };
+                let coverage = self.read(&range, sought)?;
                 match hash.filter(|_| count > 1 && self.found.events.is_empty() && !coverage.is_limited) {
                     Some(hash) => {
-                        let is_limited = self.read_former_partitions(range, hash, count)?.is_limited;
+                        let is_limited = self.read_former_partitions(range, sought, hash, count)?.is_limited;
                         Ok(Coverage { is_limited, ..coverage })
                     }
                     None => Ok(coverage),
                 }
             });
-            let doubt = self.doubt(topic, &result, self.wanted.period.start);
-            self.found
-                .doubts
+            let doubt = self.doubt(topic, &result, period.start);
+            doubts
                 .extend(doubt.map(|doubt| format!("the events of deleted rows may be missing here, because {doubt}")));
         }
-        if !by_key && !self.found.events.is_empty() {
-            self.found.doubts.clear();
-        }
+        if is_found(self.found) { Vec::new() } else { doubts }
     }
 
     /// Reads the partitions that a key had if the topic once had fewer than `count`. That time ended no later than with
@@ -181,6 +209,7 @@ impl Search<'_> {
     fn read_former_partitions(
         &mut self,
         mut range: SearchRange<'_>,
+        sought: Sought<'_>,
         hash: u32,
         count: u32,
     ) -> Result<Coverage, SampleError> {
@@ -201,55 +230,72 @@ impl Search<'_> {
         if range.partitions.is_empty() || range.period.is_empty() {
             return Ok(Coverage::default());
         }
-        self.read(&range, None)
+        self.read(&range, sought)
     }
 
-    /// Looks for the records of the rows that have none yet, either where they should be or `anywhere` in their topics.
-    fn find_rows(&mut self, anywhere: bool) {
-        let mut groups = BTreeMap::<(String, u32), Vec<usize>>::new();
-        for (index, event) in
-            self.found.events.iter().enumerate().filter(|(_, it)| it.places.is_empty() && it.doubt.is_none())
-        {
-            let is_expected =
-                event.stated.is_none() && event.row.as_ref().is_some_and(|row| row.is_passed && !row.is_before_slot);
-            if let Some((topic, hash)) =
-                event.topic.clone().zip(event.partition_hash).filter(|_| is_expected || !anywhere)
-            {
-                groups.entry((topic, hash)).or_default().push(index);
+    /// Returns the indexes of the events that still lack a record, by the topics and the hashes under which it can be.
+    fn open_rows(&self, anywhere: bool) -> BTreeMap<(String, u32), Vec<usize>> {
+        let patterns = Vec::from_iter(
+            self.found.templates.iter().filter(|it| *it != "{topic}").filter_map(|it| topic_pattern(it)),
+        );
+        let former = self
+            .found
+            .relay
+            .topics
+            .iter()
+            .filter(|topic| *topic != OTHER && !patterns.iter().any(|it| it.is_match(topic)));
+        let former = Vec::from_iter(former.chain(&self.args.in_topic));
+        let mut groups = BTreeMap::<_, Vec<usize>>::new();
+        for (index, event) in self.found.events.iter().enumerate().filter(|(_, it)| it.places.is_empty()) {
+            let Some((row, hash)) = event.row.as_ref().zip(event.partition_hash) else { continue };
+            let is_expected = event.stated.is_none() && row.is_passed && !row.is_before_slot;
+            let others = former.iter().copied().filter(|_| anywhere && row.is_before_settings);
+            let own = event.topic.iter().filter(|_| event.doubt.is_none());
+            for topic in own.chain(others).filter(|_| is_expected || !anywhere) {
+                groups.entry((topic.clone(), hash)).or_default().push(index);
             }
         }
-        for ((topic, hash), indexes) in &groups {
-            let events = indexes.iter().map(|index| &self.found.events[*index]);
-            let since = events.clone().map(|event| event.not_before_ms).min().unwrap_or(0);
-            let is_confirmed = events.clone().any(|event| event.row.as_ref().is_some_and(|row| row.is_confirmed));
-            let result = self.kafka.partitions(topic).and_then(|count| {
+        groups
+    }
+
+    /// Looks for the records of the rows that have none yet, either where they should be or `anywhere`.
+    fn find_rows(&mut self, anywhere: bool) {
+        for ((topic, hash), mut indexes) in self.open_rows(anywhere) {
+            // An earlier read may have passed their records.
+            indexes.retain(|index| self.found.events[*index].places.is_empty());
+            let mut events = indexes.iter().map(|index| &self.found.events[*index]);
+            let Some(since) = events.clone().map(|event| event.not_before_ms).min() else { continue };
+            let is_recent_only = anywhere && !events.any(Event::is_confirmed);
+            let since = if anywhere { 0 } else { since };
+            let result = self.kafka.partitions(&topic).and_then(|count| {
                 // A key's partition under each number of partitions that the topic may have had.
                 let counts = if anywhere { 1..=count } else { count.max(1)..=count };
                 let partitions = BTreeSet::from_iter(counts.map(|count| (hash % count).cast_signed()));
-                let max_records = if anywhere && !is_confirmed {
-                    self.records_left().min(RECENT_RECORDS)
-                } else {
-                    self.records_left()
-                };
                 let range = SearchRange {
-                    topic,
+                    topic: &topic,
                     partitions: partitions.into_iter().collect(),
                     period: since..i64::MAX,
-                    max_records,
-                    prefers_newest: anywhere && !is_confirmed,
+                    max_records: self.records_left().min(if is_recent_only { RECENT_RECORDS } else { u64::MAX }),
+                    prefers_newest: is_recent_only,
                 };
-                self.read(&range, Some(indexes))
+                self.read(&range, Sought::Rows(&indexes))
             });
-            for index in indexes.iter().filter(|_| !anywhere || is_confirmed) {
-                self.found.events[*index].doubt = self.doubt(topic, &result, self.found.events[*index].not_before_ms);
+            for index in indexes {
+                let event = &self.found.events[index];
+                if !anywhere {
+                    self.found.events[index].doubt = self.doubt(&topic, &result, event.not_before_ms);
+                } else if event.is_confirmed() && event.topic.as_ref() == Some(&topic) {
+                    let doubt = self.doubt(&topic, &result, 0);
+                    self.found.events[index].doubt =
+                        doubt.or_else(|| event.predates(&topic, result.as_ref().ok()?.oldest_ms));
+                }
             }
         }
     }
 
-    /// Reads a range. With `sought`, it looks only for the records of known events, and stops when these have one.
-    fn read(&mut self, range: &SearchRange<'_>, sought: Option<&[usize]>) -> Result<Coverage, SampleError> {
+    fn read(&mut self, range: &SearchRange<'_>, sought: Sought<'_>) -> Result<Coverage, SampleError> {
         let place = (range.topic.to_owned(), range.partitions.clone());
-        if let Some(coverage) = self.complete.get(&place) {
+        if let (Some(coverage), Sought::Rows(_)) = (self.complete.get(&place), sought) {
             return Ok(*coverage);
         }
         let kafka = self.kafka;
@@ -264,77 +310,59 @@ impl Search<'_> {
                     self.args.max_records
                 );
             }
-            !self.visit(&record, sought.is_none())
-                || sought.is_none_or(|sought| sought.iter().any(|index| self.found.events[*index].places.is_empty()))
+            let is_wanted = self.visit(&record, sought);
+            let Sought::Rows(indexes) = sought else { return true };
+            !is_wanted || indexes.iter().any(|index| self.found.events[*index].places.is_empty())
         })?;
-        if sought.is_none() && range.period == (0..i64::MAX) && !coverage.is_limited {
+        if matches!(sought, Sought::Records(Wanted::Key(_), ..))
+            && self.found.criteria.keys.len() == 1
+            && range.period == (0..i64::MAX)
+            && !coverage.is_limited
+        {
             self.complete.insert(place, coverage);
         }
         Ok(coverage)
     }
 
     /// Assigns a record to its event, and returns whether it is a wanted one.
-    fn visit(&mut self, record: &ConsumedRecord, may_add: bool) -> bool {
-        let Settings { headers, main, .. } = self.config;
-        let header =
-            |name: &str| Some(plain_id(main.connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())));
+    fn visit(&mut self, record: &ConsumedRecord, sought: Sought<'_>) -> bool {
         let key = record.key.as_deref();
-        let is_wanted = match self.wanted.field {
-            Field::AggregateId => key.is_some_and(|key| {
-                key == self.wanted.value.as_bytes()
-                    || self.found.events.first().is_some_and(|event| event.key.as_deref() == Some(key))
-                    || !self.found.key_selects_partition
-                        && plain_key(key).is_some_and(|(_, plain)| plain == self.wanted.value)
-            }),
-            _ if may_add => header(&headers.id).is_some_and(|id| id.eq_ignore_ascii_case(self.wanted.value.as_bytes())),
-            _ => self.found.events.iter().any(|event| event.key.as_deref() == key),
+        let (is_wanted, topic_use) = match sought {
+            Sought::Rows(_) => (self.found.events.iter().any(|event| event.key.as_deref() == key), TopicUse::Own),
+            Sought::Records(Wanted::Key(text), bytes, topic_use) => {
+                let is_converted = |key| plain_key(key).is_some_and(|(_, plain)| plain == *text);
+                let is_same = key == Some(bytes) || key == Some(text.as_bytes());
+                (is_same || !self.found.key_selects_partition && key.is_some_and(is_converted), topic_use)
+            }
+            Sought::Records(Wanted::MessageId(text), _, topic_use) => {
+                let id = plain_header(record, &self.config.headers.id, self.config);
+                (id.is_some_and(|id| id.eq_ignore_ascii_case(text.as_bytes())), topic_use)
+            }
         };
         if !is_wanted || record.headers.iter().any(|(name, _)| name.starts_with("dead_letter.")) {
             return false;
         }
-        let (id, digest) = (header(&headers.id), Some(sha256(record.value.as_deref().unwrap_or_default())));
-        let place = Place { partition: record.partition, offset: record.offset, time_ms: record.timestamp };
-        let events = &mut self.found.events;
-        let is_own = |event: &Event| {
-            event.topic.as_ref() == Some(&record.topic)
-                && event.key.as_deref() == key
-                && match &id {
-                    Some(id) => {
-                        event.message_id.as_ref() == Some(id)
-                            && (event.digest == digest
-                                || id.len() >= UNIQUE_ID_BYTES && event.places.is_empty() && event.stated.is_none())
-                    }
-                    None => {
-                        event.digest == digest
-                            && (event.places.is_empty() || event.places.contains(&place))
-                            && record.timestamp.is_none_or(|time| time >= event.not_before_ms)
-                    }
-                }
+        let candidate = Candidate::new(record, self.config);
+        if candidate.assign(&mut self.found.events, topic_use == TopicUse::Own) || matches!(sought, Sought::Rows(_)) {
+            return true;
+        }
+        let has_own_headers = candidate.has_own_headers();
+        let is_of_outbox = match topic_use {
+            TopicUse::Own => has_own_headers,
+            TopicUse::Matching => candidate.epoch().is_some_and(|epoch| self.found.relay.epochs.contains(&epoch)),
+            TopicUse::Unlikely if has_own_headers => false,
+            TopicUse::Unlikely => return false,
         };
-        if let Some(event) = events
-            .iter_mut()
-            .filter(|event| is_own(event))
-            .min_by_key(|it| (!it.places.contains(&place), it.digest != digest, it.places.len()))
-        {
-            if !event.places.contains(&place) {
-                event.places.push(place);
-            }
-        } else if may_add && (id.is_some() || headers.id.is_empty()) {
-            let key = key.map(Bytes::copy_from_slice);
-            events.push(Event {
-                message_id: id,
-                event_type: header(&headers.event_type),
-                key,
-                topic: Some(record.topic.clone()),
-                digest,
-                places: vec![place],
-                ..Event::default()
-            });
-            // The events of the database come first.
-            let first = events.partition_point(|event| event.row.is_some() || event.stated.is_some());
-            if events.len() - first > 2 * EVENTS_MAX + 1 {
-                events.drain(first..first + EVENTS_MAX);
-            }
+        if record.timestamp.is_some_and(|time| time >= self.found.criteria.period().end) {
+            self.later_records += 1;
+            return true;
+        }
+        let events = &mut self.found.events;
+        events.push(candidate.into_event(is_of_outbox));
+        // The events of the database come first.
+        let first = events.partition_point(|event| event.row.is_some() || event.stated.is_some());
+        if events.len() - first > 2 * EVENTS_MAX + 1 {
+            events.drain(first..first + EVENTS_MAX);
         }
         true
     }
@@ -354,10 +382,12 @@ impl Search<'_> {
                 ),
                 "narrow the search with --since and --until, or raise --max-records",
             ),
-            Ok(Coverage { retained_from: Some(from), .. }) if since_ms < *from => (
-                format!("Kafka's retention has deleted older records of the topic {topic}"),
-                "ask the topic's consumers whether they have received the message id",
-            ),
+            Ok(Coverage { retained_from: Some(from), .. }) if since_ms < *from => {
+                (format!("Kafka's retention has deleted older records of the topic {topic}"), ASK_CONSUMERS)
+            }
+            Ok(Coverage { has_holes: true, .. }) => {
+                (format!("some offsets of the topic {topic} have no record, so it may be compacted"), ASK_CONSUMERS)
+            }
             Ok(_) => return None,
         };
         Some(Diagnosis::new(reason, remedy))

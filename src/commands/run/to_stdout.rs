@@ -9,10 +9,12 @@ use std::io::Write;
 use serde_json::{Map, json};
 
 use super::RunArgs;
+use crate::catalog::slot;
 use crate::config::{Settings, TopicsCreate};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader::{self, ConsumedRecord};
+use crate::operations::connect;
 use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
@@ -34,6 +36,12 @@ pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Wri
     config.http.listen = None;
     let token = config.headers.token.clone();
     let brokers = broker.brokers();
+    if args.setup && !args.dev && has_no_slot(&config).await == Some(true) {
+        tracing::warn!(
+            "this run creates the slot, so it leaves out the rows that are already in the table. To include them, use \
+             --dev in a fresh database, or run `walpost setup` before they are written"
+        );
+    }
     // The slot may have advanced even if the run fails, so the records are printed in any case.
     let outcome = super::run(config.clone(), args.options(config), Events::default()).await;
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
@@ -46,6 +54,12 @@ pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Wri
         writeln!(out, "{}", json(record))?;
     }
     outcome
+}
+
+/// Returns `None` after an error, which the relay then reports.
+async fn has_no_slot(config: &Settings) -> Option<bool> {
+    let (_, session) = connect::postgres(config, "walpost setup").await.ok()?;
+    Some(slot::facts(&session, &config.postgres.slot).await.ok()?.is_none())
 }
 
 /// Formats a record in the same way as `tail --json`.

@@ -1,7 +1,9 @@
 //! Detects that rows may be missing, in which case setup stops. With `--accept-gap`, setup prints what is known about
 //! these rows and continues.
 
-use super::Setup;
+use std::io::Write as _;
+
+use super::{Console, Setup};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, Inspection};
 use crate::config::{Outbox, Settings};
@@ -25,7 +27,19 @@ pub(super) enum GapDecision {
 }
 
 pub(super) fn decision_required(gap: Diagnosis) -> Failure {
-    Failure::new(FailureKind::Decision, gap.reason, format!("manual decision required: {}", gap.remedy))
+    Failure::diagnosed(FailureKind::Decision, gap)
+}
+
+/// Asks before a gap is accepted. A script is not asked, because the option has always been enough for it.
+pub(super) fn confirm(console: &mut Console<'_>) -> Fallible {
+    if console.answers.is_none() {
+        return Ok(());
+    }
+    writeln!(
+        console,
+        "Any rows that the slot has missed will not be published. `walpost doctor` shows how to keep them."
+    )?;
+    console.confirm("yes", "continue without them")
 }
 
 impl Setup<'_> {

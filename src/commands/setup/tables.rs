@@ -178,7 +178,10 @@ impl Setup<'_> {
         let database = inspect(client, config).await?;
         let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         if let Some(holder) = database.slot_holder().filter(|_| !watches.expect(config)) {
-            return waiting.first().map_or(Ok(()), |table| Err(relay_lacks(table, holder)));
+            if self.args.at_start || self.args.takes_over.is_some() {
+                return waiting.first().map_or(Ok(()), |table| Err(relay_lacks(table, holder)));
+            }
+            return self.prepare_tables(waiting, &database).await;
         }
         if database.checkpoint.is_none() {
             return Ok(());
@@ -194,6 +197,30 @@ impl Setup<'_> {
             );
         }
         result
+    }
+
+    /// Checks the tables that the running relay does not know yet, and grants their privileges.
+    async fn prepare_tables(&mut self, waiting: Vec<Table>, database: &Inspection) -> Fallible {
+        for table in &catalog::inspect_tables(self.client, database.version, waiting).await? {
+            joining::check(self.client, database.version, table).await?;
+            self.grant(&table.config, &table.facts, database).await?;
+            writeln!(
+                self.out,
+                "table {}: it joins when the relays have restarted with these settings. Unless their role owns the table \
+                 and the publication, run this command again afterwards",
+                table_list::some_of(&[table.facts.sql()])
+            )?;
+        }
+        Ok(())
+    }
+
+    async fn grant(&mut self, config: &Table, table: &TableFacts, database: &Inspection) -> Fallible {
+        let present = CurrentState { table: Some(table), ..database.present() };
+        let plan = self.args.plan_for(config, &table.table_name(), &present, None)?;
+        for step in plan.steps.iter().filter(|step| step.kind == SetupObjectKind::Grants) {
+            self.run_step(step, None).await?;
+        }
+        Ok(())
     }
 
     async fn join_table(&mut self, config: &Table, database: &Inspection) -> Fallible {
@@ -215,16 +242,7 @@ impl Setup<'_> {
                 ExistingRows::All
             }
         };
-        let present = CurrentState { table: Some(&table), ..database.present() };
-        for step in self
-            .args
-            .plan_for(config, &table.table_name(), &present, None)?
-            .steps
-            .iter()
-            .filter(|step| step.kind == SetupObjectKind::Grants)
-        {
-            self.run_step(step, None).await?;
-        }
+        self.grant(config, &table, database).await?;
         if let Some(Joined { rows, left }) = joining::join(self.client, config, rows).await? {
             writeln!(
                 self.out,

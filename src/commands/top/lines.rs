@@ -1,7 +1,9 @@
 //! Lays out the screen of `walpost top` for a terminal of any size. It performs no I/O.
 
 use crate::status::client::{RequestError, StatusResponse};
-use crate::status::{RecentActivity, Severity, Status, outbox_title, readiness, severity, state_title, summaries};
+use crate::status::{
+    RecentActivity, Severity, Status, outbox_title, overall_severity, readiness, severity, state_title, summaries,
+};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 /// The result of one status request.
@@ -92,7 +94,7 @@ impl ScreenBuilder {
         let mut line = prefix.chars().collect::<Vec<_>>();
         let indent = if line.len() <= width / 2 { line.len() } else { 0 };
         let mut separator = None;
-        for word in text.split_whitespace() {
+        for word in with_whole_commands(text, width - indent).split_whitespace() {
             // Only a word that is longer than a whole line is split.
             for piece in word.chars().collect::<Vec<_>>().chunks(width - indent) {
                 if line.len() + usize::from(separator.is_some()) + piece.len() > width {
@@ -106,7 +108,7 @@ impl ScreenBuilder {
     }
 
     fn relay(&mut self, status: &Status, from: &str) {
-        let style = match severity(status.outbox_state()) {
+        let style = match overall_severity(status) {
             Severity::Good => LineStyle::Good,
             Severity::Busy => LineStyle::Busy,
             Severity::Bad => LineStyle::Bad,
@@ -122,7 +124,7 @@ impl ScreenBuilder {
         for answer in summaries(status) {
             let style = if answer.alarming { LineStyle::Bad } else { LineStyle::Plain };
             let mark = if answer.alarming { "! " } else { "  " };
-            let detail = answer.detail.replace('`', "");
+            let detail = with_whole_commands(&answer.detail, self.terminal.width / 2).replace('`', "");
             self.hanging(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} ", answer.label, answer.value), &detail);
         }
         if let Some(recent) = &status.recent {
@@ -190,6 +192,15 @@ impl ScreenBuilder {
             self.hanging(LineStyle::Plain, &prefix, &format!("{times}{}", event.text));
         }
     }
+}
+
+/// Joins the words of each command that fits into a line with a control character, which is printed as a space.
+fn with_whole_commands(text: &str, width: usize) -> String {
+    let parts = text.split('`').enumerate().map(|(index, part)| {
+        let is_short_command = index % 2 == 1 && part.len() + "``,".len() <= width;
+        if is_short_command { part.replace(' ', "\u{1}") } else { part.to_owned() }
+    });
+    Vec::from_iter(parts).join("`")
 }
 
 /// Draws a bar chart with the newest value on the right. Unknown values leave a gap.

@@ -21,7 +21,14 @@ impl ConnectorTranslator<'_> {
         let transform = |import: &mut Self, name: String| {
             let prefix = format!("transforms.{name}.");
             let class = import.value(&format!("{prefix}type")).unwrap_or_default();
-            Transform { prefix, class: class.rsplit('.').next().unwrap_or_default().to_owned() }
+            let (package, name) = class.rsplit_once('.').unwrap_or(("", &class));
+            if name == "EventRouter" && !["", "io.debezium.transforms.outbox"].contains(&package) {
+                import.out.differs(format!(
+                    "{} is not Debezium's router. These settings are right only if it behaves like it.",
+                    word(&class)
+                ));
+            }
+            Transform { prefix, class: name.to_owned() }
         };
         let transforms: Vec<Transform> =
             self.list("transforms").into_iter().map(|name| transform(self, name)).collect();
@@ -72,6 +79,9 @@ impl ConnectorTranslator<'_> {
                     );
                     self.refuse(&type_key, why);
                 }
+            }
+            if ["InsertHeader", "DropHeaders", "RegexRouter"].contains(&class.as_str()) {
+                self.options.remaining(prefix).iter().for_each(|option| self.unknown(option));
             }
             if class == "InsertHeader" {
                 let keys = ["header", "value.literal"].map(|name| format!("{prefix}{name}"));

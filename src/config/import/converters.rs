@@ -75,7 +75,19 @@ impl ConnectorTranslator<'_> {
         origins.push(key.clone());
         let converter = self.converter_class(&key, &class, part == "value" && !has_envelope, origins);
         for option in self.options.remaining(&format!("{key}.")) {
-            self.not_needed(&option, "this does not change what the converter writes for an outbox row");
+            let harmless = [
+                "schemas.enable",
+                "schemas.cache.size",
+                "converter.type",
+                ".encoding",
+                "decimal.format",
+                "schema.registry.url",
+            ];
+            if harmless.iter().any(|name| option.ends_with(name)) {
+                self.not_needed(&option, "this does not change what the converter writes for an outbox row");
+            } else {
+                self.unknown(&option);
+            }
         }
         converter
     }

@@ -63,6 +63,12 @@ impl ImportOutput {
         add(&mut self.differences, text);
     }
 
+    pub(crate) fn unknown(&mut self, option: &str) {
+        self.differs(format!(
+            "{option}: walpost does not know this option. Check whether it changes the connector's records."
+        ));
+    }
+
     pub(crate) fn not_needed(&mut self, option: String, why: &'static str) {
         match self.unnecessary.iter_mut().find(|(reason, _)| *reason == why) {
             Some((_, options)) if options.last() == Some(&option) => {}

@@ -12,7 +12,7 @@ const UNNECESSARY: &[(&str, &str)] = &[
     (
         OF_THE_PLATFORM,
         "name tasks.max tasks.max.enforce connector.plugin.version config.action.reload config.providers \
-         config.providers. offset. offsets. exactly.once.support transaction.boundary transaction.boundary. quarkus. \
+         config.providers. offset. offsets. transaction.boundary transaction.boundary. quarkus. \
          debezium. log. custom. openlineage. statistics. notification. guardrail. executor. internal. \
          memory.management. topic.creation. admin.override. consumer.override. signal. read.only",
     ),
@@ -85,7 +85,7 @@ impl ConnectorTranslator<'_> {
                 _ if !self.options.has(&key) => self.out.not_needed(name, "the value is empty"),
                 (Some((_, why)), _) => self.refuse(&key, *why),
                 (None, Some((why, _))) => self.out.not_needed(name, why),
-                (None, None) => self.out.not_needed(name, "Debezium 3.6 does not have this option, and ignores it"),
+                (None, None) => self.out.unknown(&name),
             }
         }
     }
@@ -117,6 +117,11 @@ impl ConnectorTranslator<'_> {
             "provide.transaction.metadata",
             Some("true"),
             "walpost does not publish transaction boundaries to a topic.",
+        );
+        differs(
+            "exactly.once.support",
+            None,
+            "walpost delivers at least once, not exactly once, so consumers must discard duplicates by message id.",
         );
         differs("include.schema.comments", Some("true"), "walpost does not add column comments to schemas.");
         differs(

@@ -15,7 +15,6 @@ use crate::config::Converter;
 /// The template for the value of `route.by.field`.
 const ROUTED_BY: &str = "{aggregate_type}";
 const PLACEMENT: &str = "table.fields.additional.placement";
-const IGNORED: &str = "the event router of Debezium 3.6 ignores this too";
 
 /// Matches a group reference in a Java replacement string: `$1` or `${name}`.
 static GROUP: LazyLock<Regex> =
@@ -292,7 +291,7 @@ impl ConnectorTranslator<'_> {
                     "Debezium 1 took the key from this column, and later releases do not; set table.field.event.key",
                 );
             } else {
-                self.not_needed(&option, IGNORED);
+                self.unknown(&option);
             }
         }
     }

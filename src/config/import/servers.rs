@@ -181,9 +181,8 @@ impl ConnectorTranslator<'_> {
             }
             "sasl.mechanism" if value == "AWS_MSK_IAM" => self.set("kafka.aws_iam", true, &[key]),
             "sasl.jaas.config" | "sasl.client.callback.handler.class" if value.contains("software.amazon.msk") => {
-                self.out.step(format!(
-                    "Give walpost the AWS credentials from {name}, as described in docs/aws-credentials.md."
-                ));
+                self.out
+                    .step(format!("Give walpost the AWS credentials from {name}, as described in docs/guides/aws.md."));
             }
             "sasl.mechanism" if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&value.as_str()) => {
                 self.out.step(format!("Configure the Kafka login as described in docs/guides/tokens.md ({name})."));

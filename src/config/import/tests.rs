@@ -112,6 +112,21 @@ fn every_option_is_named_and_no_secret_is_copied() {
 }
 
 #[test]
+fn an_option_that_is_not_known_to_be_harmless_is_a_difference() {
+    for (option, word) in [
+        ("transforms.o.table.json.payload.empty.array.behavior=optional_string", "empty.array"),
+        ("value.converter=JsonConverter\nvalue.converter.replace.null.with.default=false", "replace.null"),
+        ("transforms.o.type=com.example.EventRouter", "com.example"),
+        ("exactly.once.support=required", "exactly.once"),
+        ("newer.option=1", "newer.option"),
+    ] {
+        let file = import(&properties(option)).unwrap();
+        let (_, rest) = file.split_once("Differences from the connector").unwrap();
+        assert!(rest.split("Options that walpost does not need").next().unwrap().contains(word), "{file}");
+    }
+}
+
+#[test]
 fn a_converter_takes_its_options_from_the_file_that_names_it() {
     let converters = |more: &str, worker| {
         let config = settings(&import_bytes(properties(more).as_bytes(), worker).unwrap());

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SearchRange<'a> {
     pub topic: &'a str,
     pub partitions: Vec<i32>,
-    /// The timestamps of the records, in milliseconds.
+    /// Reading starts and ends at the first records that have at least these timestamps, in milliseconds.
     pub period: Range<i64>,
     pub max_records: u64,
     /// Whether the newest records are read, rather than the oldest, if there are too many.
@@ -39,11 +39,18 @@ pub(crate) struct Coverage {
     pub is_limited: bool,
     /// If Kafka has deleted records of the period, this is the time from which it has all of them.
     pub retained_from: Option<i64>,
+    /// Whether some offsets of the range have no visible record, as after compaction.
+    pub has_holes: bool,
+    /// The lowest timestamp that was read.
+    pub oldest_ms: Option<i64>,
 }
 
-/// A consumer that joins no group and commits nothing.
+/// The consumers of a search, which join no group and commit nothing.
 pub(crate) struct TopicSearch {
+    /// Reads the metadata and the offsets, including those behind another producer's open transaction.
     consumer: AuthenticatedClient<Consumer>,
+    /// Reads the records, without those of aborted transactions.
+    committed: AuthenticatedClient<Consumer>,
     /// The number of partitions of each topic that the principal can see.
     pub topics: HashMap<String, u32>,
 }
@@ -53,7 +60,10 @@ impl TopicSearch {
         let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
         let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
         let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();
-        Ok(TopicSearch { consumer, topics })
+        let mut settings = properties::tail(config);
+        settings.set("isolation.level", "read_committed");
+        let committed = Credentials::of(config)?.open(settings, LastErrorContext::create::<Consumer>)?;
+        Ok(TopicSearch { consumer, committed, topics })
     }
 
     pub(crate) fn cluster_id(&self) -> Option<String> {
@@ -107,7 +117,8 @@ impl TopicSearch {
                 );
             }
         }
-        let mut reader = RangeReader::new(&self.consumer, open)?;
+        let offsets: u64 = open.values().map(|offsets| offsets.end.abs_diff(offsets.start)).sum();
+        let mut reader = RangeReader::new(&self.committed, open)?;
         while reader.unfinished().is_some() {
             match reader.poll().map_err(|error| error.code)? {
                 Some(record) => {
@@ -115,6 +126,7 @@ impl TopicSearch {
                         *from = record.timestamp.unwrap_or(i64::MAX).min(*from);
                     }
                     coverage.records += 1;
+                    coverage.oldest_ms = coverage.oldest_ms.into_iter().chain(record.timestamp).min();
                     if !visit(record) {
                         break;
                     }
@@ -123,6 +135,7 @@ impl TopicSearch {
                 None => {}
             }
         }
+        coverage.has_holes = reader.unfinished().is_none() && coverage.records < offsets;
         Ok(Coverage { retained_from: trimmed.into_values().max(), ..coverage })
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct ConnectionPartitions {
     /// The partitions that wait for a turn, with the tickets of their oldest records. An entry is out of date if that
     /// record has moved to another queue. The sink then wakes the partition needlessly, once.
     waiting: BTreeSet<(usize, PartitionId)>,
+    /// Whether the broker has acknowledged a record of this producer.
+    pub has_delivered: bool,
 }
 
 impl ConnectionPartitions {
@@ -38,6 +40,11 @@ impl ConnectionPartitions {
     /// `requests` is the connection's limit of requests in flight.
     pub(crate) fn is_full(&self, requests: usize, now: Instant) -> bool {
         self.busy.iter().nth_back(requests + SPARE_TURNS - 1).is_some_and(|(since, _)| now < *since + TURN_MAX)
+    }
+
+    /// Returns the start of the oldest turn.
+    pub(crate) fn busy_since(&self) -> Option<Instant> {
+        self.busy.first().map(|(since, _)| *since)
     }
 
     pub(crate) fn has_waiting(&self) -> bool {

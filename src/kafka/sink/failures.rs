@@ -291,10 +291,18 @@ impl KafkaSink {
     }
 
     pub(super) fn probe_if_overdue(&mut self, now: Instant) {
-        if matches!(self.mode, SinkPhase::Producing { .. })
-            && let Some((_, oldest)) = self.pending.in_flight().next()
-            && self.brokers.start_probe(oldest.sent_at, now)
+        let SinkPhase::Producing { .. } = self.mode else { return };
+        let Some(sent_at) = self.pending.in_flight().next().map(|(_, oldest)| oldest.sent_at) else { return };
+        if !self.brokers.is_throttled(now)
+            && let Some(limit) = self.producers.limit_if_refused(sent_at, now)
         {
+            let text = format!(
+                "an additional producer gets no response from a broker, which may limit its connections; the pool is now \
+                 limited to {limit} (kafka.max_producers)"
+            );
+            self.drain("stalled", text, true, now);
+            self.producers.spare_first(now);
+        } else if self.brokers.start_probe(sent_at, now) {
             // Only topics with records in flight are probed, because an unused one may have been deleted on purpose.
             let topics = BTreeSet::from_iter(self.pending.in_flight().map(|(_, entry)| self.topics.name(entry.topic)));
             self.client.request(MetadataRequest::Probe(topics.into_iter().collect()));

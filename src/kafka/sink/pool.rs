@@ -179,6 +179,18 @@ impl ProducerPool {
         self.members.iter().filter(|member| member.in_flight > 0).map(|member| member.silent_since).min()
     }
 
+    /// Returns whether an additional producer has waited since before `limit` for its first response from a broker, for
+    /// which the first producer is not waiting. That broker probably accepts no more connections.
+    pub(crate) fn lacks_connection(&self, limit: Instant) -> bool {
+        let Some((first, additional)) = self.members.split_first() else { return false };
+        let is_overdue = |connection: &ConnectionPartitions| connection.busy_since().is_some_and(|since| since < limit);
+        additional.iter().flat_map(|member| &member.connections).any(|(broker, connection)| {
+            !connection.has_delivered
+                && is_overdue(connection)
+                && !first.connections.get(broker).is_some_and(is_overdue)
+        })
+    }
+
     pub(crate) fn send(
         &mut self,
         ticket: usize,
@@ -265,6 +277,7 @@ impl ProducerPool {
         let partition = self.partitions.get_mut(id.0, id.1);
         member.in_flight = member.in_flight.saturating_sub(1);
         member.silent_since = now;
+        member.connection(report.broker).has_delivered = true;
         partition.leader = report.broker.or(partition.leader);
         let mut next_turn = None;
         if let Some(owner) = partition.owner.as_mut().filter(|owner| owner.assignment.generation == report.generation) {

@@ -24,11 +24,15 @@ const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// The additional connections may be the cause of a failure that occurs this soon after the pool has grown.
 const PROBATION: Duration = Duration::from_secs(60);
 const GROWTH_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// A limit that the brokers have shown applies for this long.
+const LIMIT_LASTS: Duration = Duration::from_secs(1800);
 
 /// Enlarges the pool while requests queue, and closes producers that are hardly used.
 pub(crate) struct PoolSizer {
     size: usize,
     max: usize,
+    /// A lower maximum, and the time at which it ends.
+    limit: Option<(usize, Instant)>,
     resized_at: Instant,
     sample: Sample,
     /// The number of consecutive samples that have shown queueing.
@@ -67,6 +71,7 @@ impl PoolSizer {
         PoolSizer {
             size: 1,
             max,
+            limit: None,
             resized_at: now,
             sample: Sample::starting_at(now),
             queueing_samples: 0,
@@ -96,6 +101,11 @@ impl PoolSizer {
         self.set_size(size.max(1), now);
     }
 
+    /// Keeps the pool from growing beyond half of its size, and returns that limit.
+    pub(crate) fn halve_limit(&mut self, now: Instant) -> usize {
+        self.limit.insert(((self.size / 2).max(1), now + LIMIT_LASTS)).0
+    }
+
     /// Returns the size that the pool should have. `active` is the number of producers that it uses now.
     pub(crate) fn size(&mut self, active: usize, is_throttled: bool, now: Instant) -> usize {
         if self.probation_ends.take_if(|end| now >= *end).is_some() {
@@ -118,12 +128,13 @@ impl PoolSizer {
         let Some(competitors) = self.sample.queueing(now) else { return self.restart_sampling(now) };
         self.sample = Sample::starting_at(now);
         self.queueing_samples = self.queueing_samples.saturating_add(1);
-        if self.queueing_samples >= QUEUEING_SAMPLES && self.size < self.max && now >= self.no_growth_before {
+        let max = self.limit.filter(|(_, ends)| now < *ends).map_or(self.max, |(limit, _)| limit);
+        if self.queueing_samples >= QUEUEING_SAMPLES && self.size < max && now >= self.no_growth_before {
             // This is twice the size that would give each busy partition its own connection, because the number of busy
             // partitions fluctuates.
             let wanted = (2.0 * self.size as f64 * (1.0 + competitors)).ceil() as usize;
             self.probation_ends = Some(now + PROBATION);
-            self.set_size(wanted.min(self.max), now);
+            self.set_size(wanted.min(max), now);
         }
     }
 

@@ -218,6 +218,14 @@ impl Producers {
             && self.oversize_in_flight.is_none()
     }
 
+    /// Lowers the pool's maximum if an additional producer seems to be refused by a broker, and returns the new one.
+    pub(crate) fn limit_if_refused(&mut self, oldest_sent_at: Instant, now: Instant) -> Option<usize> {
+        let is_refused = now > oldest_sent_at + WORKING_WITHIN
+            && self.can_spare_first(now)
+            && self.pool.lacks_connection(now - WORKING_WITHIN);
+        is_refused.then(|| self.sizer.halve_limit(now))
+    }
+
     /// Decides whether the drain that begins now leaves the first producer running.
     pub(crate) fn spare_first(&mut self, now: Instant) {
         self.spares_first = self.can_spare_first(now);

@@ -20,9 +20,40 @@ pub fn is_ahead(text: &[u8], now: SystemTime) -> bool {
     unix_seconds(text).is_some_and(|seconds| seconds > i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
 }
 
+/// Returns whether a timestamp is more than a day before `now`.
+pub fn is_history(text: &[u8], now: SystemTime) -> bool {
+    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
+    unix_seconds(text).is_some_and(|seconds| seconds < now - 86_400)
+}
+
+/// Returns whether a column is named like the time at which a row is due.
+pub fn is_schedule(column: &str) -> bool {
+    const VERBS: [&str; 11] = [
+        "available",
+        "scheduled",
+        "schedule",
+        "enqueue",
+        "due",
+        "deliver",
+        "send",
+        "publish",
+        "process",
+        "run",
+        "delay",
+    ];
+    const ENDINGS: [&str; 8] = ["at", "on", "for", "from", "after", "until", "time", "date"];
+    let name = super::field::plain(column);
+    let name = name.trim_end_matches("utc");
+    name == "notbefore" || VERBS.iter().filter_map(|verb| name.strip_prefix(verb)).any(|rest| ENDINGS.contains(&rest))
+}
+
 /// Parses a timestamp such as `2026-11-30 16:00:00`, and ignores any fraction and zone that follow it.
+/// A number counts seconds, milliseconds, microseconds or nanoseconds since 1970, as its size shows.
 fn unix_seconds(text: &[u8]) -> Option<i64> {
     const UNIX_START: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+    if let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok()) {
+        return std::iter::successors(Some(number), |number| Some(number / 1000)).find(|it| *it < 100_000_000_000);
+    }
     let text = text.get(.."2026-11-30 16:00:00".len()).filter(|text| text[10] == b' ')?;
     Some(DateTimeParser::new().parse_datetime(text).ok()?.duration_since(UNIX_START).as_secs())
 }
@@ -50,6 +81,9 @@ mod tests {
             ("2026-11-30 15:00:00+00", false),
             ("9999-12-31 23:59:59+00", true),
             ("12026-11-30 16:00:00", true),
+            ("1796054461", true),
+            ("1796054461000", true),
+            ("1796054459000000", false),
             ("infinity", true),
             ("-infinity", false),
             ("", false),

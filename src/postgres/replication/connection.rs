@@ -215,7 +215,8 @@ impl SessionHandshake for ReplicationLogin<'_> {
             database: entry.address.database.clone(),
         };
         let mut connection = Connection { wire, identity, options: PgoutputOptions::default() };
-        connection.wire.query(after_login(connection.server_version())).await.map_err(options_lost)?;
+        let first = after_login(connection.server_version(), statement!(session, end_if_silent));
+        connection.wire.query(&first).await.map_err(options_lost)?;
         if connection.parameter("server_encoding") == Some("SQL_ASCII") {
             // Such a database does not validate text. If asked for UTF-8, the server would always fail at the first
             // invalid row. Kafka's values are bytes, so they need no conversion.

@@ -24,7 +24,13 @@ impl StatusWriter {
     pub(super) async fn poll(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
         let status = self.telemetry.status();
         let state = status.state;
-        let report = LeaderReport { state: state.as_str(), reason: status.reason().to_owned(), remedy: status.remedy };
+        let report = LeaderReport {
+            state: state.as_str(),
+            reason: status.reason().to_owned(),
+            remedy: status.remedy,
+            parked: serde_json::json!(status.parked),
+            cleanup_error: status.cleanup_error,
+        };
         // These two states remain from before the session, until its loop first reports.
         if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
             return Ok(());
@@ -40,7 +46,12 @@ impl StatusWriter {
             }
             // data_exception: the database's encoding cannot hold the text, so a retry would fail too.
             Err(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
-                let report = LeaderReport { reason: state.meaning().to_owned(), remedy: None, ..report.clone() };
+                let report = LeaderReport {
+                    reason: state.meaning().to_owned(),
+                    remedy: None,
+                    cleanup_error: None,
+                    ..report.clone()
+                };
                 leader::write(client, slot, &self.holder, &report).await?;
             }
             result => result?,

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::catalog::{self, InspectedTable, RelationKind};
-use crate::config::{AfterPublish, Outbox, TableState};
+use crate::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
+use crate::config::{AfterPublish, Outbox, Table, TableState};
+use crate::message::outbox::Field;
 use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
-use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::{backlog, interval};
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);
+const POLLER_WARNING_EVERY: Duration = Duration::from_secs(600);
 
 /// Watches the tables of one session, in round-robin order.
 pub struct TableWatch {
@@ -27,12 +29,15 @@ struct WatchedTable {
     name: String,
     kind: RelationKind,
     is_marked: bool,
+    has_mark: bool,
+    /// The numbers and names of the columns by which cleanup finds its rows.
+    key: Vec<(i16, String)>,
     policy: Option<Arc<ReceiptPolicy>>,
-    /// The number of updates at the first poll, or None before that poll.
+    /// The number of updates at the previous poll, or None before the first one.
     updates: Option<i64>,
     /// The partitions that existed before they were attached, or None before the first poll.
     attached: Option<Vec<u32>>,
-    warned_of_updates: bool,
+    warned_of_updates_at: Option<Instant>,
 }
 
 impl TableWatch {
@@ -51,12 +56,26 @@ impl TableWatch {
                 name: facts.sql(),
                 kind: facts.kind,
                 is_marked: config.own.after_publish == AfterPublish::Mark,
+                has_mark: backlog::mark(config, facts).is_some(),
+                key: key_of(config, facts),
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
-                warned_of_updates: false,
+                warned_of_updates_at: None,
             }
         }));
+    }
+
+    /// Describes a column of a table's key that was dropped or renamed, as when a shadow column takes its place. The
+    /// session's decisions about receipts then no longer hold.
+    pub(super) async fn replaced_key(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        let columns =
+            self.tables.iter().flat_map(|table| table.key.iter().map(|(number, name)| (table.oid, *number, &**name)));
+        let (oids, numbers, names): (Vec<u32>, Vec<i16>, Vec<&str>) = columns.collect();
+        let params: query::Params<'_> = &[&oids, &numbers, &names];
+        let found: Option<(String, String)> =
+            query::read(client, "the columns").first(statement!(catalog, replaced_column), params).await?;
+        Ok(found.map(|(table, column)| format!("the column {column} of {table} was replaced or renamed")))
     }
 
     pub(super) async fn poll(&mut self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
@@ -72,18 +91,27 @@ impl TableWatch {
     }
 }
 
+fn key_of(config: &Table, table: &TableFacts) -> Vec<(i16, String)> {
+    let id = columns::mapping(config, table).ok().and_then(|mapping| mapping.column(Field::Id));
+    let key = table.columns.iter().enumerate().filter(|(index, column)| column.key || Some(*index) == id);
+    key.map(|(_, column)| (column.number, column.name.clone())).collect()
+}
+
 impl WatchedTable {
     async fn check_updates(&mut self, client: &Client) -> Result<(), QueryError> {
         let (inserted, updated) = catalog::row_activity(client, self.oid).await?;
-        let before = *self.updates.get_or_insert(updated);
+        let before = self.updates.replace(updated).unwrap_or(updated);
         // Marking rows as published also causes about one update per row.
         let is_updated = updated > before && (!self.is_marked || updated > inserted + inserted / 2);
-        if is_updated && !std::mem::replace(&mut self.warned_of_updates, true) {
+        let is_due = self.warned_of_updates_at.is_none_or(|at| self.has_mark && at.elapsed() >= POLLER_WARNING_EVERY);
+        if is_updated && is_due {
+            self.warned_of_updates_at = Some(Instant::now());
+            let poller = "If a polling relay is marking them, each event is published twice, so stop that relay. ";
             tracing::warn!(
-                "rows of {} are being updated, and walpost publishes each row as it was inserted, even if the same \
-                 transaction updates it; this is harmless only if the updates do not change the event's columns, as \
-                 when a polling relay marks rows",
-                self.name
+                "rows of {} are being updated. {}walpost publishes each row as it was inserted, even if the same \
+                 transaction updates it",
+                self.name,
+                if self.has_mark { poller } else { "" }
             );
         }
         Ok(())

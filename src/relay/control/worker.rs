@@ -8,11 +8,12 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use super::shutdown_watch::ShutdownWatch;
 use super::{
     APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
     OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
-use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference};
+use crate::catalog::fingerprint::{StoredFingerprint, difference};
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -50,6 +51,7 @@ pub(super) struct ControlWorker {
     tables: TableWatch,
     list: Option<ListWatch>,
     connectors: ConnectorWatch,
+    shutdown: ShutdownWatch,
     status: StatusWriter,
     notes: RecoveryNoteWriter,
     requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
@@ -118,6 +120,7 @@ impl ControlWorker {
             notes,
             requests,
             events,
+            shutdown: ShutdownWatch::new(),
             wanted: None,
             todo: VecDeque::new(),
             uncertain: false,
@@ -344,7 +347,10 @@ impl ControlWorker {
     async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         let checked_to =
             if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
-        let event = self.changed(session).await?;
+        let event = match self.changed(session).await? {
+            None => within(self.tables.replaced_key(session)).await?.map(ControlConnectionEvent::Outdated),
+            event => event,
+        };
         let Some(list) = self.list.as_mut().filter(|_| event.is_none()) else { return Ok(event) };
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.config, &tables, &change.policies);
@@ -359,7 +365,7 @@ impl ControlWorker {
             Err(error) => Some(error.text()),
         };
         if let Some(reason) = reason {
-            return Ok(Some(ControlConnectionEvent::CheckpointLost(reason)));
+            return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
         let news = TableNews { checked_to, change, problem: list.problem() };
         self.emit(ControlConnectionEvent::Tables(news));
@@ -391,7 +397,7 @@ impl ControlWorker {
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
                 if within(owner::has_changed(session, &self.config)).await.unwrap_or(false) {
                     // The next session accepts the owner, and decides again which rows need receipts.
-                    return ControlConnectionEvent::CheckpointLost("the publication has a new owner".to_owned());
+                    return ControlConnectionEvent::Outdated("the publication has a new owner".to_owned());
                 }
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
                     tracing::warn!(
@@ -446,6 +452,9 @@ impl ControlWorker {
             within(self.notes.write(session, &SettledRows::default())).await?;
             within(self.status.poll(session, &self.slot)).await?;
         }
+        if let Some(refusal) = within(self.shutdown.poll(session, &self.connector)).await? {
+            self.emit(ControlConnectionEvent::ServerStopping(refusal));
+        }
         within(self.connectors.poll(session)).await?;
         Ok(within(self.tables.poll(session, &self.config)).await?)
     }
@@ -458,19 +467,8 @@ fn reconnect_delays() -> ExponentialBackoff {
 
 fn publication_changed(recorded: &StoredFingerprint, now: &str) -> ControlConnectionEvent {
     let changes = difference(recorded, now);
-    let remedy = match changes.0.last() {
-        Some(PublicationChange::TableReplaced) => history::RECOVER_ALL.to_owned(),
-        Some(PublicationChange::TableDropped) => format!("once the table exists again, {}", history::RECOVER_ALL),
-        _ => PUBLICATION_CHANGED_REMEDY.to_owned(),
-    };
     ControlConnectionEvent::PublicationChanged(Diagnosis {
         reason: format!("the publication was changed while rows were being read: {changes}"),
-        remedy,
+        remedy: history::remedy_for(&changes.0),
     })
 }
-
-/// The remedy for the state `publication_changed`.
-const PUBLICATION_CHANGED_REMEDY: &str = "run `walpost doctor` to check that the publication includes the table, \
-    because rows that were committed while it did not are missing from the stream; then run `walpost recover` to \
-    publish them from the table, or `walpost setup --accept-gap` to list the rows that may be missing and continue \
-    without them";

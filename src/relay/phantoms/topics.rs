@@ -1,4 +1,4 @@
-//! Notes the topics that only the outbox's rows have named. Another outbox can have the same epoch, so a token does not
+//! Notes the topics to which the outbox has published. Another outbox can have the same epoch, so a token does not
 //! show that a topic belongs to this one.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use crate::config::Outbox;
 use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
 use crate::status::metrics::{OTHER, TOPICS_MAX};
-use crate::store::failovers::TOPICS;
+use crate::store::failovers::{TOPICS, USED_TOPICS};
 use crate::store::notes;
 
 /// Adds the topics of one session to the checkpoint's notes.
@@ -26,19 +26,26 @@ impl TopicNoteWriter {
         TopicNoteWriter { telemetry, configured: configured_topics(config), written: BTreeSet::new() }
     }
 
-    /// Writes the note if there is a new topic. `OTHER` stands for too many topics to list.
+    /// Writes the notes if there is a new topic. `OTHER` stands for too many topics to list.
     pub async fn write(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
-        let used = self.telemetry.metrics.published_by_topic().into_iter().map(|(topic, _)| topic);
-        let used: BTreeSet<String> =
-            used.filter(|topic| !self.configured.iter().any(|it| it.is_match(topic))).collect();
-        if used != self.written {
-            let mut all = &used | &notes::read::<BTreeSet<String>>(client, slot, TOPICS).await?.unwrap_or_default();
+        let used = BTreeSet::from_iter(self.telemetry.metrics.published_by_topic().into_iter().map(|(topic, _)| topic));
+        if used == self.written {
+            return Ok(());
+        }
+        let of_rows = BTreeSet::from_iter(
+            used.iter().filter(|topic| !self.configured.iter().any(|it| it.is_match(topic))).cloned(),
+        );
+        for (key, topics) in [(TOPICS, &of_rows), (USED_TOPICS, &used)] {
+            let stored: BTreeSet<String> = notes::read(client, slot, key).await?.unwrap_or_default();
+            let mut all = topics | &stored;
             if all.len() > TOPICS_MAX || all.contains(OTHER) {
                 all = BTreeSet::from([OTHER.to_owned()]);
             }
-            notes::write(client, slot, TOPICS, &all).await?;
-            self.written = used;
+            if all != stored {
+                notes::write(client, slot, key, &all).await?;
+            }
         }
+        self.written = used;
         Ok(())
     }
 }

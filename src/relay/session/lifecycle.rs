@@ -113,6 +113,8 @@ pub enum SessionError {
     Sink(String),
     #[error("the row in walpost.checkpoint was deleted or belongs to another epoch: {0}")]
     CheckpointLost(String),
+    #[error("{0}")]
+    Outdated(String),
     #[error(
         "Postgres sent a new transaction at {0}, a position that was already read: the server is running on an older \
          copy of its disk"

@@ -1,4 +1,4 @@
-//! The outbox tables whose rows a session expects, under their current names.
+//! The outbox tables whose rows a session expects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,16 +76,19 @@ impl KnownTables {
         later.any(|(_, oid)| relation.oid != MESSAGES_OID && self.oid_of(relation) == Some(*oid))
     }
 
-    /// Returns the current name of the relation's table, or None if the table is unknown.
+    /// Returns the name under which the relation's rows are routed, or None if the table is unknown. That is its own name
+    /// if the table's entry selects it, and otherwise the name in the list.
     pub fn called(&self, relation: &Relation) -> Option<TableName> {
         let Relation { oid, schema, name, .. } = relation;
         let Some(list) = self.listed.as_ref().map(|config| &config.list) else {
             let only = self.by_oid.iter().find(|(own, table)| *own == oid || table.name.is(schema, name));
             return only.map(|(_, table)| table.name.clone());
         };
-        match list.with_oid(*oid).or_else(|| list.with_name(schema, name)).map(|table| &table.name) {
-            Some(now) => Some(TableName::qualified(now.schema.as_ref().unwrap_or(schema), &now.name)),
-            None => list.entry_of(schema, name).map(|_| TableName::qualified(schema, name)),
+        match list.with_oid(*oid).or_else(|| list.with_name(schema, name)) {
+            Some(table) if list.entry_of(schema, name) != Some(table.entry) => {
+                Some(TableName::qualified(table.name.schema.as_ref().unwrap_or(schema), &table.name.name))
+            }
+            _ => list.entry_of(schema, name).map(|_| TableName::qualified(schema, name)),
         }
     }
 

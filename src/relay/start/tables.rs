@@ -38,6 +38,7 @@ impl SessionStarter {
             let relation = table.relation();
             columns::warnings(config, table)
                 .into_iter()
+                .chain(columns::unchecked_schedule(config, table))
                 .chain(table.unpublished_partitions())
                 .for_each(|warning| tracing::warn!("{warning}"));
             Mapping::unused_columns(&relation, config).iter().for_each(|note| tracing::info!("{note}"));

@@ -1,18 +1,19 @@
-//! Stores which rows a table brought when it joined the publication, so that a recovery omits the others too.
+//! What is stored about a table that joins the publication, beyond its own columns.
 
 use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::WHAT;
-use crate::config::{Settings, Table};
+use crate::catalog;
+use crate::config::{InferredMapping, Settings, Table, TableState};
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, QueryError};
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::table_list::ExistingRows;
 use crate::units::Lsn;
 
-/// The joining of a table that had rows.
+/// Says which rows a table brought when it joined, so that a recovery omits the others too.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct JoinRecord {
     pub rows: ExistingRows,
@@ -44,4 +45,32 @@ impl JoinRecord {
 pub(crate) async fn was_served(client: &Client, config: &Table) -> Result<bool, QueryError> {
     let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &config.listed.oid];
     query::read(client, WHAT).one(statement!(definition, was_served), params).await
+}
+
+/// Keeps the definition of the table whose name `config` has taken, because the stream may still have its rows.
+pub(crate) async fn retire(client: &Client, config: &Table, earlier_oid: u32) -> Result<(), QueryError> {
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &earlier_oid];
+    query::write(client, WHAT).execute(statement!(definition, retire), params).await.map(drop)
+}
+
+/// Leaves those fields of a new match of a pattern unmapped that the oldest match does not use, so that a column that is
+/// added to all tables has the same effect on each. A column that only the new table has is still used.
+pub(super) async fn follow_sibling(
+    client: &Client,
+    config: &Table,
+    mapping: &mut InferredMapping,
+) -> Result<(), QueryError> {
+    if !config.is_pattern_match() || config.own.columns.inferred.is_some() {
+        return Ok(());
+    }
+    let tables = config.outbox.list.tables().iter();
+    let mut siblings = tables.filter(|it| it.entry == config.listed.entry && it.state == TableState::Served);
+    let Some((oid, stored)) = siblings.find_map(|it| Some((it.oid, it.columns.inferred.as_ref()?))) else {
+        return Ok(());
+    };
+    let Some(sibling) = catalog::tables_with_oids(client, &[oid]).await?.pop() else { return Ok(()) };
+    for (field, _) in stored.fields.iter().filter(|(_, column)| column.is_none()) {
+        mapping.fields.entry(field.clone()).or_default().take_if(|chosen| sibling.has_column(&chosen.column));
+    }
+    Ok(())
 }

@@ -100,7 +100,10 @@ fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, wat
                 TableState::Waiting(TableOrigin::New { absent_at: since.time })
             }
             None if list.is_pattern(table.entry) => TableState::Waiting(TableOrigin::Older),
-            None => TableState::Served,
+            // The checkpoint names the first table, so another one needs a decision.
+            None if table.entry == 0 => TableState::Served,
+            None if found.created_by.is_none() => TableState::Waiting(TableOrigin::Older),
+            None => TableState::Waiting(TableOrigin::Named { since: since.transaction }),
         };
         Some(ListedTable { state, ..table })
     };
@@ -108,7 +111,7 @@ fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, wat
     tables.sort_by_key(|table| table.entry);
     let current: HashSet<u32> = tables.iter().map(|table| table.oid).collect();
     let gone = stored.iter().filter(|(_, (oid, _))| !current.contains(oid)).filter_map(|(label, (oid, _))| {
-        let name = TableName::parse(label).ok()?;
+        let name = TableName::parse(label.strip_suffix(&format!(" #{oid}")).unwrap_or(label)).ok()?;
         let first = (list.entries()[0].settings.name == *label).then_some(0);
         let entry = first.or_else(|| list.entry_of(name.schema.as_ref()?, &name.name))?;
         let is_renamed = found.iter().any(|table| table.oid == *oid);

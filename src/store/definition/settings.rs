@@ -21,6 +21,9 @@ pub(super) struct StoredSettings {
     settings: RecordSettings,
     /// Whether a relay has stored them. `setup` stores its settings only until one has.
     by_relay: bool,
+    /// See [`SettingsComparison::pruned`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pruned: Vec<String>,
 }
 
 /// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
@@ -40,7 +43,9 @@ pub(crate) async fn store_settings(
     let (outbox, name) = (config.postgres.outbox(), &config.main.name);
     let stored: Option<StoredSettings> =
         query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox, &name]).await?;
-    let new = StoredSettings { settings: own.own.clone(), by_relay };
+    let pruned = config.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
+    let pruned = pruned.map(|entry| entry.settings.name.clone()).collect();
+    let new = StoredSettings { settings: own.own.clone(), by_relay, pruned };
     if stored.is_none_or(|stored| stored != new && (by_relay || !stored.by_relay && !own.own.is_default())) {
         let json = serde_json::json!(new).to_string();
         query::write(client, WHAT).execute(statement!(definition, write_settings), &[&outbox, &name, &json]).await?;
@@ -85,7 +90,7 @@ pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Setti
             Some(SettingsComparison { unknown: unknown.collect(), ..Default::default() });
         return Ok(config);
     };
-    let StoredSettings { mut settings, by_relay } = stored;
+    let StoredSettings { mut settings, by_relay, pruned } = stored;
     if !is_following {
         // `setup --adopt` gives the checkpoint the command's own name.
         settings.remove("name");
@@ -103,6 +108,7 @@ pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Setti
     }
     let mut config = config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?;
     if let Some(comparison) = &mut Arc::make_mut(&mut config.record_settings).comparison {
+        comparison.pruned = pruned;
         comparison.differences.retain(|it| by_relay && !names_inferred_column(it, definition, &rows));
     }
     Ok(config)

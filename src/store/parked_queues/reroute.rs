@@ -45,10 +45,10 @@ fn bind(
         };
         (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
     }
+    let table = config.of_row(relation.oid, &relation.schema, &relation.name);
     // The binding for the table's own OID serves the rows of the stream, which may have other columns.
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
-    let table = config.of_table(&row.relation.schema, &row.relation.name);
     let mapping = Mapping::of_stream(&row.relation, &table).map_err(|error| {
         unreadable(format!("the parked row cannot be read as an outbox row: {}", error.on_one_line()))
     })?;

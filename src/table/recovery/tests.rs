@@ -124,6 +124,7 @@ fn rows_that_the_publication_omits_are_not_read() {
     let streamed = |name: &str, generated| StreamedColumn {
         name: name.to_owned(),
         type_oid: 25,
+        announced_type_oid: 25,
         generated,
         sequence: false,
         pooled: false,

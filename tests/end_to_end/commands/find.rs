@@ -53,7 +53,7 @@ fn retention_and_the_limit_are_named_and_a_recurring_id_is_not_mistaken() {
     outbox.sql.execute(
         "delete from outbox_messages where id = 2; insert into outbox_messages (id, payload) values (2, 'new')",
     );
-    assert_eq!(fates(&outbox, "--id 2"), "pending");
+    assert_eq!(fates(&outbox, "--id 2"), "unknown");
     outbox.sql.execute("delete from outbox_messages");
     assert_eq!(fates(&outbox, "--key k"), "published@0 published@1 published@2");
 
@@ -85,4 +85,45 @@ fn a_large_scan_is_announced_and_text_never_controls_the_terminal() {
     let output = outbox.walpost("find --json --key").arg(key).succeeds(seconds(60));
     assert!(output.stderr.contains("no index"), "{output:?}");
     assert_eq!(events(&output)[0]["key"], key);
+}
+
+#[test]
+fn only_a_rows_own_record_counts_and_only_a_complete_search_denies_it() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "event_type text default 'Paid'");
+    outbox.run("setup");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    outbox.add("1 2 3 4 5");
+    outbox.wait_published("1 2 3 4 5");
+    outbox.sql.execute(
+        "update outbox_messages set event_type = 'Cancelled' where id = 2;
+         update outbox_messages set created_at = now() + interval '2 hours' where id = 3;
+         update outbox_messages set aggregate_id = 'other', created_at = now() where id = 4;
+         update outbox_messages set aggregate_id = 'other' where id = 5",
+    );
+    outbox.wait_horizon();
+    relay.stop();
+    assert_eq!(fates(&outbox, "--id 1..5"), "published@0 unknown published@2 missing unknown");
+
+    let topic = format!("{}.v2", outbox.name);
+    outbox.set("TOPIC", &topic).catch_up();
+    assert_eq!(fates(&outbox, "--id 1"), "published@0");
+    outbox.sql.execute("delete from outbox_messages");
+    assert_eq!(fates(&outbox, "--id 1"), "published@0");
+    assert!(outbox.refuses("find --key k --until 1h", 75).contains("published after the period"));
+}
+
+#[test]
+fn the_record_of_another_outbox_is_not_published() {
+    let postgres = Postgres::start_major(MAJOR);
+    let [mut own, mut other] = [(); 2].map(|()| ShortPayloadOutbox::new(&postgres, ""));
+    let template = format!("{}.{{payload}}", own.name);
+    for (outbox, payload) in [(&mut own, "orders"), (&mut other, "customers")] {
+        outbox.set("TOPIC", &template).run("setup");
+        outbox.add(payload);
+        outbox.catch_up();
+    }
+    own.sql.execute("delete from outbox_messages; update walpost.checkpoint set epoch = epoch + 1000");
+    assert_eq!(fates(&own, "--key k"), "published@0 unknown@0");
 }

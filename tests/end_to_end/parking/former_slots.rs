@@ -103,7 +103,7 @@ fn a_gap_in_the_old_slot_can_be_accepted_and_its_rows_are_kept() {
     outbox.sql.execute(&format!("select pg_drop_replication_slot('{}')", outbox.name));
     let relay = outbox.walpost("run").spawn();
     relay.wait_state("lost", seconds(30));
-    assert!(outbox.refuses("setup", 100).contains("--accept-gap"));
+    assert!(outbox.refuses("setup", 100).contains("walpost recover"));
     outbox.run("setup --accept-gap");
     outbox.add("new");
     outbox.wait_published("new");

@@ -64,3 +64,18 @@ fn a_table_that_becomes_a_partition_of_its_successor_passes_on_its_horizon() {
         assert_eq!(outbox.published(), "1 2 3 4");
     }
 }
+
+#[test]
+fn a_marked_row_of_a_rewritten_table_does_not_look_deleted() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").set("AUTO_RECOVER", "always").run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    assert_eq!(outbox.in_table("published_at is not null"), "1");
+    outbox.lose_slots();
+    outbox.add("2");
+    outbox.sql.execute("vacuum full outbox_messages");
+    outbox.catch_up();
+    outbox.wait_first_arrivals("1 2");
+}

@@ -11,7 +11,7 @@ use kit::*;
 /// the remedy. A case breaks either the shared server or its own database, and the remedy must undo the damage.
 const CASES: &[(&str, &str)] = &[
     ("alter system set max_slot_wal_keep_size = -1", "server.wal_cap"),
-    ("alter system set wal_sender_timeout = 0", "server.sender_timeout"),
+    ("alter system set wal_sender_timeout = 4000", "server.sender_timeout"),
     ("alter system set idle_replication_slot_timeout = 60", "server.idle_slot_timeout"),
     ("alter system set synchronous_standby_names = '*'", "server.synchronous_standby_names"),
     ("alter publication walpost drop table outbox_messages", "publication.table"),
@@ -65,7 +65,7 @@ pub fn apply(fixture: &OutboxFixture, remedy: &str) {
 
 /// Extracts the script below a remedy's first line. If there is none, it extracts the first command in backticks and
 /// the commands that are to follow it.
-fn commands(remedy: &str) -> Vec<&str> {
+pub fn commands(remedy: &str) -> Vec<&str> {
     if let Some((_, script)) = remedy.split_once('\n') {
         return vec![script];
     }

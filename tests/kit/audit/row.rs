@@ -10,7 +10,7 @@ pub struct CleanedRow {
     /// `marked` or `deleted`.
     pub action: String,
     pub table: String,
-    /// The row as Postgres prints a composite value.
+    /// The row as Postgres prints a composite value, without its trailing NULLs.
     pub text: String,
     /// The bytes of each value. NULL is empty.
     pub values: Vec<Vec<u8>>,
@@ -24,13 +24,14 @@ impl CleanedRow {
         let note: Value = serde_json::from_str(&String::from_utf8_lossy(&hex::decode(note.trim()).ok()?)).ok()?;
         let field = |name: &str| note[name].as_str().expect("a field of witness.sql").to_owned();
         let payload = note["columns"].as_array().expect("columns").iter().position(|name| name == "payload");
-        let text = field("row");
+        // A row is logged again if its cleanup was rolled back, and a column may have been added in between.
+        let text = format!("{})", field("row").strip_suffix(')')?.trim_end_matches(','));
         let row = CleanedRow { action: field("action"), table: field("table"), values: values(&text), text, payload };
         Some((field("database"), row))
     }
 
     pub fn payload(&self) -> Option<&[u8]> {
-        Some(&self.values[self.payload?])
+        Some(self.values.get(self.payload?).map_or(&[], Vec::as_slice))
     }
 
     /// The words of all values, one of which ends the message id.

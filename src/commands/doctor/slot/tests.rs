@@ -124,7 +124,7 @@ fn the_slot_from_setup_passes() {
 
 #[test]
 fn a_slot_that_run_would_refuse_fails_with_the_same_remedy() {
-    only(odd(|case| case.slot = None), "slot.position", Fail, "--accept-gap");
+    only(odd(|case| case.slot = None), "slot.position", Fail, "`walpost recover`");
     only(
         odd(|case| {
             case.slot = None;
@@ -135,7 +135,7 @@ fn a_slot_that_run_would_refuse_fails_with_the_same_remedy() {
         "walpost setup",
     );
     only(with_slot(|slot| slot.wal_status = Some(WalStatus::Lost)), "slot.position", Fail, "max_slot_wal_keep_size");
-    only(with_slot(|slot| slot.confirmed_flush_lsn = Some(Lsn(0x1001))), "slot.position", Fail, "--accept-gap");
+    only(with_slot(|slot| slot.confirmed_flush_lsn = Some(Lsn(0x1001))), "slot.position", Fail, "`walpost recover`");
     only(with_slot(|slot| slot.plugin = Some("wal2json".into())), "slot.position", Fail, "wal2json");
     only(odd(|case| case.fingerprint = "g"), "slot.position", Fail, "the publication or its table has changed");
     only(odd(|case| case.checkpoint.as_mut().unwrap().relay_name = "b".into()), "slot.position", Fail, "--adopt");

@@ -164,3 +164,18 @@ fn records_that_waited_for_an_opening_use_the_producer_that_made_it() {
     fixture.acknowledge(2, 2);
     assert_eq!([2, 2].map(|partition| fixture.send(partition)), [Ok(2), Ok(2)]);
 }
+
+#[test]
+fn a_broker_that_answers_only_the_first_producer_lacks_connections() {
+    let mut fixture = Fixture::new();
+    fixture.grow();
+    let later = fixture.now + Duration::from_secs(1);
+    assert_eq!([0, 2].map(|partition| fixture.send(partition)), [Ok(1), Ok(2)]);
+    assert!(!fixture.pool.lacks_connection(later), "the broker answers neither producer");
+    fixture.acknowledge(0, 1);
+    assert_eq!([fixture.now, later].map(|limit| fixture.pool.lacks_connection(limit)), [false, true]);
+    fixture.acknowledge(2, 2);
+    assert_eq!([0, 2].map(|partition| fixture.send(partition)), [Ok(1), Ok(2)]);
+    fixture.acknowledge(0, 1);
+    assert!(!fixture.pool.lacks_connection(later), "the connection has worked before");
+}

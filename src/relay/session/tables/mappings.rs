@@ -1,15 +1,15 @@
 //! Finds the table and the mapping of each streamed row, and binds the router to them. The relay and `walpost tail` both
 //! use it, so that they agree on which rows become records.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::KnownTables;
 use crate::catalog::{TableFacts, row_moves};
 use crate::config::{OnPoison, Outbox, TABLES_MAX};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes};
+use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes, is_history};
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::{Relation, Row, Value};
@@ -41,6 +41,8 @@ pub struct StreamMappings {
     pub marked_rows: u64,
     warned_of_marks_at: Option<Instant>,
     warned_of_moves: bool,
+    /// The tables that have appeared during the session, until their first row.
+    new_tables: HashSet<u32>,
 }
 
 impl StreamMappings {
@@ -52,6 +54,7 @@ impl StreamMappings {
             marked_rows: 0,
             warned_of_marks_at: None,
             warned_of_moves: false,
+            new_tables: HashSet::new(),
         }
     }
 
@@ -59,10 +62,14 @@ impl StreamMappings {
     pub fn update(&mut self, config: Arc<Outbox>, changed: &[TableFacts]) {
         self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
         for table in changed {
+            if !self.known.by_oid.contains_key(&table.oid) {
+                self.new_tables.insert(table.oid);
+            }
             self.known.add(table);
             self.others.remove(&table.oid);
         }
         self.known.by_oid.retain(|oid, _| config.list.with_oid(*oid).is_some());
+        self.new_tables.retain(|oid| self.known.by_oid.contains_key(oid));
         self.known.listed = Some(config);
     }
 
@@ -78,6 +85,7 @@ impl StreamMappings {
     ) -> Result<Option<&Mapping>, Diagnosis> {
         if !self.is_current(row) {
             self.switch_to(&row.relation, commit_lsn, config, router)?;
+            self.warn_of_restore(row);
         }
         let Some(MappedTable { mapping, mark, loaded_mark, .. }) = self.current.as_deref() else { return Ok(None) };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
@@ -126,11 +134,25 @@ impl StreamMappings {
         }
     }
 
+    /// A table that `pg_restore` creates can join while it is empty, and its rows are then streamed.
+    fn warn_of_restore(&mut self, row: &Row) {
+        if self.new_tables.remove(&row.relation.oid)
+            && let Some(created_at) = self.current.as_ref().and_then(|table| table.mapping.readable(row).created_at)
+            && is_history(&created_at, SystemTime::now())
+        {
+            tracing::warn!(
+                "the first row of the new table {} is more than a day old, and is published as a new event. To restore a \
+                 table without publishing its history, use pg_restore --single-transaction",
+                TableName::qualified(&row.relation.schema, &row.relation.name)
+            );
+        }
+    }
+
     fn is_current(&self, row: &Row) -> bool {
         self.current.as_ref().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
     }
 
-    /// Returns the row under its table's current name, which the settings use, or None if it already has that name. A row
+    /// Returns the row under the name of [`KnownTables::called`], or None if it already has that name. A row
     /// that a joining table has brought is unpacked.
     #[inline]
     pub fn renamed(&self, row: &Row) -> Option<Row> {
@@ -141,13 +163,15 @@ impl StreamMappings {
         let is_carried = (&*row.relation.schema, &*row.relation.name) == CARRIER;
         let carried =
             if is_carried { Some(Row::from_json(str::from_utf8(column_bytes(row, 1)?).ok()?)?) } else { None };
-        let Relation { oid, schema, name, .. } = &*carried.as_ref().unwrap_or(row).relation;
-        let listed = self.known.listed.as_ref().and_then(|config| config.list.with_oid(*oid));
-        let new_name = listed.map(|table| &table.name).filter(|now| !now.is(schema, name));
-        let mut row = carried.or_else(|| new_name.map(|_| row.clone()))?;
+        let relation = &*carried.as_ref().unwrap_or(row).relation;
+        let listed = self.known.listed.as_ref().and_then(|config| config.list.with_oid(relation.oid));
+        let is_other = |name: &TableName| !name.is(&relation.schema, &relation.name);
+        let new_name =
+            listed.filter(|table| is_other(&table.name)).and_then(|_| self.known.called(relation)).filter(is_other);
+        let mut row = carried.or_else(|| new_name.as_ref().map(|_| row.clone()))?;
         if let Some(now) = new_name {
             let relation = Arc::make_mut(&mut row.relation);
-            (relation.schema, relation.name) = (now.schema.clone().unwrap_or_default(), now.name.clone());
+            (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
         }
         let mut mapped = self.current.iter().chain(self.others.get(&row.relation.oid));
         if let Some(same) = mapped.find(|table| table.relation == row.relation) {
@@ -204,7 +228,7 @@ impl StreamMappings {
                      and restart walpost; a setting may list several names"
                     .to_owned(),
         };
-        let config = &config.of_table(&relation.schema, &relation.name);
+        let config = &config.of_row(relation.oid, &relation.schema, &relation.name);
         let mapping = Mapping::of_stream(relation, config).map_err(unreadable)?;
         router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::info!(table = name, "rows of {name} are read with its current columns");

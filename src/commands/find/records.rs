@@ -1,0 +1,167 @@
+//! Decides whether a record is the one of a row, and whether this outbox has written it. This module performs no I/O.
+
+use bytes::Bytes;
+use openssl::sha::sha256;
+
+use super::event::{Event, Place};
+use crate::config::Settings;
+use crate::kafka::reader::ConsumedRecord;
+use crate::message::router::{PositionToken, Record, TableReadingCommand, plain_id};
+
+/// A shorter message id may be a number that recurs after a reset, or in another outbox.
+pub(super) const UNIQUE_ID_BYTES: usize = 26;
+
+type Digest = Option<[u8; 32]>;
+
+/// What a consumer sees of a record apart from its key, without the headers that differ between duplicates.
+#[derive(Clone, Debug)]
+pub(super) struct Content {
+    value: Digest,
+    headers: Vec<(String, Digest)>,
+}
+
+impl Content {
+    pub(super) fn of_row(record: &Record, config: &Settings) -> Content {
+        let headers = record.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
+        Content::new(record.value.as_deref(), headers, config)
+    }
+
+    fn new<'a>(
+        value: Option<&[u8]>,
+        headers: impl Iterator<Item = (&'a str, Option<&'a [u8]>)>,
+        config: &Settings,
+    ) -> Content {
+        let varying = [&*config.headers.token, &config.headers.origin];
+        let headers = headers.filter(|(name, _)| !varying.contains(name));
+        Content {
+            value: value.map(sha256),
+            headers: headers.map(|(name, value)| (name.to_owned(), value.map(sha256))).collect(),
+        }
+    }
+
+    /// A header that only one of the two has is ignored, because the settings may have changed.
+    fn agrees_with(&self, other: &Content) -> bool {
+        let differs = |header: &(String, Digest)| {
+            other.headers.iter().any(|(name, _)| *name == header.0) && !other.headers.contains(header)
+        };
+        self.value == other.value && !self.headers.iter().any(differs)
+    }
+}
+
+/// How a record relates to an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Likeness {
+    Own,
+    /// The record may be the event's, or another's. The text says what is wrong with it.
+    Similar(&'static str),
+    Unrelated,
+}
+
+/// A record that may belong to a wanted event.
+pub(super) struct Candidate<'a> {
+    record: &'a ConsumedRecord,
+    config: &'a Settings,
+    id: Option<Bytes>,
+    content: Content,
+    place: Place,
+}
+
+/// Returns the value of a header without its Kafka Connect encoding.
+pub(super) fn plain_header(record: &ConsumedRecord, name: &str, config: &Settings) -> Option<Bytes> {
+    Some(plain_id(config.main.connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())))
+}
+
+impl<'a> Candidate<'a> {
+    pub(super) fn new(record: &'a ConsumedRecord, config: &'a Settings) -> Candidate<'a> {
+        let headers = record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
+        Candidate {
+            record,
+            config,
+            id: plain_header(record, &config.headers.id, config),
+            content: Content::new(record.value.as_deref(), headers, config),
+            place: Place { partition: record.partition, offset: record.offset, time_ms: record.timestamp },
+        }
+    }
+
+    /// Returns whether the record has the headers that walpost writes with these settings.
+    pub(super) fn has_own_headers(&self) -> bool {
+        let headers = &self.config.headers;
+        let has_provenance =
+            headers.token.is_empty() || self.epoch().is_some() || self.record.header(&headers.origin).is_some();
+        has_provenance && (self.id.is_some() || headers.id.is_empty())
+    }
+
+    pub(super) fn epoch(&self) -> Option<u64> {
+        Some(self.record.header(&self.config.headers.token)?.parse::<PositionToken>().ok()?.epoch)
+    }
+
+    /// Notes the record in the event to which it belongs, or else in those that it resembles. Returns false if it should
+    /// become an event of its own.
+    pub(super) fn assign(&self, events: &mut [Event], is_own_topic: bool) -> bool {
+        let own = events.iter_mut().filter(|event| self.likeness(event, is_own_topic) == Likeness::Own);
+        if let Some(event) = own.min_by_key(|event| (!event.places.contains(&self.place), event.places.len())) {
+            event.topic = Some(self.record.topic.clone());
+            if !event.places.contains(&self.place) {
+                event.places.push(self.place);
+            }
+            return true;
+        }
+        let ConsumedRecord { topic, partition, offset, .. } = self.record;
+        let mut is_mentioned = false;
+        for event in events {
+            is_mentioned |= event.topic.as_ref() == Some(topic) && event.places.contains(&self.place);
+            if let (Likeness::Similar(how), Some(_)) = (self.likeness(event, is_own_topic), &event.row) {
+                event.similar_record =
+                    Some(format!("the record at offset {offset} of {topic}, partition {partition}, {how}"));
+                is_mentioned |= !self.has_own_headers();
+            }
+        }
+        is_mentioned
+    }
+
+    /// `is_own_topic` says that the outbox has published to the record's topic, perhaps under earlier settings.
+    fn likeness(&self, event: &Event, is_own_topic: bool) -> Likeness {
+        let is_replay = || {
+            self.record.header(&self.config.headers.origin).is_some_and(|it| it == TableReadingCommand::Replay.as_str())
+        };
+        let may_have_moved = event.places.is_empty() && event.row.as_ref().is_some_and(|row| row.is_before_settings);
+        let is_in_topic =
+            event.topic.as_ref() == Some(&self.record.topic) || is_own_topic && may_have_moved && !is_replay();
+        if !is_in_topic || event.key.as_deref() != self.record.key.as_deref() {
+            return Likeness::Unrelated;
+        }
+        let is_equal = event.content.as_ref().is_some_and(|content| content.agrees_with(&self.content));
+        let is_older = self.record.timestamp.is_some_and(|time| time < event.not_before_ms);
+        match &self.id {
+            Some(id) if event.message_id.as_ref() != Some(id) => Likeness::Unrelated,
+            Some(_) if !is_equal => Likeness::Similar(
+                "has the row's message id, but another content. The row was updated, its id was used twice, or the \
+                 settings have changed",
+            ),
+            Some(id) if is_older && id.len() < UNIQUE_ID_BYTES => {
+                Likeness::Similar("equals the row's record, but is older than the row. Its id may have been used twice")
+            }
+            Some(_) => Likeness::Own,
+            None if !is_equal || is_older => Likeness::Unrelated,
+            None if !self.config.headers.id.is_empty() => {
+                Likeness::Similar("has the row's key and value, but no message id. Another relay may have sent it")
+            }
+            None if event.places.is_empty() || event.places.contains(&self.place) => Likeness::Own,
+            None => Likeness::Unrelated,
+        }
+    }
+
+    /// Describes the event of a record that has no row.
+    pub(super) fn into_event(self, is_of_outbox: bool) -> Event {
+        Event {
+            message_id: self.id,
+            event_type: plain_header(self.record, &self.config.headers.event_type, self.config),
+            key: self.record.key.as_deref().map(Bytes::copy_from_slice),
+            topic: Some(self.record.topic.clone()),
+            content: Some(self.content),
+            places: vec![self.place],
+            may_be_foreign: !is_of_outbox,
+            ..Event::default()
+        }
+    }
+}

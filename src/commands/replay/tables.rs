@@ -1,0 +1,161 @@
+//! Chooses the tables and the rows of a replay, and the position at which an interrupted one resumes.
+
+use super::ReplayArgs;
+use crate::commands::console::shell_word;
+use crate::commands::selection::{TableFailures, ZoneWarning};
+use crate::config::{Outbox, Table};
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::message::router::Router;
+use crate::operations::outbox;
+use crate::postgres::SqlSession;
+use crate::table::creation_time::Readings;
+use crate::table::criteria::RowCriteria;
+use crate::table::evidence::InspectedOutbox;
+use crate::table::replay::{self, ReplayFilterError, RowsToReplay, SkippedRowCounts};
+
+/// The rows of all tables, in the order in which they are published.
+pub(super) struct ChosenRows {
+    criteria: RowCriteria,
+    /// Whether a position must also identify the table.
+    has_several_tables: bool,
+    pub tables: Vec<TableToReplay>,
+    pub failures: TableFailures,
+}
+
+/// The rows of one table.
+pub(super) struct TableToReplay {
+    pub config: Table,
+    pub outbox: InspectedOutbox,
+    /// The expression for a record's topic and key, if the rows go to their own topics.
+    scope: Option<String>,
+    /// The id after which the replay resumes.
+    pub after: Option<String>,
+    pub rows: RowsToReplay,
+}
+
+/// Returns the tables that are left, and the id after which the first one resumes. With several tables, `--after` has
+/// the form `OID/ID`, in which an empty id stands for the beginning of the table.
+fn remaining_tables(config: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>, Option<String>)> {
+    let selection = &args.selection;
+    let mut tables = selection.tables(config, config.tables())?;
+    if let Some((oid, id)) = args.after.as_ref().and_then(|after| after.split_once('/'))
+        && let Some(index) = tables.iter().position(|table| table.listed.oid.to_string() == oid)
+    {
+        return Ok((tables.split_off(index), Some(id.to_owned()).filter(|id| !id.is_empty())));
+    }
+    let names_id = args.after.is_some() || selection.ids.is_some();
+    if names_id {
+        tables = selection.main_tables(config, "an id")?;
+    }
+    if tables.is_empty() || names_id && tables.len() > 1 {
+        let reason = "postgres.table does not name one existing table";
+        return Err(Failure::new(FailureKind::Usage, reason, "select a table with --in-table"));
+    }
+    Ok((tables, args.after.clone()))
+}
+
+impl ChosenRows {
+    pub(super) async fn read(
+        session: &SqlSession,
+        config: &Outbox,
+        args: &ReplayArgs,
+        criteria: RowCriteria,
+    ) -> Fallible<ChosenRows> {
+        let (configs, mut after) = remaining_tables(config, args)?;
+        let has_several_tables = configs.len() > 1 || after != args.after;
+        let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
+        let mut tables = Vec::new();
+        for config in &configs {
+            let choosing = async {
+                let mut table = TableToReplay::inspect(session, config, args, after.take()).await?;
+                if criteria.has_period() {
+                    zone_warning.check(session, &table.outbox.table, &table.outbox.mapping, Readings::Either).await?;
+                }
+                table.choose(session, &criteria).await.map(|()| table)
+            };
+            tables.extend(failures.tolerate(config, choosing.await)?);
+        }
+        Ok(ChosenRows { criteria, has_several_tables, tables, failures })
+    }
+
+    /// Selects the rows again.
+    pub(super) async fn refresh(&mut self, session: &SqlSession) -> Fallible {
+        for table in &mut self.tables {
+            table.choose(session, &self.criteria).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.tables.iter().map(|table| table.rows.ids.len() as u64).sum()
+    }
+
+    pub(super) fn left_out(&self) -> SkippedRowCounts {
+        let sum = |count: fn(&SkippedRowCounts) -> u64| self.tables.iter().map(|it| count(&it.rows.left_out)).sum();
+        SkippedRowCounts {
+            parked: sum(|it| it.parked),
+            discarded: sum(|it| it.discarded),
+            filtered: sum(|it| it.filtered),
+        }
+    }
+
+    /// Says how to continue after the row of `table` with the id `after`. An age would select other rows by then.
+    pub(super) fn how_to_resume(&self, table: &TableToReplay, after: Option<&str>) -> String {
+        let position = match self.has_several_tables {
+            true => Some(format!("{}/{}", table.config.listed.oid, after.unwrap_or_default())),
+            false => after.map(str::to_owned),
+        };
+        let mut remedy = position.map_or("run this command again".to_owned(), |position| {
+            format!("to resume, pass `--after {}` with the same selection", shell_word(&position))
+        });
+        if let Some(since) = &self.criteria.since {
+            remedy += &format!(", and write its start as `--since {}`", since.text);
+        }
+        remedy
+    }
+}
+
+impl TableToReplay {
+    async fn inspect(
+        session: &SqlSession,
+        config: &Table,
+        args: &ReplayArgs,
+        after: Option<String>,
+    ) -> Fallible<TableToReplay> {
+        let outbox = outbox::find(session, config).await?;
+        let table = &outbox.table;
+        // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
+        if table.row_security {
+            let reason = format!("row security may hide rows of {} from this role", table.sql());
+            return Err(Failure::new(FailureKind::NotPermitted, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
+        }
+        let scope = match args.to {
+            None => Some(Router::of_table(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
+            Some(_) => None,
+        };
+        Ok(TableToReplay { config: config.clone(), outbox, scope, after, rows: RowsToReplay::default() })
+    }
+
+    async fn choose(&mut self, session: &SqlSession, criteria: &RowCriteria) -> Fallible {
+        self.rows = replay::rows(session, &self.outbox, criteria, self.scope.as_deref()).await?;
+        // If the first batch was interrupted, `--after` is the id before the first selected row.
+        if let Some(id) = self.after.as_deref().filter(|_| self.after != self.rows.before_first())
+            && !self.rows.resume_after(id)
+        {
+            let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
+            let remedy = "omit --after, or select the remaining rows with --since";
+            return Err(Failure::new(FailureKind::Usage, reason, remedy));
+        }
+        Ok(())
+    }
+}
+
+impl From<ReplayFilterError> for Failure {
+    fn from(error: ReplayFilterError) -> Failure {
+        let kind = match &error {
+            ReplayFilterError::Read(error) => FailureKind::of_sqlstate(error.sqlstate()),
+            _ => FailureKind::Configuration,
+        };
+        Failure::caused_by(kind, error)
+    }
+}

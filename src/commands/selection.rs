@@ -1,0 +1,165 @@
+//! The options with which `find`, `replay` and `prune` select tables and rows.
+
+use std::time::Duration;
+
+use super::console::warn;
+use crate::catalog::TableFacts;
+use crate::config::{self, Outbox, Table};
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::message::outbox::Mapping;
+use crate::postgres::{Client, query};
+use crate::store::table_list::some_of;
+use crate::table::creation_time::{self, Readings};
+use crate::table::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
+
+/// The options, for use in a remedy.
+pub(super) const OPTIONS: &str = "--key, --message-id, --id, --type, --since or --until";
+
+/// The options that select rows. A row must meet all of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct SelectionArgs {
+    /// Select the rows with this key (aggregate_id); can be repeated
+    #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
+    pub keys: Vec<String>,
+    /// Select the row with this message id; can be repeated
+    #[arg(long = "message-id", alias = "message", value_name = "ID")]
+    pub message_ids: Vec<String>,
+    /// Select the row with this id, or a range of ids such as 100..200
+    #[arg(long = "id", alias = "ids", value_name = "ID", value_parser = ids)]
+    pub ids: Option<RowIds>,
+    /// Select the rows with this aggregate_type
+    #[arg(long = "type", value_name = "TYPE")]
+    pub aggregate_type: Option<String>,
+    /// Select the rows from this time on, such as 2026-12-01T08:00Z, or 2h for the last two hours; the default zone is
+    /// UTC
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// Select the rows from before this time or age
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<String>,
+    /// Select the rows that are at least this old, such as 7d or 12h
+    #[arg(long, value_name = "AGE", value_parser = config::duration, conflicts_with = "until")]
+    pub older_than: Option<Duration>,
+    /// Select rows only in this table, if the relay has several
+    #[arg(long, value_name = "TABLE")]
+    pub in_table: Option<String>,
+}
+
+fn ids(text: &str) -> Result<RowIds, &'static str> {
+    let Some((first, last)) = text.split_once("..") else { return Ok(RowIds::One(text.to_owned())) };
+    let number = |text: &str| text.trim().parse::<i64>().map_err(|_| "expected two integers, such as 100..200");
+    let (first, last) = (number(first)?, number(last)?);
+    if first <= last { Ok(RowIds::Range(first, last)) } else { Err("the first id must not be greater than the last") }
+}
+
+impl SelectionArgs {
+    /// Returns whether no option selects among the rows of a table.
+    pub(super) fn is_empty(&self) -> bool {
+        *self == SelectionArgs { in_table: self.in_table.clone(), ..SelectionArgs::default() }
+    }
+
+    /// Resolves the times and ages with the server's clock.
+    pub(super) async fn criteria(&self, client: &Client) -> Fallible<RowCriteria> {
+        let SelectionArgs { keys, message_ids, ids, aggregate_type, since, until, older_than, .. } = self.clone();
+        let until = until.or(older_than.map(|age| format!("{}ms", age.as_millis())));
+        let since = bound(client, "--since", since).await?;
+        let until = bound(client, "--until", until).await?;
+        if since.as_ref().zip(until.as_ref()).is_some_and(|(since, until)| since.ms > until.ms) {
+            return Err(Failure::new(FailureKind::Usage, "--since is not before --until", "exchange the two values"));
+        }
+        Ok(RowCriteria { since, until, ids, aggregate_type, keys, message_ids })
+    }
+
+    /// Returns the table that `--in-table` names, or else `all`.
+    pub(super) fn tables(&self, config: &Outbox, all: Vec<Table>) -> Fallible<Vec<Table>> {
+        let Some(name) = &self.in_table else { return Ok(all) };
+        Ok(vec![config.named(name).ok_or_else(|| Failure::unknown_table(name))?])
+    }
+
+    /// Returns the tables for an `option` that applies to `postgres.table` by default, and warns about the others.
+    pub(super) fn main_tables(&self, config: &Outbox, option: &str) -> Fallible<Vec<Table>> {
+        let (main, others): (Vec<_>, Vec<_>) = config.tables().into_iter().partition(|table| table.listed.entry == 0);
+        if self.in_table.is_none() && !others.is_empty() {
+            let others = some_of(&Vec::from_iter(others.into_iter().map(|table| table.own.name)));
+            warn(&format!("{option} applies only to postgres.table; for {others}, repeat the command with --in-table"));
+        }
+        self.tables(config, main)
+    }
+}
+
+async fn bound(client: &Client, option: &str, text: Option<String>) -> Fallible<Option<TimeBound>> {
+    let Some(text) = text else { return Ok(None) };
+    let is_compact_date = text.len() == "20261201".len() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let (time, age) = match config::duration(&text) {
+        Ok(age) if !is_compact_date => ("now", age),
+        _ => (text.as_str(), Duration::ZERO),
+    };
+    let params: query::Params<'_> = &[&time, &age.as_secs_f64()];
+    match query::read(client, "the time").one::<(String, f64)>(statement!(find, time), params).await {
+        Ok((text, ms)) => Ok(Some(TimeBound { text, ms: ms as i64 })),
+        Err(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => Err(Failure::new(
+            FailureKind::Usage,
+            format!("{option} {text:?} is not a time"),
+            "write it like 2026-12-01T08:00Z, or like 2h for two hours ago",
+        )),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Prints the warning about a creation time without a zone, once for each command.
+#[derive(Default)]
+pub(super) struct ZoneWarning {
+    is_printed: bool,
+}
+
+impl ZoneWarning {
+    pub(super) async fn check(
+        &mut self,
+        client: &Client,
+        table: &TableFacts,
+        mapping: &Mapping,
+        readings: Readings,
+    ) -> Fallible {
+        if !self.is_printed
+            && let Some(warning) = creation_time::ambiguity(client, table, mapping, readings).await?
+        {
+            self.is_printed = true;
+            warn(&warning);
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the failures of single tables until a command has processed the others.
+#[derive(Default)]
+pub(super) struct TableFailures(Option<Failure>);
+
+impl TableFailures {
+    /// Returns `None` for a failure that concerns only this table.
+    pub(super) fn tolerate<T>(&mut self, table: &Table, result: Fallible<T>) -> Fallible<Option<T>> {
+        use FailureKind::{Configuration, NotPermitted, Temporary};
+        match result {
+            Err(error)
+                if table.outbox.kind().separates_tables()
+                    && matches!(error.kind(), Configuration | NotPermitted | Temporary) =>
+            {
+                let error = error.context(format!("{} was left out", some_of(std::slice::from_ref(&table.own.name))));
+                if let Some(earlier) = self.0.replace(error) {
+                    warn(&earlier.to_string());
+                }
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    pub(super) fn finish(self) -> Fallible {
+        self.0.map_or(Ok(()), Err)
+    }
+}
+
+impl From<CriteriaError> for Failure {
+    fn from(error: CriteriaError) -> Failure {
+        Failure::caused_by(FailureKind::Configuration, error)
+    }
+}

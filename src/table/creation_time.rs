@@ -1,0 +1,83 @@
+//! Compares the creation times of rows with points in time.
+//!
+//! A `timestamp` without a zone does not show how it was written. Defaults such as `now()` use the zone of the database,
+//! while many frameworks write UTC. walpost considers both readings, and takes the one that does no harm.
+
+use super::evidence::created_at;
+use crate::catalog::{ColumnFacts, TableFacts};
+use crate::message::outbox::{Field, Mapping};
+use crate::names::quote_ident;
+use crate::pgoutput::oid::{DATE, INTEGERS, TIMESTAMP};
+use crate::postgres::{Client, DEFAULT_ZONE, QueryError, query};
+
+/// Says under which readings of its time a row must meet a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Readings {
+    /// A search or a replay must not overlook a row.
+    Either,
+    /// A deletion must not come early.
+    Both,
+}
+
+fn column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnFacts> {
+    table.columns.get(mapping.column(Field::CreatedAt)?)
+}
+
+/// Returns the quoted column of the creation time, if it has no zone.
+fn without_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    column(table, mapping).filter(|it| matches!(it.value_type_oid, DATE | TIMESTAMP)).map(|it| quote_ident(&it.name))
+}
+
+/// Returns an SQL expression for the latest time at which a row can have been created.
+pub(super) fn latest(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    match without_zone(table, mapping) {
+        Some(time) => Some(format!("greatest({time}::timestamptz, {time}::timestamp AT TIME ZONE {DEFAULT_ZONE})")),
+        None => created_at(table, mapping),
+    }
+}
+
+/// Returns a condition that a row was created before the SQL expression `bound`, or `None` if rows have no time.
+pub(super) fn is_before(table: &TableFacts, mapping: &Mapping, bound: &str, readings: Readings) -> Option<String> {
+    compare(table, mapping, "<", bound, if readings == Readings::Both { "least" } else { "greatest" })
+}
+
+/// The counterpart of [`is_before`], which includes `bound`.
+pub(super) fn is_since(table: &TableFacts, mapping: &Mapping, bound: &str, readings: Readings) -> Option<String> {
+    compare(table, mapping, ">=", bound, if readings == Readings::Both { "greatest" } else { "least" })
+}
+
+/// Converts the bound rather than the column, so that an index can be used.
+fn compare(table: &TableFacts, mapping: &Mapping, operator: &str, bound: &str, choice: &str) -> Option<String> {
+    let reader = mapping.found(Field::CreatedAt)?;
+    if column(table, mapping).is_some_and(|it| INTEGERS.contains(&it.value_type_oid)) {
+        return None;
+    }
+    Some(match without_zone(table, mapping) {
+        Some(_) => format!(
+            "{} {operator} {choice}(({bound}) AT TIME ZONE 'UTC', ({bound}) AT TIME ZONE {DEFAULT_ZONE})",
+            reader.first_value_sql("timestamp")?
+        ),
+        None => format!("{} {operator} {bound}", reader.first_value_sql("timestamptz")?),
+    })
+}
+
+/// Returns a warning that says how the creation time is read, if it has no zone.
+pub(crate) async fn ambiguity(
+    client: &Client,
+    table: &TableFacts,
+    mapping: &Mapping,
+    readings: Readings,
+) -> Result<Option<String>, QueryError> {
+    let Some(column) = without_zone(table, mapping) else { return Ok(None) };
+    let zone: String = query::read(client, "the time zone").one(&format!("SELECT {DEFAULT_ZONE}"), &[]).await?;
+    let reading = match readings {
+        _ if matches!(zone.trim_start_matches("Etc/"), "UTC" | "GMT") => "It is read as UTC".to_owned(),
+        Readings::Either => format!("A row is selected if it matches in UTC or in {zone}"),
+        Readings::Both => format!("A row is selected only if it matches both in UTC and in {zone}"),
+    };
+    Ok(Some(format!(
+        "the column {column} of {} has no time zone. {reading}. If the application writes another zone, run ALTER ROLE \
+         ... SET timezone for walpost's role",
+        table.sql()
+    )))
+}

@@ -1,0 +1,184 @@
+//! The criteria by which `find`, `replay` and `prune` select rows, and their SQL.
+
+use std::ops::Range;
+
+use super::creation_time::{self, Readings};
+use crate::catalog::TableFacts;
+use crate::message::outbox::{Field, Mapping};
+use crate::names::quote_literal;
+use crate::pgoutput::oid::INTEGERS;
+use crate::store::interval::integer_id;
+
+const UUID_OID: u32 = 2950;
+
+/// A point in time, as Postgres prints it and in milliseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TimeBound {
+    pub text: String,
+    pub ms: i64,
+}
+
+impl TimeBound {
+    fn sql(&self) -> String {
+        format!("{}::timestamptz", quote_literal(&self.text))
+    }
+}
+
+/// One id, or an inclusive range of integer ids.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowIds {
+    One(String),
+    Range(i64, i64),
+}
+
+/// A row must meet all criteria, and have one of the values of each list that is not empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RowCriteria {
+    pub since: Option<TimeBound>,
+    pub until: Option<TimeBound>,
+    pub ids: Option<RowIds>,
+    pub aggregate_type: Option<String>,
+    pub keys: Vec<String>,
+    pub message_ids: Vec<String>,
+}
+
+/// The reasons why criteria do not apply to a table.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CriteriaError {
+    #[error(
+        "rows of {0} cannot be selected by a range of ids, because its ids do not have the type integer or bigint; \
+         select them with --message-id, or by another criterion"
+    )]
+    NoIntegerId(String),
+    #[error(
+        "rows of {table} cannot be selected by {name}, because no suitable column is mapped to it or its setting uses a \
+         filter; set columns.{name} to a column or a JSON field, or select the rows by another criterion",
+        name = .field.name()
+    )]
+    NoColumn { table: String, field: Field },
+}
+
+impl RowCriteria {
+    pub(crate) fn has_period(&self) -> bool {
+        self.since.is_some() || self.until.is_some()
+    }
+
+    /// Returns the period in milliseconds. Without limits, it is `0..i64::MAX`.
+    pub(crate) fn period(&self) -> Range<i64> {
+        self.since.as_ref().map_or(0, |it| it.ms.max(0))..self.until.as_ref().map_or(i64::MAX, |it| it.ms.max(0))
+    }
+
+    /// Returns the SQL condition.
+    pub(crate) fn sql(
+        &self,
+        table: &TableFacts,
+        mapping: &Mapping,
+        readings: Readings,
+    ) -> Result<String, CriteriaError> {
+        Ok(format!("{} AND {}", self.values_sql(table, mapping)?, self.period_sql(table, mapping, readings)?))
+    }
+
+    /// Returns the part of the condition that concerns the creation time.
+    pub(crate) fn period_sql(
+        &self,
+        table: &TableFacts,
+        mapping: &Mapping,
+        readings: Readings,
+    ) -> Result<String, CriteriaError> {
+        let since = self.since.iter().map(|bound| creation_time::is_since(table, mapping, &bound.sql(), readings));
+        let until = self.until.iter().map(|bound| creation_time::is_before(table, mapping, &bound.sql(), readings));
+        let terms: Option<Vec<String>> = since.chain(until).collect();
+        terms
+            .as_deref()
+            .map(all_of)
+            .ok_or_else(|| CriteriaError::NoColumn { table: table.sql(), field: Field::CreatedAt })
+    }
+
+    /// Returns the rest of the condition.
+    pub(crate) fn values_sql(&self, table: &TableFacts, mapping: &Mapping) -> Result<String, CriteriaError> {
+        let mut terms = Vec::new();
+        let mut lists = vec![
+            (Field::AggregateType, self.aggregate_type.as_slice()),
+            (Field::AggregateId, &self.keys),
+            (Field::MessageId, &self.message_ids),
+        ];
+        match &self.ids {
+            Some(RowIds::One(id)) => {
+                let field = if mapping.found(Field::Id).is_some() { Field::Id } else { Field::MessageId };
+                lists.push((field, std::slice::from_ref(id)));
+            }
+            Some(RowIds::Range(first, last)) => {
+                let id = integer_id(table, mapping).ok_or_else(|| CriteriaError::NoIntegerId(table.sql()))?;
+                terms.push(format!("{id} BETWEEN {first} AND {last}"));
+            }
+            None => {}
+        }
+        for (field, values) in lists.into_iter().filter(|(_, values)| !values.is_empty()) {
+            let no_column = || CriteriaError::NoColumn { table: table.sql(), field };
+            terms.push(is_among(table, mapping, field, values).ok_or_else(no_column)?);
+        }
+        Ok(all_of(&terms))
+    }
+}
+
+fn all_of(terms: &[String]) -> String {
+    if terms.is_empty() { "true".to_owned() } else { terms.join(" AND ") }
+}
+
+/// Returns a condition that a field has one of these values, or `None` if SQL cannot compute the field. A column is
+/// compared in its own type, so that an index can be used.
+fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
+    let is_message_id = field == Field::MessageId;
+    let field = if is_message_id && mapping.found(field).is_none() { Field::Id } else { field };
+    let reader = mapping.found(field)?;
+    let column = mapping.column(field).and_then(|index| table.columns.get(index));
+    let column = column.filter(|it| reader.alternatives().count() == 1 && (it.not_null || !is_message_id));
+    let is_uuid = |text: &str| {
+        text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && text.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-')
+    };
+    let (expression, sql_type, is_valid): (_, _, fn(&str) -> bool) = match column.map(|column| column.value_type_oid) {
+        Some(UUID_OID) => (reader.sql()?, "uuid", is_uuid),
+        Some(oid) if INTEGERS.contains(&oid) => (reader.sql()?, "int8", |text| text.parse::<i64>().is_ok()),
+        None if is_message_id => (mapping.message_id_sql()?, "text", |_| true),
+        _ => (reader.first_value_sql("text")?, "text", |_| true),
+    };
+    let is_binary = column.is_some_and(|column| column.type_name == "bytea");
+    let text = |value: &String| {
+        if is_binary && !value.starts_with("\\x") { format!("\\x{}", hex::encode(value)) } else { value.clone() }
+    };
+    let literals =
+        Vec::from_iter(values.iter().filter(|value| is_valid(value)).map(|value| quote_literal(&text(value))));
+    Some(format!("{expression} = ANY (ARRAY[{}]::{sql_type}[])", literals.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::{columns, setup_plan};
+    use crate::config::{Outbox, Preset, Settings};
+
+    fn sql(criteria: &RowCriteria, preset: Preset) -> Result<String, CriteriaError> {
+        let table = setup_plan::preset_table(preset);
+        let mapping = columns::mapping(&Outbox::declared(&Settings::default()).first(), &table).unwrap();
+        criteria.sql(&table, &mapping, Readings::Either)
+    }
+
+    #[test]
+    fn criteria_are_quoted_and_must_all_match() {
+        let criteria = RowCriteria {
+            since: Some(TimeBound { text: "2026-12-01'".to_owned(), ms: 0 }),
+            keys: vec!["a".to_owned(), "b\\".to_owned()],
+            ..RowCriteria::default()
+        };
+        assert_eq!(
+            sql(&criteria, Preset::Walpost).unwrap(),
+            "aggregate_id::text = ANY (ARRAY['a', E'b\\\\']::text[]) AND \
+             created_at::timestamptz >= '2026-12-01'''::timestamptz"
+        );
+        assert!(matches!(
+            sql(&criteria, Preset::Debezium),
+            Err(CriteriaError::NoColumn { field: Field::CreatedAt, .. })
+        ));
+    }
+}

@@ -1,0 +1,94 @@
+//! `find`, `replay` and `prune` select rows in the same way.
+
+use kit::*;
+
+/// Returns how many rows each of the three commands selects.
+fn counts(outbox: &ShortPayloadOutbox, options: &str) -> [u64; 3] {
+    let found = outbox.walpost(&format!("find --json {options}")).output(seconds(60)).stdout;
+    let count = |command: &str, field: &str| {
+        outbox.run(&format!("{command} --dry-run --json {options}")).json()[field].as_u64().unwrap()
+    };
+    let rows = found.lines().filter(|line| !line.contains("\"table\":null")).count();
+    [rows as u64, count("replay --to other", "would_publish"), count("prune", "would_delete")]
+}
+
+fn publish(outbox: &ShortPayloadOutbox) {
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+}
+
+#[test]
+fn the_three_commands_have_the_same_options() {
+    let postgres = Postgres::start_major(MAJOR);
+    // With a row filter, the evidence consists of receipts instead of the horizon.
+    for filter in [None, Some("aggregate_id <> 'none'")] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "aggregate_type text");
+        if let Some(filter) = filter {
+            outbox.set("ROUTE_ROW_FILTER", filter);
+        }
+        outbox.run("setup");
+        outbox.sql.execute(
+            "insert into outbox_messages (aggregate_type, aggregate_id, payload, created_at) \
+             select n % 2, n % 3, n, now() - n * interval '1 day' from generate_series(1, 6) n",
+        );
+        publish(&outbox);
+        outbox.set("PRUNE_OLDER_THAN", "1h");
+        for (options, rows) in [
+            ("--key 0 --key 1", 4),
+            ("--message 2 --message-id 5", 2),
+            ("--ids 2..5 --type 1", 2),
+            ("--since 100h --until 30h", 3),
+            ("--older-than 100h --id 6", 1),
+        ] {
+            assert_eq!(counts(&outbox, options), [rows; 3], "{options}");
+        }
+        outbox.run("prune --key 1 --yes");
+        assert_eq!(outbox.in_table("true"), "2 3 5 6");
+        outbox.run("prune --yes");
+        assert_eq!(outbox.in_table("true"), "");
+    }
+}
+
+#[test]
+fn a_time_without_a_zone_is_neither_overlooked_nor_pruned_early() {
+    let postgres = Postgres::start_major(MAJOR);
+    for zone in ["America/Sao_Paulo", "Asia/Tokyo"] {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.sql.execute(&format!(
+            "alter table outbox_messages alter created_at type timestamp; alter database {} set timezone = '{zone}'",
+            outbox.name
+        ));
+        outbox.run("setup");
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (payload, created_at) \
+             values ('old', default), ('local', now() at time zone '{zone}'), ('utc', now() at time zone 'UTC')"
+        ));
+        publish(&outbox);
+        assert_eq!(counts(&outbox, "--since 1h --until 0s")[..2], [2, 2]);
+        assert!(outbox.run("prune --older-than 2h --yes").stderr.contains(zone));
+        assert_eq!(outbox.in_table("true"), "local utc");
+    }
+}
+
+#[test]
+fn all_tables_are_processed_even_if_one_of_them_fails() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    outbox.sql.execute("create table billing (like outbox_messages including all)");
+    outbox.configure("[tables.\"public.billing\"]\n").run("setup");
+    outbox.add("a b");
+    outbox.sql.execute("insert into billing (payload) values ('c')");
+    publish(&outbox);
+    let oid = outbox.sql.value("select 'outbox_messages'::regclass::oid");
+    outbox.run(&format!("replay --all --after {oid}/1 --yes"));
+    assert_eq!(outbox.published(), "a b c b c");
+    assert!(outbox.run("prune --older-than 1d --dry-run").stderr.contains("for public.billing, repeat"));
+
+    outbox.sql.execute("alter table outbox_messages rename payload to old_format");
+    assert!(outbox.run("find --id 3").stdout.contains("published"));
+    assert!(outbox.refuses("replay --all --yes", 78).contains("outbox_messages was left out"));
+    assert_eq!(outbox.published(), "a b c b c c");
+    outbox.set("PRUNE_OLDER_THAN", "1d").refuses("prune --yes", 78);
+    assert_eq!(outbox.sql.number("select count(*) from billing"), 0);
+}

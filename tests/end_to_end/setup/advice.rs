@@ -1,0 +1,130 @@
+//! An operator who follows the relay's advice blindly ends with a healthy relay, and with every event in Kafka.
+
+use kit::*;
+
+/// Each case holds SQL that runs between the rows 1 and 3 while no relay is running, and the state that follows. It
+/// writes row 2 itself.
+const CASES: [(&str, &str); 7] = [
+    ("select pg_drop_replication_slot(current_database())\nROW", "lost"),
+    ("ROW\nselect pg_replication_slot_advance(current_database(), pg_current_wal_lsn())", "gap"),
+    ("alter publication walpost drop table outbox_messages\nROW", "publication_changed"),
+    ("drop publication walpost\nROW", "publication_changed"),
+    ("alter publication walpost set (publish = 'truncate')\nROW", "publication_changed"),
+    (
+        "alter table outbox_messages rename to old\ncreate table outbox_messages (like old including all)\n\
+         alter sequence outbox_messages_id_seq owned by none\ndrop table old\nROW",
+        "publication_changed",
+    ),
+    ("update walpost.checkpoint set state = 'recovering', holder = 'walpost recover pid 1'\nROW", "recovering"),
+];
+
+/// Types the first command of a remedy and those that are to follow it, and confirms each as it asks.
+fn follow(outbox: &ShortPayloadOutbox, remedy: &str) {
+    let commands = super::remedies::commands(remedy);
+    for (index, command) in commands.iter().enumerate() {
+        assert!(!command.contains("--accept-gap"), "{remedy}");
+        let command = outbox.walpost(command.strip_prefix("walpost ").expect("a command of walpost"));
+        let output = command.typing(&format!("{}\n", outbox.name), seconds(60));
+        // This code says that the next step is still needed.
+        assert!(output.code == 0 || output.code == 100 && index + 1 < commands.len(), "{remedy}: {output:?}");
+    }
+}
+
+fn remedy_of(relay: &Walpost, state: &str) -> String {
+    relay.wait_status(seconds(60), state, |status| {
+        Some(status["remedy"].as_str().filter(|remedy| status["state"] == state && remedy.contains('`'))?.to_owned())
+    })
+}
+
+#[test]
+fn the_remedy_of_each_state_restores_every_event() {
+    let postgres = Postgres::start_major(MAJOR);
+    let cases = CASES.map(|(script, state)| {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.run("setup");
+        outbox.add("1");
+        outbox.catch_up();
+        wait_for(seconds(30), "a free slot", || postgres.walsender(&outbox.name).is_none());
+        script.lines().for_each(|line| if line == "ROW" { outbox.add("2") } else { outbox.sql.execute(line) });
+        let relay = outbox.walpost("run").spawn();
+        follow(&outbox, &remedy_of(&relay, state));
+        (outbox, relay)
+    });
+    for (outbox, relay) in cases {
+        outbox.add("3");
+        outbox.wait_first_arrivals("1 2 3");
+        relay.wait_streaming();
+    }
+}
+
+#[test]
+fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
+    let postgres = Postgres::start_major(MAJOR);
+    for cleanup in ["keep", "mark"] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, scheduled_at timestamptz");
+        let setup = outbox.set("AFTER_PUBLISH", cleanup).run("setup");
+        assert!(setup.stdout.contains("scheduled_at of public.outbox_messages may mark scheduled rows"), "{setup:?}");
+        let mark = "update outbox_messages set published_at = now() where published_at is null";
+        outbox.add("polled");
+        outbox.sql.execute(mark);
+        outbox.add("left");
+        let relay = outbox.walpost("run").spawn();
+        follow(&outbox, &remedy_of(&relay, "starting"));
+        outbox.add("streamed");
+        outbox.wait_published("left streamed");
+        assert!(!relay.log().contains("stop that relay"));
+        wait_for(seconds(60), "the warning", || {
+            outbox.add("again");
+            outbox.sql.execute(mark);
+            relay.log().contains("each event is published twice, so stop that relay")
+        });
+        relay.stop();
+    }
+}
+
+#[test]
+fn a_standby_reports_failing_cleanup_and_a_parked_message_until_they_are_resolved() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let (role, url) = outbox.role(&postgres);
+    outbox.run(&format!("setup --grants {role}"));
+    let run = outbox.walpost("run").env("WALPOST_DATABASE_URL", url);
+    let leader = run.spawn();
+    outbox.add("1");
+    outbox.add_too_large();
+    outbox.wait_horizon();
+    leader.stop();
+    let run = run.env("WALPOST_PRUNE_OLDER_THAN", "1d");
+    let leader = run.spawn();
+    leader.wait_streaming();
+    let standby = run.spawn();
+    let error = standby.wait_status(seconds(60), "both problems", |status| {
+        Some(status["cleanup_error"].as_str().filter(|_| status["parked"]["messages"] == 1)?.to_owned())
+    });
+    assert!(standby.get("/").unwrap().1.contains("state busy"));
+
+    // This shell lacks the relay's setting.
+    follow(&outbox, &error.replace("ROLE", &role));
+    assert!(outbox.run("parked show 1").stdout.contains("--json prints everything"));
+    let has_outcome = |text| outbox.run("parked retry 1").stdout.contains(text);
+    wait_for(seconds(60), "a failed retry", || has_outcome("1 message parked again"));
+    Kafka::shared().alter_topic(&outbox.name, &[("max.message.bytes", "100000")]);
+    outbox.run("parked retry 1");
+    outbox.wait_published("1 large");
+    standby.wait_status(seconds(90), "no problem", |status| {
+        (status["cleanup_error"].is_null() && status["parked"]["messages"] == 0).then_some(())
+    });
+    outbox.wait_in_table("payload = '1'", "");
+}
+
+#[test]
+fn a_gap_is_accepted_on_a_terminal_only_after_a_confirmation() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.lose_slots();
+    assert_eq!(outbox.walpost("setup --accept-gap").typing("\n", seconds(30)).code, 1);
+    outbox.refuses("setup", 100);
+    assert_eq!(outbox.walpost("setup --accept-gap").typing("yes\n", seconds(30)).code, 0);
+    outbox.run("setup");
+}

@@ -1,0 +1,111 @@
+//! Tables that are added or renamed while others are being relayed.
+
+use kit::*;
+
+const UUID: &str = "message_id uuid not null default gen_random_uuid()";
+
+fn create(table: &str) -> String {
+    format!("create table {table} (id bigserial primary key, {UUID}, {EVENT_COLUMNS})")
+}
+
+fn insert(outbox: &ShortPayloadOutbox, table: &str, payload: &str) {
+    outbox.sql.execute(&format!("insert into {table} (payload, created_at) values ('{payload}', now())"));
+}
+
+#[test]
+fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
+    let postgres = Postgres::start_major(MAJOR);
+    for steps in ["migrate setup roll", "migrate roll", "roll migrate"] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+        let (role, url) = outbox.role(&postgres);
+        let setup = format!("setup --grants {role}");
+        outbox.run(&setup);
+        let start = |outbox: &ShortPayloadOutbox| outbox.walpost("run").env("WALPOST_DATABASE_URL", &url).spawn();
+        let mut relay = start(&outbox);
+        relay.wait_streaming();
+        outbox.configure("[tables.\"public.billing\"]\n");
+        for step in steps.split(' ') {
+            match step {
+                "migrate" => {
+                    outbox.sql.execute(&create("billing"));
+                    insert(&outbox, "billing", "early");
+                }
+                "setup" => assert!(outbox.run(&setup).stdout.contains("run this command again")),
+                _ => {
+                    let next = start(&outbox);
+                    next.wait_state("standby", seconds(30));
+                    std::mem::replace(&mut relay, next).stop();
+                }
+            }
+            outbox.add(step);
+            outbox.wait_horizon();
+        }
+        insert(&outbox, "billing", "waiting");
+        relay.wait_state("stalled", seconds(30));
+        outbox.run(&setup);
+        insert(&outbox, "billing", "streamed");
+        outbox.wait_published(&format!("{steps} early waiting streamed"));
+        relay.wait_streaming();
+    }
+}
+
+#[test]
+fn the_history_of_an_added_table_waits_for_a_backfill() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+    outbox.sql.execute(&create("billing"));
+    insert(&outbox, "billing", "history");
+    outbox.run("setup");
+    outbox.catch_up();
+    insert(&outbox, "billing", "new");
+    let log = outbox.configure("[tables.\"public.billing\"]\n").catch_up().stderr;
+    assert!(log.contains("walpost backfill --where-unpublished"), "{log}");
+    assert_eq!(outbox.published(), "new");
+    outbox.run("backfill --where-unpublished --yes");
+    assert_eq!(outbox.published(), "new history");
+}
+
+fn tenant(schema: &str) -> String {
+    format!("create schema {schema}; {}", create(&format!("{schema}.outbox")))
+}
+
+#[test]
+fn rows_keep_the_name_that_their_tenant_had() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &["t_a", "t_b"].map(tenant).join(";"));
+    let name = outbox.name.clone();
+    outbox.set("TABLE", "t_*.outbox").set("TOPIC", &format!("{name}.{{schema}}")).run("setup");
+    outbox.catch_up();
+    insert(&outbox, "t_a.outbox", "before");
+    outbox.sql.execute(&format!("alter schema t_a rename to t_c; alter schema t_b rename to gone; {}", tenant("t_b")));
+    insert(&outbox, "t_c.outbox", "after");
+    insert(&outbox, "gone.outbox", "archived");
+    outbox.run("setup");
+    insert(&outbox, "t_b.outbox", "reused");
+    outbox.catch_up();
+    let values = |schema| {
+        let records = Kafka::shared().read(&[&format!("{name}.{schema}")]).into_iter();
+        Vec::from_iter(records.map(|record| String::from_utf8(record.value.unwrap()).unwrap())).join(" ")
+    };
+    assert_eq!(["t_a", "t_b", "t_c"].map(values), ["before", "archived reused", "after"]);
+}
+
+#[test]
+fn a_tenant_that_has_joined_is_mapped_like_the_others() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &tenant("t_a"));
+    outbox.set("TABLE", "t_*.outbox").set("COLUMNS_PAYLOAD", "*").run("setup");
+    outbox.catch_up();
+    outbox
+        .sql
+        .execute(&(tenant("t_b") + "; create domain cents int; alter table t_b.outbox add total cents default 3"));
+    insert(&outbox, "t_b.outbox", "joins");
+    outbox.catch_up();
+    outbox.sql.execute("alter table t_b.outbox add topic text default 'elsewhere'");
+    insert(&outbox, "t_b.outbox", "streamed");
+    outbox.catch_up();
+    let total = |record: ConsumedRecord| {
+        serde_json::from_slice::<serde_json::Value>(&record.value.unwrap()).unwrap()["total"].take()
+    };
+    assert_eq!(Vec::from_iter(outbox.records().into_iter().map(total)), ["3", "3"]);
+}
