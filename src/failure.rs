@@ -140,7 +140,7 @@ impl Failure {
 
     pub fn unknown_table(table: &str) -> Failure {
         let reason = format!("--in-table {table:?} is not a configured table");
-        Failure::new(FailureKind::Usage, reason, "write the name as it appears in the settings")
+        Failure::new(FailureKind::Usage, reason, "write the name as it appears in the settings, with its schema")
     }
 
     /// Prefixes the reason with a description of what failed.

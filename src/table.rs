@@ -19,5 +19,6 @@ pub mod reader;
 pub(crate) mod receipts;
 pub mod recovery;
 pub(crate) mod replay;
+pub(crate) mod scans;
 pub(crate) mod sweep;
 pub(crate) mod unsent;

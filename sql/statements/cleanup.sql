@@ -38,6 +38,11 @@ SELECT row_id::int8, row_version, is_confirmed, is_exception,
 FROM outbox_messages
 WHERE is_candidate AND is_covered AND in_scope
 
+-- name: last_due
+-- The highest id that is due among $2 rows with an id above $1.
+SELECT (max(id) FILTER (WHERE due))::int8
+FROM (SELECT row_id, is_due FROM outbox_messages WHERE row_id > $1::int8 ORDER BY 1 direction LIMIT $2::int8) batch (id, due)
+
 -- name: versions
 -- The rows that the horizon covers once it has passed them.
 SELECT row_id, row_version FROM outbox_messages WHERE is_candidate AND is_covered AND NOT is_exception
@@ -78,8 +83,8 @@ SELECT row_witness FROM outbox_messages WHERE has_receipt AND is_candidate
 SELECT count(*) FROM outbox_messages WHERE has_receipt AND NOT (is_candidate)
 
 -- name: are_young
--- Returns whether 20 of the rows with these keys exist, of which none is due. A row that has no age is not counted.
-SELECT count(*) = 20 AND NOT bool_or(due)
+-- Returns whether 10 of the rows with these keys exist, of which none is due. A row that has no age is not counted.
+SELECT count(*) >= 10 AND NOT bool_or(due)
 FROM (SELECT is_due FROM outbox_messages WHERE has_key AND (row_created_at <= now()) IS TRUE LIMIT 20) sample (due)
 
 -- name: unindexed_bytes

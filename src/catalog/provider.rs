@@ -22,14 +22,15 @@ pub enum Provider {
 impl Provider {
     /// Detects the provider from the `signs` that `statement!(server, server)` looks for. A server on which the role is
     /// a superuser is considered self-hosted, because a dump can carry over a provider's roles. The exceptions are
-    /// CloudNativePG and Patroni, which write the configuration regardless of the role.
+    /// CloudNativePG and Patroni, which write the configuration regardless of the role, and Aurora, whose function no
+    /// dump contains.
     pub fn detect(signs: &BTreeSet<String>, superuser: bool) -> Provider {
         let has = |sign: &str| signs.contains(sign);
         match () {
             () if has("cnpg.config_sha256") => Provider::CloudNativePg,
             () if superuser && has("patroni") => Provider::Patroni,
-            () if superuser => Provider::Owner,
             () if has("aurora_version") => Provider::Aurora,
+            () if superuser => Provider::Owner,
             () if has("rds_superuser") || has("rds.logical_replication") => Provider::Rds,
             () if has("alloydbsuperuser") || has("alloydb.logical_decoding") => Provider::AlloyDb,
             () if has("cloudsqlsuperuser") || has("cloudsql.logical_decoding") => Provider::CloudSql,

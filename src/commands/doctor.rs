@@ -244,7 +244,9 @@ async fn inspect(
     let mut history = inspection.slot_history(config, None);
     // As in `run`, a missing table is a configuration error and not a change of the publication.
     history.fingerprint.take_if(|_| table.is_none() && config.outbox.kind().requires_its_table() || misnamed.is_some());
-    checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
+    if is_whole {
+        checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
+    }
     let followers = &catalog::server::followers(session).await?;
     if connector.each_host().len() > 1 || followers.iter().any(catalog::server::PhysicalReplica::may_be_standby) {
         checks.extend(table.and_then(|table| table::reusable_ids(config, table)));

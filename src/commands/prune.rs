@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::catalog;
 use crate::commands::progress::bar;
-use crate::commands::selection::{SelectionArgs, TableFailures, ZoneWarning};
+use crate::commands::selection::{SelectionArgs, TableFailures, ZoneWarning, plan_scan};
 use crate::commands::{Console, relay_settings};
 use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -102,6 +102,9 @@ impl PruneArgs {
         let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
         let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
         cleaner.restrict(&mut evidence, &is_selected);
+        if !(is_by_age && cleaner.restrict_to_oldest(session, &mut evidence).await?) {
+            plan_scan(session, &cleaner.outbox.table, &cleaner.outbox.mapping, criteria, &cleaner.is_due()).await?;
+        }
         let (cleaner, evidence, outbox) = (&cleaner, &evidence, &cleaner.outbox);
         let table = outbox.table.sql();
         let age = human_seconds(older_than.as_secs_f64());

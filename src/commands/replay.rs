@@ -114,6 +114,9 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fal
             }
         }
         print_left_out(chosen.left_out(), &RowCounts::default(), out)?;
+        if args.to.is_none() && chosen.count() > 0 {
+            writeln!(out, "without --to, a replay requires that all relays are stopped")?;
+        }
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;
     if is_done {

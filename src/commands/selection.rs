@@ -11,6 +11,7 @@ use crate::postgres::{Client, query};
 use crate::store::table_list::some_of;
 use crate::table::creation_time::{self, Readings};
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
+use crate::table::scans::{self, ScanKind};
 
 /// The options, for use in a remedy.
 pub(super) const OPTIONS: &str = "--key, --message-id, --id, --type, --since or --until";
@@ -104,6 +105,23 @@ async fn bound(client: &Client, option: &str, text: Option<String>) -> Fallible<
         )),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Determines how the rows of a condition are found, and warns if Postgres must read all of a large table.
+pub(super) async fn plan_scan(
+    client: &Client,
+    table: &TableFacts,
+    mapping: &Mapping,
+    criteria: &RowCriteria,
+    condition: &str,
+) -> Fallible<ScanKind> {
+    let scan = ScanKind::of(client, table, condition).await?;
+    if scan == ScanKind::WholeTable {
+        warn(&scans::whole_table_warning(client, table, mapping, criteria).await?);
+        // This ends the scan if the command is interrupted. Servers on some systems reject it.
+        let _ = client.batch_execute("SET client_connection_check_interval = '1s'").await;
+    }
+    Ok(scan)
 }
 
 /// Prints the warning about a creation time without a zone, once for each command.

@@ -67,7 +67,7 @@ fn is_parking_full(error: &Failure) -> bool {
 
 fn outcome_of(error: &Failure) -> RecoveryOutcome {
     if error.kind().is_retryable() {
-        RecoveryOutcome::Pending(format!("the recovery will be repeated: {}", error.diagnosis.reason))
+        RecoveryOutcome::Pending(format!("this relay will try again: {}", error.diagnosis.reason))
     } else if is_parking_full(error) {
         RecoveryOutcome::Waiting(error.diagnosis.clone())
     } else if error.cause() == Some(&RecoveryRefusal::NoKafka) {

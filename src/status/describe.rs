@@ -25,7 +25,7 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         ("parked", parked(status)),
         ("published", status.published.map(|count| format!("{} since startup", counted(count, "message")))),
         ("Postgres", connection(&status.postgres)),
-        ("Kafka", connection(&status.kafka)),
+        ("Kafka", status.current_kafka().and_then(connection)),
         ("producers", producers(status)),
         ("version", status.version.clone()),
     ];

@@ -132,6 +132,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns the state of the connection to Kafka. A standby does not watch that connection.
+    pub(super) fn current_kafka(&self) -> Option<&ConnectionStatus> {
+        (self.state != State::Standby).then_some(&self.kafka)
+    }
+
     /// Creates a status in which only the state is known.
     pub fn of(state: State) -> Status {
         Status { state, ..Status::default() }

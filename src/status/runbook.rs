@@ -31,13 +31,21 @@ fn html(markdown: &str) -> String {
             // The line after the headings only separates them from the rows.
             let rows: String = rows.skip(1).map(|line| table_row(line, "td")).collect();
             page += &format!("<table>\n{}{rows}</table>\n", table_row(text, "th"));
-        } else if let Some(item) = text.strip_prefix("- ") {
-            page += &format!("<p class=\"item\">{}</p>\n", inline(item));
         } else if !text.is_empty() {
-            page += &format!("<p>{}</p>\n", inline(text));
+            let continued = std::iter::from_fn(|| lines.next_if(|line| continues_paragraph(line.trim_start())));
+            let text = Vec::from_iter([text].into_iter().chain(continued.map(str::trim_start))).join(" ");
+            page += &match text.strip_prefix("- ") {
+                Some(item) => format!("<p class=\"item\">{}</p>\n", inline(item)),
+                None => format!("<p>{}</p>\n", inline(&text)),
+            };
         }
     }
     page
+}
+
+fn continues_paragraph(line: &str) -> bool {
+    let is_numbered = line.split_once(". ").is_some_and(|(number, _)| number.parse::<u8>().is_ok());
+    !(line.is_empty() || is_numbered || ["#", "|", "- ", "```"].iter().any(|markup| line.starts_with(markup)))
 }
 
 fn table_row(line: &str, tag: &str) -> String {
@@ -90,7 +98,7 @@ mod tests {
     #[test]
     fn markdown_becomes_escaped_html() {
         let markdown =
-            "## A `b`\n\n**Now:** see [x](#a-b) and [y](z.md).\n```sh\n# a < b\n```\n| c |\n| --- |\n| d |\n";
+            "## A `b`\n\n**Now:** see [x](#a-b)\nand [y](z.md).\n```sh\n# a < b\n```\n| c |\n| --- |\n| d |\n";
         let expected = "<h2 id=\"a-b\">A <code>b</code></h2>\n\
                         <p><b>Now:</b> see <a href=\"#a-b\">x</a> and y (<code>docs/z.md</code>).</p>\n\
                         <pre><code># a &lt; b</code></pre>\n\

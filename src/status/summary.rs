@@ -162,13 +162,16 @@ fn headroom(status: &Status) -> KeyFigure {
 
 fn connections(status: &Status) -> KeyFigure {
     const LABEL: &str = "Connections";
-    let down: Vec<&str> = [("Postgres", &status.postgres), ("Kafka", &status.kafka)]
+    let down: Vec<&str> = [("Postgres", Some(&status.postgres)), ("Kafka", status.current_kafka())]
         .into_iter()
-        .filter_map(|(name, end)| (end.connected == Some(false)).then_some(name))
+        .filter_map(|(name, end)| (end?.connected == Some(false)).then_some(name))
         .collect();
     if !down.is_empty() {
         let value = format!("no {}", down.join(", no "));
         return KeyFigure { label: LABEL, value, detail: "not connected".to_owned(), alarming: true };
+    }
+    if status.current_kafka().is_none() {
+        return normal(LABEL, or_unknown(status.postgres.connected.map(|_| "up")), "Postgres".to_owned());
     }
     let known = status.postgres.connected.is_some() && status.kafka.connected.is_some();
     normal(LABEL, or_unknown(known.then_some("both up")), "Postgres and Kafka".to_owned())
@@ -223,6 +226,8 @@ mod tests {
         status.kafka = ConnectionStatus::failed("refused");
         status.postgres = ConnectionStatus::connected();
         assert_eq!(answer(&status, "Connections"), ("no Kafka".into(), "not connected".into(), true));
+        status.state = State::Standby;
+        assert_eq!(answer(&status, "Connections"), ("up".into(), "Postgres".into(), false));
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
         assert_eq!(
             answer(&status, "Parked"),

@@ -52,8 +52,8 @@ pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Re
         }
     }
     tracing::warn!(
-        "the publication {} has a new owner, and publishing continues; cleanup keeps the existing rows unless they have \
-         a receipt (docs/recovery.md#recovering-missing-rows)",
+        "the publication {} has a new owner, and publishing continues. Pruning may keep the rows that exist now. When \
+         they are due, `walpost prune --include-earlier` deletes them (docs/guides/cleanup.md#deleting-the-remaining-rows)",
         config.postgres.publication
     );
     Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::creation_time;
+use super::creation_time::{self, Readings};
 use super::evidence::{HorizonEvidence, InspectedOutbox};
 use super::unsent::UnsentKind;
 use crate::catalog::RowAccessKind;
@@ -126,7 +126,7 @@ impl fmt::Display for DueRowCounts {
             (self.unsent, "skipped or sent as a dead letter, so the row may be the only complete copy"),
             (self.filtered, "excluded by the publication"),
             (self.unconfirmed, "inserted or updated after the checkpoint's horizon"),
-            (self.unknown, "from before walpost or an accepted gap, or otherwise without a receipt"),
+            (self.unknown, "from before walpost, an accepted gap or a new owner, or otherwise without a receipt"),
         ];
         let mut reasons = reasons.into_iter().filter(|(rows, _)| *rows > 0);
         reasons.try_for_each(|(rows, reason)| writeln!(f, "  {}: {reason}", counted(rows, "row")))
@@ -163,14 +163,14 @@ impl Cleaner {
                 (candidate, assignment) = (format!("{} IS NULL", mark.value), mark.assignment.clone());
             }
             (CleanupMode::DELETE_ALL, ..) => {}
-            (CleanupMode::Delete { .. }, _, None) => {
-                return unsupported(
-                    format!("{name} has no column with a row's creation time"),
-                    "set columns.created_at",
-                );
-            }
-            (CleanupMode::Delete { older_than }, _, Some(created_at)) => {
-                due = format!("{created_at} < now() - interval '{} seconds'", older_than.as_secs());
+            (CleanupMode::Delete { older_than }, _, created_at) => {
+                let limit = format!("now() - interval '{} seconds'", older_than.as_secs());
+                let is_old = created_at.as_ref().and(creation_time::is_before(table, mapping, &limit, Readings::Both));
+                let Some(is_old) = is_old else {
+                    let reason = format!("{name} has no column with a row's creation time");
+                    return unsupported(reason, "set columns.created_at");
+                };
+                due = is_old;
             }
         }
         let action = match mode {
@@ -194,6 +194,29 @@ impl Cleaner {
         for part in due.chain(&mut evidence.covers) {
             *part = format!("({part} AND {condition})");
         }
+    }
+
+    /// Returns the SQL condition for a row that is due.
+    pub(crate) fn is_due(&self) -> String {
+        self.sql("is_due", &[])
+    }
+
+    /// Leaves out the rows after the oldest ids if they are young, so that no statement reads them. Returns false if
+    /// the table has no indexed integer id.
+    pub(crate) async fn restrict_to_oldest(
+        &mut self,
+        client: &Client,
+        evidence: &mut HorizonEvidence,
+    ) -> Result<bool, QueryError> {
+        let Some(id) = self.outbox.indexed_integer_id(client).await? else { return Ok(false) };
+        if let Some(last) = self.last_old_id(client).await? {
+            // This keeps the planner from a BRIN index, whose ranges still have the times of deleted rows.
+            for (_, due) in self.words.iter_mut().filter(|(word, _)| *word == "is_due") {
+                *due = format!("({due}) IS TRUE");
+            }
+            self.restrict(evidence, &format!("{id} <= '{last}'::int8"));
+        }
+        Ok(true)
     }
 
     /// Fills in a statement's placeholders. `overrides` take precedence.
@@ -247,7 +270,7 @@ impl Cleaner {
         Ok(self.sql(statement!(cleanup, without_evidence), &[&words[..], &evidence.words()].concat()))
     }
 
-    /// Counts the rows that are due. This reads the whole table, so only commands call it.
+    /// Counts the rows that are due. This can read the whole table, so only commands call it.
     pub(crate) async fn count(&self, client: &Client, evidence: &HorizonEvidence) -> Result<DueRowCounts, QueryError> {
         let table = self.outbox.table.sql();
         let words = [

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::evidence::{InspectedOutbox, created_at};
+use super::scans::ScanKind;
 use super::unsent::UnsentKind;
 use super::{order, recovery};
-use crate::catalog::TableFacts;
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::{Row, Value};
@@ -16,19 +16,6 @@ use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
 use crate::store::backlog;
 use crate::store::receipts::ReceiptAccess;
-
-/// The planner's cost of a sequential scan of about 50,000 narrow rows.
-const LARGE_SCAN_COST: f64 = 1_000.0;
-
-/// Returns whether Postgres would read much of a large table to evaluate a condition.
-pub(crate) async fn needs_large_scan(client: &Client, table: &TableFacts, condition: &str) -> Result<bool, QueryError> {
-    let name = table.sql();
-    let plan: Vec<String> =
-        query::read(client, &name).all(&format!("EXPLAIN SELECT FROM {name} WHERE {condition}"), &[]).await?;
-    let cost =
-        |line: &String| line.split_once("Seq Scan")?.1.rsplit_once("..")?.1.split(' ').next()?.parse::<f64>().ok();
-    Ok(plan.iter().filter_map(cost).sum::<f64>() >= LARGE_SCAN_COST)
-}
 
 /// What Postgres knows about a row. None of it proves that its record is in Kafka.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -56,6 +43,7 @@ pub(crate) async fn rows(
     version: u32,
     outbox: &InspectedOutbox,
     condition: &str,
+    scan: ScanKind,
     limit: i64,
 ) -> Result<Vec<(Row, TableRowFacts)>, QueryError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
@@ -109,7 +97,7 @@ pub(crate) async fn rows(
         (Row { values: values.collect(), frame: frame.into(), relation: relation.clone() }, facts)
     };
     Ok(query::read(client, &name)
-        .all(&fill(statement!(find, rows), &words), &[&limit])
+        .all_with(scan.settings(), &fill(statement!(find, rows), &words), &[&limit])
         .await?
         .into_iter()
         .map(row)

@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 use super::evidence::created_at;
 use super::recovery::{COMPARABLE, written_since};
-use crate::catalog::{RelationKind, TableFacts};
+use super::scans;
+use crate::catalog::TableFacts;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
@@ -128,10 +129,7 @@ pub(crate) async fn full_scan(
         return Ok(None);
     }
     let name = table.sql();
-    let bytes = query::read(client, &name)
-        .one::<i64>(statement!(inserted_by, table_bytes), &[&table.oid])
-        .await?
-        .unsigned_abs();
+    let bytes = scans::table_bytes(client, table).await?;
     let reason = format!("a recovery reads all of {name}, which has about {}", human_bytes(bytes));
     // A payload that is the whole row would include the new column.
     let is_whole_row = mapping.found(Field::Payload).is_some_and(|payload| payload.is_whole_row());
@@ -154,11 +152,6 @@ fn statements(table: &TableFacts, mapping: &Mapping, existing: Option<InsertedBy
     let mut steps = Vec::from_iter(existing.is_none().then(|| {
         format!("`ALTER TABLE {name} ADD {column} bigint NOT NULL DEFAULT 1, ALTER {column} SET DEFAULT pg_current_xact_id()::text::bigint`")
     }));
-    if table.kind == RelationKind::Partitioned {
-        steps.push(format!("CREATE INDEX CONCURRENTLY ON each partition {index}"));
-        steps.push(format!("`CREATE INDEX ON {name} {index}`"));
-    } else {
-        steps.push(format!("`CREATE INDEX CONCURRENTLY ON {name} {index}`"));
-    }
+    steps.push(scans::index_creation(table, &index));
     format!("as the table's owner, run {}", steps.join(", and then "))
 }

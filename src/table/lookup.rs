@@ -6,9 +6,11 @@ use tokio_postgres::Client;
 
 use super::evidence::InspectedOutbox;
 use crate::catalog::{RelationKind, TableFacts};
+use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
+use crate::store::interval::integer_id;
 
 /// Before version 17, Postgres searches an index once for each combination of the values in several lists.
 const COMBINATIONS_MAX: usize = 100_000;
@@ -55,6 +57,18 @@ pub(crate) struct MissingIndex {
 }
 
 impl InspectedOutbox {
+    /// Returns the quoted integer id, if an index begins with it.
+    pub(super) async fn indexed_integer_id(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        let columns = Vec::from_iter(self.mapping.column_name(Field::Id).map(|name| name.to_string()));
+        let is_indexed = self.unindexed_bytes(client, columns).await?.is_none();
+        Ok(integer_id(&self.table, &self.mapping).filter(|_| is_indexed))
+    }
+
+    async fn unindexed_bytes(&self, client: &Client, columns: Vec<String>) -> Result<Option<i64>, QueryError> {
+        let indexes = query::read(client, "the table's indexes");
+        indexes.one(statement!(cleanup, unindexed_bytes), &[&self.table.oid, &columns]).await
+    }
+
     /// Returns the index that the receipts lack or, if the table is `pruned`, the one that the sweep by id lacks.
     pub(crate) async fn missing_index(
         &self,
@@ -66,10 +80,7 @@ impl InspectedOutbox {
         let table = self.table.sql();
         for columns in [key].into_iter().chain(id) {
             let Some(first) = columns.first() else { continue };
-            let indexes = query::read(client, "the table's indexes");
-            let bytes: Option<i64> =
-                indexes.one(statement!(cleanup, unindexed_bytes), &[&self.table.oid, &columns]).await?;
-            if let Some(bytes) = bytes {
+            if let Some(bytes) = self.unindexed_bytes(client, columns.clone()).await? {
                 let how = if self.table.kind == RelationKind::Partitioned { "" } else { " CONCURRENTLY" };
                 let creation = format!("CREATE INDEX{how} ON {table} ({})", quote_ident(first));
                 return Ok(Some(MissingIndex { creation, is_table_large: bytes > SMALL_TABLE_BYTES }));

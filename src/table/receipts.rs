@@ -23,6 +23,8 @@ const WHAT: &str = "walpost.receipts";
 
 /// The limit of the statement `next`.
 const BATCH_RECEIPTS: usize = 1_000;
+/// The limit of the statement `are_young`.
+const SAMPLE_ROWS: usize = 20;
 /// The stages in which a receipt is evidence, starting with the stage that has the oldest receipts.
 const STAGES: [&str; 3] = ["marked", "waiting", "new"];
 
@@ -126,6 +128,11 @@ struct AppliedRows {
     marked_before: u64,
 }
 
+/// Takes values from all parts of a batch, because an application can write creation times in any order.
+fn sample<'a>(values: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    values.iter().copied().step_by(values.len().div_ceil(SAMPLE_ROWS).max(1)).collect()
+}
+
 /// Applies receipts that have the same columns, in one transaction.
 async fn apply(
     client: &Client,
@@ -157,7 +164,9 @@ async fn apply(
             cleaner.map_or_else(|| fill(statement, &[&words[..], &unchanged].concat()), |it| it.sql(statement, &words))
         };
         let are_young = || sql(statement!(cleanup, are_young), "");
-        if is_sampling && rows.one_with("SET LOCAL enable_seqscan = off", &are_young(), &params).await? {
+        let samples = Vec::from_iter([&witnesses].into_iter().chain(&key_columns).map(|values| sample(values)));
+        let samples: Vec<&dyn Param> = samples.iter().map(|array| array as _).collect();
+        if is_sampling && rows.one_with(BY_INDEX, &are_young(), &samples).await? {
             return Ok(AppliedRows { remaining: witnesses.len(), ..AppliedRows::default() });
         }
         let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);

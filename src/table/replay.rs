@@ -8,6 +8,7 @@ use super::criteria::{CriteriaError, RowCriteria};
 use super::evidence::InspectedOutbox;
 use super::order;
 use super::recovery::{self, RowSelection};
+use super::scans::ScanKind;
 use super::unsent::UnsentKind;
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
@@ -57,6 +58,7 @@ pub(crate) async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
     choice: &RowCriteria,
+    scan: ScanKind,
     ordering_scope: Option<&str>,
 ) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
@@ -72,13 +74,13 @@ pub(crate) async fn rows(
     let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
     let is_concerned = match ordering_scope {
         None => chosen.clone(),
-        Some(_) if choice.keys.is_empty() && has_integer_ids && order_by == row_id => {
+        Some(_) if (choice.keys.is_empty() || choice.since.is_some()) && has_integer_ids && order_by == row_id => {
             // Without OFFSET, Postgres would walk the primary key from the oldest row to the first chosen one.
             let first =
                 format!("SELECT min(id)::int8 FROM (SELECT {row_id} FROM {name} WHERE {chosen} OFFSET 0) chosen (id)");
-            let first: Option<i64> = query::read(client, &name).one(&first, &[]).await?;
+            let first: Option<i64> = query::read(client, &name).one_with(scan.settings(), &first, &[]).await?;
             let last = format!("SELECT max({row_id}) FROM {name}");
-            first.map_or("false".to_owned(), |first| format!("{row_id} BETWEEN {first} AND ({last})"))
+            first.map_or("false".to_owned(), |first| format!("{row_id} BETWEEN {first} AND ({last}) AND {keys}"))
         }
         Some(_) => keys,
     };
@@ -97,7 +99,9 @@ pub(crate) async fn rows(
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
     let mut rows = RowsToReplay { order_by, row_id, id_type, has_integer_ids, ..RowsToReplay::default() };
-    for (id, left_out) in query::read(client, &name).all::<(String, Option<String>)>(&statement, &[]).await? {
+    for (id, left_out) in
+        query::read(client, &name).all_with::<(String, Option<String>)>(scan.settings(), &statement, &[]).await?
+    {
         match left_out.as_deref() {
             None => rows.ids.push(id),
             Some("parked") => rows.left_out.parked += 1,

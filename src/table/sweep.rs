@@ -98,6 +98,23 @@ impl Cleaner {
         query::read(client, &table).one(&format!("SELECT max({id})::int8 FROM {table}"), &[]).await
     }
 
+    /// Returns the last id that is due before a whole batch of young rows, or `None` if the highest ids are due too.
+    pub(super) async fn last_old_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
+        let table = self.outbox.table.sql();
+        let last_due = async |direction: &str, after: i64| {
+            let statement = self.sweep_sql(statement!(cleanup, last_due), &[("direction", direction)]);
+            query::read(client, &table).one::<Option<i64>>(&statement, &[&after, &(BATCH_ROWS as i64)]).await
+        };
+        let mut last = i64::MIN;
+        if last_due("DESC", last).await?.is_some() {
+            return Ok(None);
+        }
+        while let Some(later) = last_due("ASC", last).await? {
+            last = later;
+        }
+        Ok(Some(last))
+    }
+
     /// Like [`Cleaner::sql`], but also fills in the placeholders that identify the version of a row.
     fn sweep_sql(&self, statement: &str, words: &[(&str, &str)]) -> String {
         let (address, version, id) = match self.integer_id() {

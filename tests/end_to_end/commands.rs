@@ -2,6 +2,7 @@
 
 mod bench;
 mod find;
+mod large_table;
 mod output;
 mod selection;
 mod tail;

@@ -10,7 +10,7 @@ use super::records::Content;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, columns};
 use crate::commands::console::warn;
-use crate::commands::selection::{SelectionArgs, ZoneWarning};
+use crate::commands::selection::{SelectionArgs, ZoneWarning, plan_scan};
 use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::Fallible;
@@ -30,6 +30,7 @@ use crate::table::creation_time::Readings;
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::table::evidence::created_at;
 use crate::table::find::{self, TableRowFacts};
+use crate::table::scans::ScanKind;
 
 /// How much earlier than its row a record may appear to be, because clocks differ, and if the time has no zone.
 const CLOCK_ERROR_MS: (i64, i64) = (60_000, 15 * 3_600_000);
@@ -166,25 +167,10 @@ impl Findings {
         } else if self.criteria.has_period() {
             warn(&format!("the period does not apply to the rows of {name}, because they have no creation time"));
         }
-        if find::needs_large_scan(session, facts, &condition).await? {
-            let field = match &self.criteria {
-                RowCriteria { ids: Some(_), .. } => Field::Id,
-                RowCriteria { message_ids, .. } if !message_ids.is_empty() => Field::MessageId,
-                RowCriteria { keys, .. } if !keys.is_empty() => Field::AggregateId,
-                _ => Field::CreatedAt,
-            };
-            let column = mapping.column(field).and(mapping.sql(field));
-            let remedy = column
-                .map_or("--since".to_owned(), |column| format!("CREATE INDEX CONCURRENTLY ON {name} (({column}))"));
-            warn(&format!(
-                "scanning all of {name} for up to a minute, because no index serves this search; press Ctrl-C to stop, \
-                 and consider {remedy}"
-            ));
-            let _ = session.batch_execute("SET client_connection_check_interval = '1s'").await;
-        } else if !query::read(session, &name)
-            .one::<bool>(&format!("SELECT EXISTS (SELECT FROM {name} WHERE {condition})"), &[])
-            .await?
-        {
+        let scan = plan_scan(session, facts, &mapping, &self.criteria, &condition).await?;
+        // Most of many tables have no such row. With EXISTS, Postgres would expect an early match and use no index.
+        let has_none = format!("SELECT count(*) = 0 FROM {name} WHERE {condition}");
+        if scan == ScanKind::Cheap && query::read(session, &name).one::<bool>(&has_none, &[]).await? {
             return Ok(());
         }
         let outbox = outbox::find(session, config).await?;
@@ -193,7 +179,7 @@ impl Findings {
             .and_then(|index| facts.columns.get(index))
             .is_some_and(|it| it.value_type_oid == TIMESTAMPTZ);
         for (row, known) in
-            find::rows(session, session.server_version(), &outbox, &condition, EVENTS_MAX as i64 + 1).await?
+            find::rows(session, session.server_version(), &outbox, &condition, scan, EVENTS_MAX as i64 + 1).await?
         {
             let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
             let not_before_ms =

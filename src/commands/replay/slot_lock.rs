@@ -128,7 +128,7 @@ async fn keep_alive(streams: &mut [Stream]) {
 fn in_use(slot: &str) -> Failure {
     let reason =
         format!("slot {slot} is in use, so old records would be mixed with new records that have the same key");
-    let remedy = "stop the relay, run this command, and start the relay again (Postgres retains new rows in the \
+    let remedy = "stop the relay and its standbys, run this command, and start them again (Postgres retains new rows in the \
         meantime); or publish to another topic with --to";
     Failure::new(FailureKind::Temporary, reason, remedy)
 }

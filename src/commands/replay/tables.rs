@@ -2,7 +2,7 @@
 
 use super::ReplayArgs;
 use crate::commands::console::shell_word;
-use crate::commands::selection::{TableFailures, ZoneWarning};
+use crate::commands::selection::{TableFailures, ZoneWarning, plan_scan};
 use crate::config::{Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::Router;
@@ -12,6 +12,7 @@ use crate::table::creation_time::Readings;
 use crate::table::criteria::RowCriteria;
 use crate::table::evidence::InspectedOutbox;
 use crate::table::replay::{self, ReplayFilterError, RowsToReplay, SkippedRowCounts};
+use crate::table::scans::ScanKind;
 
 /// The rows of all tables, in the order in which they are published.
 pub(super) struct ChosenRows {
@@ -28,6 +29,7 @@ pub(super) struct TableToReplay {
     pub outbox: InspectedOutbox,
     /// The expression for a record's topic and key, if the rows go to their own topics.
     scope: Option<String>,
+    scan: ScanKind,
     /// The id after which the replay resumes.
     pub after: Option<String>,
     pub rows: RowsToReplay,
@@ -68,9 +70,12 @@ impl ChosenRows {
         for config in &configs {
             let choosing = async {
                 let mut table = TableToReplay::inspect(session, config, args, after.take()).await?;
+                let InspectedOutbox { table: facts, mapping, .. } = &table.outbox;
                 if criteria.has_period() {
-                    zone_warning.check(session, &table.outbox.table, &table.outbox.mapping, Readings::Either).await?;
+                    zone_warning.check(session, facts, mapping, Readings::Either).await?;
                 }
+                let condition = criteria.sql(facts, mapping, Readings::Either)?;
+                table.scan = plan_scan(session, facts, mapping, &criteria, &condition).await?;
                 table.choose(session, &criteria).await.map(|()| table)
             };
             tables.extend(failures.tolerate(config, choosing.await)?);
@@ -133,11 +138,18 @@ impl TableToReplay {
             None => Some(Router::of_table(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
             Some(_) => None,
         };
-        Ok(TableToReplay { config: config.clone(), outbox, scope, after, rows: RowsToReplay::default() })
+        Ok(TableToReplay {
+            config: config.clone(),
+            outbox,
+            scope,
+            scan: ScanKind::default(),
+            after,
+            rows: RowsToReplay::default(),
+        })
     }
 
     async fn choose(&mut self, session: &SqlSession, criteria: &RowCriteria) -> Fallible {
-        self.rows = replay::rows(session, &self.outbox, criteria, self.scope.as_deref()).await?;
+        self.rows = replay::rows(session, &self.outbox, criteria, self.scan, self.scope.as_deref()).await?;
         // If the first batch was interrupted, `--after` is the id before the first selected row.
         if let Some(id) = self.after.as_deref().filter(|_| self.after != self.rows.before_first())
             && !self.rows.resume_after(id)

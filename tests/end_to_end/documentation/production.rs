@@ -56,8 +56,8 @@ fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor() {
                 settings += section;
                 write("walpost.toml", &settings);
             }
-            // This is the configuration of Prometheus.
-            (language, _) => assert_eq!(language, "yaml"),
+            // These are the configuration of Prometheus, and output that `super::output` checks.
+            (language, _) => assert!(matches!(language, "yaml" | "text"), "{language}"),
         }
     }
 

@@ -85,12 +85,20 @@ fn a_deleted_and_recreated_topic_receives_later_rows() {
     relay.wait_published(400, seconds(90));
     assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
     relay.wait_log("has lost records", seconds(10));
-    assert!(relay.log().contains("`walpost replay --since "), "{}", relay.log_tail());
+    let log = relay.log();
+    let replay =
+        log.split('`').find_map(|part| part.strip_prefix("walpost ").filter(|it| it.starts_with("replay --since ")));
     wait_for(seconds(10), "the lost records to be counted", || {
         relay.metric("walpost_kafka_records_lost_total", "") == Some(200.0)
     });
     relay.stop();
     kafka.verify(&workload, &expected).assert_exactly_once();
+
+    let output = fixture.walpost(replay.expect("a remedy")).typing("yes\n", seconds(60));
+    let topics = workload.topics();
+    let records = kafka.read(&Vec::from_iter(topics.iter().map(String::as_str)));
+    let ids: std::collections::BTreeSet<_> = records.iter().map(|record| record.header("id")).collect();
+    assert_eq!((output.code, ids.len()), (0, 400), "{output:?}");
 }
 
 /// `on_route_error = "stop"` applies to topics that accept no records. It does not apply to unavailable brokers, even

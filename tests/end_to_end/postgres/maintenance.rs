@@ -154,10 +154,14 @@ fn pruning_continues_when_another_column_has_become_the_id() {
             "alter table outbox_messages drop constraint outbox_messages_pkey; alter table outbox_messages {removal}; \
              alter table outbox_messages add id bigserial primary key"
         ));
-        outbox.add("1 2");
-        outbox.wait_published("1 2");
+        // Young rows precede those that are due.
+        outbox.sql.execute(
+            "insert into outbox_messages (payload, created_at) select 'young', now() from generate_series(1, 25)",
+        );
+        outbox.add("1 2 3");
+        relay.wait_published(28, seconds(60));
         relay.stop();
-        outbox.run("prune --older-than 1d --yes");
-        assert_eq!(outbox.in_table("true"), "history", "{removal}");
+        let _relay = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "1d").spawn();
+        outbox.wait_in_table("payload <> 'young'", "history");
     }
 }

@@ -4,14 +4,6 @@ use kit::*;
 
 const HISTORY: &str = "insert into outbox_messages (payload) select repeat('h', 1500) from generate_series(1, 12000)";
 
-fn pages_read(outbox: &ShortPayloadOutbox) -> i64 {
-    let is_alone =
-        "select count(*) = 0 from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
-    wait_for(seconds(30), "the sessions to report their statistics", || outbox.sql.is_true(is_alone));
-    outbox.sql.execute("select pg_stat_force_next_flush()");
-    outbox.sql.number("select heap_blks_read + heap_blks_hit from pg_statio_user_tables where schemaname = 'public'")
-}
-
 /// Returns a large table with one published row.
 fn large_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
     let mut outbox = ShortPayloadOutbox::new(postgres, "");
@@ -44,9 +36,9 @@ fn the_statements_of_doctor_spare_the_scan_and_cleanup_keeps_a_row_with_a_false_
         "update outbox_messages set payload = payload where id < 10;
          insert into outbox_messages (id, payload, inserted_by) values (default, 'copied', 5), (12002, 'restored', 5)",
     );
-    let before = pages_read(&outbox);
+    let before = outbox.pages_read();
     outbox.catch_up();
-    let pages = pages_read(&outbox) - before;
+    let pages = outbox.pages_read() - before;
     assert!(pages < 600, "{pages} of 2,400 pages were read");
     assert_eq!(outbox.published(), "1 2 3 copied");
     outbox.run("prune --older-than 1d --yes");

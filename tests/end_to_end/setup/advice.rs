@@ -57,6 +57,41 @@ fn the_remedy_of_each_state_restores_every_event() {
     }
 }
 
+fn description_of(alert: &str) -> String {
+    let rules = std::fs::read_to_string(repository().join("deploy/prometheus/walpost.rules.yml")).unwrap();
+    let rule = rules.split_once(&format!("alert: {alert}\n")).expect("the alert").1;
+    rule.split_once("runbook:").unwrap().0.to_owned()
+}
+
+/// `kafka::outage` and `postgres::phantoms` run the commands of the other alerts.
+#[test]
+fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("PARKED_MAX_ROWS", "1");
+    let relay = outbox.walpost("run").spawn();
+    follow(&outbox, &remedy_of(&relay, "starting"));
+    outbox.add("1");
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.lose_slots();
+    outbox.add("2");
+    let relay = outbox.walpost("run").spawn();
+    remedy_of(&relay, "lost");
+    follow(&outbox, &description_of("WalpostSlotLost"));
+    relay.wait_streaming();
+
+    outbox.add_too_large();
+    wait_for(seconds(60), "a parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+    outbox.add("3");
+    relay.wait_status(seconds(60), "full parking", |status| (status["state"] == "stopped").then_some(()));
+    follow(&outbox, &description_of("WalpostParked"));
+    Kafka::shared().alter_topic(&outbox.name, &[("max.message.bytes", "100000")]);
+    outbox.run("parked retry --all");
+    outbox.wait_first_arrivals("1 2 large 3");
+    relay.wait_streaming();
+}
+
 #[test]
 fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
     let postgres = Postgres::start_major(MAJOR);

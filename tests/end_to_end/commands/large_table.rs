@@ -1,0 +1,58 @@
+//! What `find`, `replay` and `prune` read depends on the rows concerned, and not on the size of the table.
+
+use kit::*;
+
+const COMMANDS: [(&str, &str); 3] = [
+    ("find --key recent --since 1h", "published"),
+    ("replay --since 1h --dry-run --json", "\"would_publish\": 3"),
+    ("prune --older-than 7d --include-earlier --dry-run --json", "\"would_delete\": 5"),
+];
+
+fn insert(outbox: &ShortPayloadOutbox, rows: u32, key: &str, age: &str) {
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+         select 'order', '{key}', 'Placed', to_jsonb(repeat('p', 100)), now() - interval '{age}' + n * interval '1 ms' \
+         from generate_series(1, {rows}) n"
+    ));
+}
+
+#[test]
+fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let table = std::fs::read_to_string(repository().join("sql/001_outbox_table.sql")).unwrap();
+    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    // With 79% of the space reused, the times no longer correlate with the positions.
+    insert(&outbox, 118_300, "pruned", "9 days");
+    insert(&outbox, 5, "due", "8 days");
+    insert(&outbox, 31_700, "kept", "6 days");
+    outbox.sql.execute("vacuum outbox_messages");
+    outbox.sql.execute("delete from outbox_messages where aggregate_id = 'pruned'");
+    outbox.sql.execute("vacuum outbox_messages");
+    insert(&outbox, 118_300, "kept", "3 days");
+    outbox.run("setup");
+    insert(&outbox, 3, "recent", "1 second");
+    outbox.sql.execute("vacuum analyze outbox_messages");
+    outbox.catch_up();
+    let size = outbox.sql.number("select relpages from pg_class where relname = 'outbox_messages'");
+    let reads_little = |(command, result)| {
+        let before = outbox.pages_read();
+        let output = outbox.run(command);
+        assert!(output.stdout.contains(result) && !output.stderr.contains("reading all"), "{output:?}");
+        let pages = outbox.pages_read() - before;
+        assert!(pages < size / 3, "{command} read {pages} of {size} pages");
+    };
+    COMMANDS.into_iter().for_each(reads_little);
+
+    // Without its index, each command prints the statement that creates one.
+    outbox
+        .sql
+        .execute("drop index outbox_recent_rows; alter table outbox_messages drop constraint outbox_messages_pkey");
+    for (command, result) in COMMANDS {
+        let warning = outbox.run(command).stderr;
+        let (_, remedy) = warning.split_once("reading all of public.outbox_messages (about ").expect(command);
+        outbox.sql.execute(remedy.split('`').nth(1).unwrap());
+        let output = outbox.run(command);
+        assert!(output.stdout.contains(result) && !output.stderr.contains("reading all"), "{output:?}");
+        outbox.sql.execute("drop index outbox_messages_created_at_idx");
+    }
+}
