@@ -235,7 +235,14 @@ async fn inspect(
         let why = "`walpost run` will not start streaming";
         if let Ok(tables) = &tables {
             let skipped = skipped_backfill(session, &config.outbox, inspection.checkpoint.as_ref(), tables).await;
-            checks.extend(skipped.map(|skipped| CheckResult::of(CheckSeverity::Warn, "table.backlog", why, skipped)));
+            checks.extend(skipped.map(|skipped| {
+                CheckResult::of(
+                    CheckSeverity::Warn,
+                    "table.backlog",
+                    "the first run waits if it finds that relay's records",
+                    skipped,
+                )
+            }));
             checks.extend(list::message_ids(tables));
         }
         let problem = conflict.or(tables.err());

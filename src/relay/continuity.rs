@@ -86,10 +86,7 @@ async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Settings>, record
 
 /// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
 pub(crate) async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicFinding> {
-    let mut records = BTreeMap::new();
-    for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
-        let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
-    }
+    let records = records_by_topic(client, config).await;
     let (sampler, config) = (Arc::default(), config.settings());
     let mut findings = Vec::new();
     for record in records.into_values() {
@@ -99,6 +96,25 @@ pub(crate) async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicF
         }
     }
     findings
+}
+
+/// Returns whether one of those topics has another producer's records, or cannot be read.
+pub(super) async fn may_have_other_producer(client: &Client, config: &Outbox) -> bool {
+    let records = records_by_topic(client, config).await;
+    let (sampler, config) = (TopicSampler::default(), config.settings());
+    let has_only_own_records = move |topic: Arc<str>| {
+        let sample = sampler.read(&config, &topic, SampleSize::SMALL);
+        sample.is_ok_and(|sample| sample.records.iter().all(|record| compare::is_own(&config, record)))
+    };
+    tokio::task::spawn_blocking(move || !records.into_keys().all(has_only_own_records)).await.unwrap_or(true)
+}
+
+async fn records_by_topic(client: &Client, config: &Outbox) -> BTreeMap<Arc<str>, Record> {
+    let mut records = BTreeMap::new();
+    for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
+        let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
+    }
+    records
 }
 
 async fn first_record_of_each_topic(

@@ -31,7 +31,7 @@ use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
-use crate::relay::continuity::TopicGate;
+use crate::relay::continuity::{TopicGate, may_have_other_producer};
 use crate::relay::control::{self, ControlConnection};
 use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::{Joiner, TableProblem};
@@ -257,7 +257,11 @@ impl SessionStarter {
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
             if let Some(why) = skipped_backfill(&control, &self.config, inspection.checkpoint.as_ref(), &tables).await {
-                return Err(StartBlocked::Misconfigured(why));
+                // A mark alone proves no duplicate. The application may set it, or the old relay may publish elsewhere.
+                if may_have_other_producer(&control, &self.config).await {
+                    return Err(StartBlocked::Misconfigured(why));
+                }
+                tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
             }
             self.warn_about_earlier_rows(&control, &inspection).await?;
             self.prepare_topic_gate(&control, &inspection).await?;

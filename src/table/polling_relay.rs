@@ -31,7 +31,7 @@ pub(crate) async fn skipped_backfill(
             return Some(Diagnosis::new(
                 format!(
                     "rows of {} have been marked as published since `walpost setup`, probably by a polling relay. \
-                     walpost does not start, because it would publish them again",
+                     walpost would publish them again",
                     table.facts.sql()
                 ),
                 "stop the polling relay, and run `walpost backfill --where-unpublished`, even if no unmarked row is left",

@@ -173,7 +173,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
             if message.is_gap(gaps::CLOSED) {
                 self.retries.outcome.done.push(id);
             } else if message.is_gap(gaps::OPEN) && message.resolution == ParkedAction::Publish {
-                let error = "earlier rows must be read from the table first; run `walpost recover`";
+                let error = "earlier rows must be read from the table first; run `walpost recover` with the settings that \
+                             name several tables";
                 self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error.to_owned()));
                 blocked.extend(queue);
             } else if message.resolution == ParkedAction::Discard {

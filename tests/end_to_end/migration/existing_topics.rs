@@ -50,10 +50,9 @@ fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
     assert_eq!(outbox.sql.value("select state from walpost.checkpoint"), "signed_off");
     // A run that stops before its first record does not count as the first run. Otherwise, the next run would stream
     // rows that the old relay has published.
-    outbox.sql.execute(
-        "insert into outbox_messages (aggregate_id, payload, published_at) values ('key-1', 'published', now())",
-    );
+    outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values ('key-1', 'published')");
     assert!(outbox.refuses("run --until-caught-up", 100).contains(remedy));
+    outbox.sql.execute("update outbox_messages set published_at = now() where payload = 'published'");
     let doctor = outbox.walpost("doctor --json").output(seconds(60));
     assert_eq!([doctor.check("kafka.partitioner").outcome, doctor.check("kafka.headers").outcome], ["fail", "warn"]);
 

@@ -1,5 +1,7 @@
 //! An operator who follows the relay's advice blindly ends with a healthy relay, and with every event in Kafka.
 
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+
 use kit::*;
 
 /// Each case holds SQL that runs between the rows 1 and 3 while no relay is running, and the state that follows. It
@@ -60,7 +62,7 @@ fn the_remedy_of_each_state_restores_every_event() {
 fn description_of(alert: &str) -> String {
     let rules = std::fs::read_to_string(repository().join("deploy/prometheus/walpost.rules.yml")).unwrap();
     let rule = rules.split_once(&format!("alert: {alert}\n")).expect("the alert").1;
-    rule.split_once("runbook:").unwrap().0.to_owned()
+    rule.split_once("runbook:").unwrap().0.replace('\n', " ")
 }
 
 /// `kafka::outage` and `postgres::phantoms` run the commands of the other alerts.
@@ -83,12 +85,13 @@ fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event() {
 
     outbox.add_too_large();
     wait_for(seconds(60), "a parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
-    outbox.add("3");
+    outbox.add_too_large();
     relay.wait_status(seconds(60), "full parking", |status| (status["state"] == "stopped").then_some(()));
     follow(&outbox, &description_of("WalpostParked"));
     Kafka::shared().alter_topic(&outbox.name, &[("max.message.bytes", "100000")]);
     outbox.run("parked retry --all");
-    outbox.wait_first_arrivals("1 2 large 3");
+    wait_for(seconds(60), "both large rows", || outbox.published().matches("large").count() == 2);
+    outbox.wait_first_arrivals("1 2 large");
     relay.wait_streaming();
 }
 
@@ -101,12 +104,15 @@ fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
         assert!(setup.stdout.contains("scheduled_at of public.outbox_messages may mark scheduled rows"), "{setup:?}");
         let mark = "update outbox_messages set published_at = now() where published_at is null";
         outbox.add("polled");
+        let poller: BaseProducer = Kafka::shared().client_config().create().unwrap();
+        poller.send(BaseRecord::to(&outbox.name).key("k").payload("polled")).unwrap();
+        poller.flush(seconds(60)).unwrap();
         outbox.sql.execute(mark);
         outbox.add("left");
         let relay = outbox.walpost("run").spawn();
         follow(&outbox, &remedy_of(&relay, "starting"));
         outbox.add("streamed");
-        outbox.wait_published("left streamed");
+        outbox.wait_published("polled left streamed");
         assert!(!relay.log().contains("stop that relay"));
         wait_for(seconds(60), "the warning", || {
             outbox.add("again");

@@ -89,7 +89,9 @@ fn the_remedy_for_a_table_that_left_the_publication_begins_with_setup() {
     relay.wait_streaming();
     outbox.sql.execute("alter publication walpost drop table outbox_messages");
     outbox.insert([1]);
-    wait_for(seconds(40), "the remedy", || relay.readyz().1.contains("`walpost setup`; then `walpost recover`"));
+    wait_for(seconds(40), "the remedy", || {
+        relay.readyz().1.contains("`walpost setup`, as its owner; then run `walpost recover`")
+    });
     assert_eq!(outbox.fixture.walpost("setup").output(seconds(30)).code, 100);
     outbox.fixture.walpost("recover --yes").succeeds(seconds(60));
     outbox.wait_arrived(&[1]);

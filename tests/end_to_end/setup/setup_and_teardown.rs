@@ -122,8 +122,8 @@ fn teardown_says_which_rows_wait_and_leaves_a_publication_to_its_owner() {
         command.env("WALPOST_AFTER_PUBLISH", "mark").succeeds(seconds(60)).stdout
     };
     fixture.sql().execute("create table other (); drop table other");
-    let kept =
-        "publication walpost: kept, because it belongs to postgres, who can drop it with DROP PUBLICATION walpost";
+    let kept = "publication walpost: kept, because it belongs to postgres, who can drop it with `walpost teardown` or \
+         DROP PUBLICATION walpost";
     for _ in 0..2 {
         let said = as_relay("hand-back --yes");
         assert!(said.contains(kept) && said.contains("the polling relay can be started"), "{said}");

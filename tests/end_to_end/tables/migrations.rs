@@ -190,7 +190,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
     outbox.configure(settings).run("setup");
     outbox.sql.execute("insert into d.outbox (payload) values ('early')");
     let said = outbox.configure(&format!("{settings}[tables.\"d.outbox\"]\n")).run("setup").stdout;
-    assert!(said.contains("rows of d.outbox that are older than the slot and will not be published: 1"), "{said}");
+    assert!(said.contains("table d.outbox: joined the publication with 1 existing row"), "{said}");
 
     let add = |tenant: &str| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ('{tenant}')"));
     let relay = outbox.walpost("run").spawn();
@@ -204,7 +204,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
     outbox.sql.execute("drop schema c cascade");
     add("d");
     outbox.catch_up();
-    assert_eq!(outbox.published(), "a c d");
+    assert_eq!(outbox.published(), "early a c d");
 
     // Removing a table from the publication still causes a gap.
     outbox.sql.execute("alter publication walpost drop table d.outbox");

@@ -384,8 +384,8 @@ fn a_table_is_added_to_a_slot_while_nobody_reads_it() {
     shared.insert(1, "payload");
     shared.wait_arrived([&[1], &[], &[]]);
     fs::write(&shared.settings, settings.replace("mark", "keep")).expect("a settings file");
-    let refused = walpost("setup").output(seconds(30));
-    assert!(refused.code == 75 && refused.stderr.contains("does not know the table"), "{}", refused.stderr);
+    walpost("setup").succeeds(seconds(30));
+    assert_eq!(shared.sql.number("select count(*) from pg_publication_rel"), 1, "the relay does not know the tables");
     // A new replica waits for the old one to exit, and then creates the missing objects.
     let new = walpost("run --setup").spawn();
     new.wait_state("standby", seconds(40));
@@ -394,7 +394,7 @@ fn a_table_is_added_to_a_slot_while_nobody_reads_it() {
     relay.stop();
     new.wait_state("streaming", seconds(40));
     shared.insert(3, "payload");
-    shared.wait_arrived([&[1, 2, 3], &[3], &[3]]);
+    shared.wait_arrived([&[1, 2, 3], &[2, 3], &[2, 3]]);
     new.stop();
 }
 
