@@ -47,12 +47,13 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 check: lint unit tidy short-simulation ## formatting, lints, documentation, unit tests and the simulation; no servers
 
 # The second Clippy pass checks the code as it is released, without the feature. rustdoc reuses its dependencies.
-lint: ## formatting, Clippy, rustdoc and ShellCheck
+lint: ## formatting, Clippy, rustdoc, ShellCheck and go vet
 	cargo fmt --check
 	cargo clippy $(test_build) --all-targets -- -D warnings
 	cargo clippy --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 	scripts/lint-scripts
+	if command -v go >/dev/null; then cd benches/poller && test -z "$$(gofmt -l .)" && go vet .; fi
 
 # The checks of cargo-deny. `make deny checks=advisories` checks for known vulnerabilities, and needs network access.
 checks ?= licenses bans sources
@@ -161,7 +162,7 @@ torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (defa
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --
 form ?= usual
-baseline ?= $$(scripts/previous-release $(previous_release) --release)
+baseline ?= $$(scripts/previous-release $(latest_release) --release)
 bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report

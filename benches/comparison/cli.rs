@@ -50,8 +50,6 @@ pub enum Task {
     #[command(flatten)]
     Measure(Measurement),
     #[command(hide = true)]
-    Polling,
-    #[command(hide = true)]
     Walsender { slot: String, end: walpost::units::Lsn },
     #[command(hide = true)]
     Producer { spec: String },
@@ -162,15 +160,21 @@ pub enum Measurement {
         #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..=16))]
         window: u64,
     },
-    /// Measure the latency of one-row commits at a steady rate
+    /// Measure the latency at a steady rate
     Steady {
         #[command(flatten)]
         peers: Peers,
         #[command(flatten)]
         kafka: KafkaArgs,
-        /// Commits per second
+        /// Rows per second
         #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(1..))]
         rate: u64,
+        /// Rows per commit [default: 1]
+        #[arg(long, value_parser = value_parser!(u64).range(2..))]
+        per_commit: Option<u64>,
+        /// Delete published rows at this age in seconds
+        #[arg(long)]
+        prune_after: Option<u64>,
         #[arg(long, default_value_t = 60)]
         seconds: u64,
         /// Seconds of load before the measurement
@@ -221,8 +225,9 @@ impl Measurement {
                 let drain = Spec::drain(Peer::Walpost, rows, per_commit);
                 (peers, kafka.apply(Spec { link, payload, keys, shards, window, ..drain }))
             }
-            Measurement::Steady { peers, kafka, rate, seconds, warm_up, old_snapshot } => {
-                (peers, kafka.apply(Spec { old_snapshot, ..Spec::steady(Peer::Walpost, rate, seconds, warm_up) }))
+            Measurement::Steady { peers, kafka, rate, per_commit, prune_after, seconds, warm_up, old_snapshot } => {
+                let steady = Spec::steady(Peer::Walpost, rate, seconds, warm_up);
+                (peers, kafka.apply(Spec { per_commit: per_commit.unwrap_or(0), prune_after, old_snapshot, ..steady }))
             }
             Measurement::Transaction { peers, rows } => (peers, Spec::transaction(Peer::Walpost, rows)),
             Measurement::Idle { peers, seconds } => (peers, Spec { seconds, warm_up: 5, ..new(Workload::Idle) }),

@@ -10,6 +10,8 @@ use kit::{EVENT_COLUMNS, Postgres, ShortPayloadOutbox, pace, seconds, wait_for};
 /// The numbers of published rows in the table. A tenth as many messages are parked.
 const SIZES: [u64; 2] = [10_000, 100_000];
 const EVENTS: u64 = 500;
+/// The indexes that the commands propose.
+const INDEXES: &str = "create index on outbox_messages (aggregate_id); create index on outbox_messages (created_at)";
 
 /// The statements, the rows read, and the kilobytes read from shared buffers or from disk.
 type Cost = [u64; 3];
@@ -32,8 +34,7 @@ pub fn table(binaries: &Binaries) -> String {
 fn measure(postgres: &Postgres, binaries: &Binaries, id: &str, size: u64) -> Vec<(&'static str, Cost)> {
     let table =
         format!("create table outbox_messages (id {id} primary key, {EVENT_COLUMNS}, published_at timestamptz)");
-    let mut outbox =
-        ShortPayloadOutbox::with(postgres, &format!("{table}; create index on outbox_messages (aggregate_id)"));
+    let mut outbox = ShortPayloadOutbox::with(postgres, &format!("{table}; {INDEXES}"));
     let (role, url) = outbox.role(postgres);
     outbox.sql.execute(&format!("create extension pg_stat_statements; alter role {role} superuser"));
     outbox.use_program(Some(binaries.walpost.clone()));
@@ -59,9 +60,13 @@ fn measure(postgres: &Postgres, binaries: &Binaries, id: &str, size: u64) -> Vec
     insert(size, "n", "md5(n::text)");
     outbox.catch_up();
     count("Start, and idle for 10 s", &idle);
+    outbox.sql.execute("alter table outbox_messages alter created_at set default now()");
     insert(EVENTS, "'new'", "md5(n::text)");
     count("Start, and mark 500 rows", &|| drop(outbox.catch_up()));
     count("Replay 500 rows of a key", &|| drop(outbox.run("replay --key new --yes")));
+    count("Find the 500 rows of the last hour", &|| drop(outbox.run("find --since 1h")));
+    count("Replay the 500 rows of the last hour", &|| drop(outbox.run("replay --since 1h --yes")));
+    count("Prune with nothing due", &|| drop(outbox.run("prune --older-than 100d --yes")));
     insert(size / 10, "n", "null");
     outbox.catch_up();
     count("Start with parked messages, and idle for 10 s", &idle);

@@ -4,6 +4,7 @@ use super::markdown::{self, integer, number};
 use super::plan::{self, BACKLOG_PARTITIONS, Group, LINK_COMMITS, PARTITIONS, POOLS, RATES};
 use super::results::Results;
 use super::spec::{Peer, Spec, Workload};
+use super::tables::rate_label;
 
 /// A difference from the baseline counts as noise if it is within this fraction, or if the ranges of the runs overlap.
 const NOISE: f64 = 0.1;
@@ -63,7 +64,7 @@ impl Goals {
 /// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
 pub fn table(results: &Results) -> String {
     let mut goals = Goals::default();
-    for add in [latency, backlog, transaction, link, visibility, application, baseline, memory] {
+    for add in [latency, volume, backlog, transaction, link, visibility, application, baseline, memory] {
         add(results, &mut goals);
     }
     if goals.0.is_empty() {
@@ -117,8 +118,28 @@ fn backlog(results: &Results, goals: &mut Goals) {
     let (load, ours) = (format!("Backlog, {many} partitions"), rate(Peer::Walpost, many));
     goals.add(&load, &format!("rate / rate with {few}"), ours, rate(Peer::Walpost, few), Bound::AtLeast(0.7));
     goals.add(&load, "rate / Debezium", ours, rate(Peer::DebeziumTuned, many), Bound::AtLeast(3.0));
-    let [adopted, own, _] = plan::adopted_backlog().map(|spec| results.latest(&spec, "rate"));
-    goals.add("Backlog in an adopted slot", "rate / rate with its own slot", adopted, own, Bound::AtLeast(0.95));
+    for partitions in BACKLOG_PARTITIONS {
+        let [ours, pollers] = [Peer::Walpost, Peer::Polling].map(|peer| rate(peer, partitions));
+        goals.add(&format!("Backlog, {partitions} partitions"), "rate / poller", ours, pollers, Bound::AtLeast(2.0));
+    }
+}
+
+fn volume(results: &Results, goals: &mut Goals) {
+    let low_rates = BACKLOG_PARTITIONS.map(|count| Spec::steady(Peer::Walpost, RATES[0], 0, 0).replicated(count));
+    for spec in low_rates.into_iter().chain(plan::volumes()) {
+        let mut add = |ratio, peer, figure, limit| {
+            let [ours, theirs] = [Peer::Walpost, peer].map(|peer| results.latest(&spec.with(peer), figure));
+            goals.add(&rate_label(&spec), ratio, ours, theirs, Bound::AtMost(limit));
+        };
+        add("p50 / poller with `NOTIFY`", Peer::PollingNotify, "p50_ms", 0.5);
+        add("p99 / poller with `NOTIFY`", Peer::PollingNotify, "p99_ms", 1.0);
+        if Group::of(&spec) == Group::Volume && !spec.old_snapshot {
+            add("p99 / Debezium", Peer::DebeziumTuned, "p99_ms", 1.0);
+        }
+    }
+    let cpu = |peer| results.latest(&plan::small_commits().with(peer), "relay_cpu_us");
+    let load = "10,000 rows/s in commits of 20";
+    goals.add(load, "CPU per row / baseline", cpu(Peer::Walpost), cpu(Peer::Baseline), Bound::AtMost(0.6));
 }
 
 fn transaction(results: &Results, goals: &mut Goals) {

@@ -1,4 +1,4 @@
-//! Generates rows, either as a backlog or as one-row commits that pgbench runs at a steady rate. The field `at` of a
+//! Generates rows, either as a backlog or as commits that pgbench runs at a steady rate. The field `at` of a
 //! payload is the server's time of the `INSERT` in microseconds, so a latency includes the commit.
 
 use std::fs;
@@ -67,7 +67,10 @@ pub fn one_row(servers: &Servers, spec: &Spec) {
 pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let dir = new_dir("pgbench");
     let script = dir.join("script.sql");
-    let mut event = insert(spec, ":n::bigint", "");
+    let mut event = match spec.per_commit {
+        0 => insert(spec, ":n::bigint", ""),
+        rows => insert(spec, "n", &format!("from generate_series(:n::bigint + 1, :n::bigint + {rows}) n")),
+    };
     if spec.workload == Workload::Transaction {
         event = format!("begin;\nsavepoint orm;\n{event};\nrelease orm;\ncommit");
     }
@@ -77,7 +80,7 @@ pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let mut command = Command::new("pgbench");
     command.args(["-n", "-M", "prepared", "-j", "1", "-c", &CLIENTS.to_string()]);
     if spec.rate > 0 {
-        command.args(["-R", &spec.rate.to_string()]);
+        command.args(["-R", &spec.rate.div_ceil(spec.per_commit.max(1)).to_string()]);
     }
     command.args(["-T", &duration_s.to_string(), "-f"]).arg(&script).arg(&servers.url);
     command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);

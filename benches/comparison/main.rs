@@ -17,7 +17,7 @@ mod load;
 mod markdown;
 mod meter;
 mod plan;
-mod polling;
+mod pruning;
 mod relay;
 mod report;
 mod results;
@@ -66,7 +66,6 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
             );
             return Ok(());
         }
-        Some(Task::Polling) => return polling::run(),
         Some(Task::Walsender { slot, end }) => return limits::read(&slot, end),
         Some(Task::Producer { spec }) => return limits::produce(&serde_json::from_str(&spec)?),
         Some(Task::Report) => return report::write(&Results::open(&path)),

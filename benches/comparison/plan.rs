@@ -19,6 +19,8 @@ pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 pub const APPLICATION_RATES: [u64; 2] = [500, 0];
 pub const APPLICATION_PEERS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::None];
 
+pub const RELAYS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::DebeziumTuned];
+
 const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -29,7 +31,7 @@ pub enum Form {
     Short,
     /// Longer runs, higher rates, and more loads on one broker
     Usual,
-    /// At least three runs of everything, every configuration of Debezium, and more sizes
+    /// Every configuration of Debezium, and more sizes
     Long,
 }
 
@@ -37,6 +39,8 @@ pub enum Form {
 pub enum Group {
     /// Steady rates on the replicated cluster
     Latency,
+    /// 5,000 events per second on the replicated cluster, with pruning
+    Volume,
     /// Backlogs on the replicated cluster
     Backlog,
     /// Backlogs with Postgres across the delayed link
@@ -55,6 +59,7 @@ impl Group {
     pub fn of(spec: &Spec) -> Group {
         match spec.workload {
             Workload::Drain if spec.replicated => Group::Backlog,
+            _ if spec.replicated && spec.prune_after.is_some() => Group::Volume,
             _ if spec.replicated => Group::Latency,
             _ if spec.link && spec.variables.iter().any(|(name, _)| name == WAIT_UNTIL_VISIBLE) => Group::Visibility,
             _ if spec.link => Group::Link,
@@ -76,7 +81,7 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         across_link(form),
         visibility(form),
         application(form),
-        vec![adopted_backlog().into()],
+        vec![for_each(&[Peer::Walpost, Peer::Baseline], &small_commits())],
         vec![beside_transaction(form)],
         single_broker,
     ]
@@ -97,22 +102,8 @@ fn shrink(spec: Spec) -> Spec {
 fn runs(form: Form, spec: &Spec) -> usize {
     let is_drain = spec.workload == Workload::Drain;
     let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
-    match (form, Group::of(spec)) {
-        // The goal is a smaller difference than that between two runs.
-        _ if adopted_backlog().contains(spec) => 7,
-        (Form::Short, Group::Backlog) if spec.peer.is_walpost() => 3,
-        (Form::Short | Form::Usual, Group::Application) if spec.peer != Peer::None => 3,
-        (Form::Short, Group::Latency) if reads_quickly || spec.peer == Peer::Producer => 3,
-        (Form::Short, Group::SingleBroker) if is_drain => 4,
-        (Form::Short, Group::Link | Group::Visibility | Group::SingleBroker) => 2,
-        (Form::Smoke | Form::Short, _) => 1,
-        // These take two seconds, and differ less from each other than from run to run.
-        _ if is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD => 11,
-        (Form::Long, _) => 3,
-        _ if is_drain && spec.peer != Peer::DebeziumTuned => 3,
-        _ if spec.workload == Workload::Steady && spec.peer.is_walpost() && spec.rate == 1000 => 3,
-        _ => 1,
-    }
+    // These take two seconds, and differ less from each other than from run to run.
+    if form > Form::Short && is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD { 11 } else { 3 }
 }
 
 /// The number of partitions only grows, so that each topic is created once.
@@ -126,6 +117,11 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
             let backlog = replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions);
             comparisons.push(for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog));
         }
+        for load in volumes().into_iter().filter(|load| load.all_partitions() == partitions) {
+            // A snapshot does not affect the readers of the WAL differently.
+            let peers = if load.old_snapshot { &RELAYS[..2] } else { &RELAYS };
+            comparisons.push(for_each(peers, &load));
+        }
     }
     comparisons
 }
@@ -138,7 +134,7 @@ fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
     let steady = |peer| {
         let warm_up = match peer {
             // Its JVM starts cold.
-            Peer::DebeziumTuned => 30,
+            Peer::DebeziumTuned => 60,
             // It has to open the partitions, and its pool of producers has to grow.
             Peer::Walpost | Peer::Baseline => 10,
             _ => 3,
@@ -146,8 +142,7 @@ fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
         let (seconds, warm_up) = if is_short { (10, warm_up) } else { (30, 2 * warm_up) };
         Spec::steady(peer, rate, seconds, warm_up).replicated(partitions)
     };
-    let mut specs =
-        Vec::from([Peer::Walpost, Peer::DebeziumTuned, Peer::Baseline, Peer::Polling, Peer::PollingNotify].map(steady));
+    let mut specs = Vec::from([Peer::Walpost, Peer::DebeziumTuned, Peer::Baseline, Peer::PollingNotify].map(steady));
     let pools = POOLS.into_iter().filter(|producers| !is_short || [4, 16].contains(producers));
     specs.extend(pools.map(|producers| Spec { producers, ..steady(Peer::Producer) }));
     // The latency of Postgres does not depend on the partitions.
@@ -191,8 +186,16 @@ fn application(form: Form) -> Vec<Vec<Spec>> {
     APPLICATION_RATES.map(|rate| for_each(&APPLICATION_PEERS, &Spec::steady(Peer::Walpost, rate, seconds, 3))).into()
 }
 
-pub fn adopted_backlog() -> [Spec; 3] {
-    [Peer::WalpostAdopted, Peer::Walpost, Peer::Baseline].map(|peer| Spec::drain(peer, 300_000, 500))
+/// The loads for which a team leaves polling. Dead rows accumulate over minutes, whatever the number of partitions is.
+pub fn volumes() -> [Spec; 3] {
+    let [few, many] = BACKLOG_PARTITIONS;
+    let load =
+        |seconds| Spec { per_commit: 10, prune_after: Some(30), ..Spec::steady(Peer::Walpost, 5000, seconds, 30) };
+    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(60).replicated(many)]
+}
+
+pub fn small_commits() -> Spec {
+    Spec { per_commit: 20, ..Spec::steady(Peer::Walpost, 10_000, 10, 3) }
 }
 
 fn beside_transaction(form: Form) -> Vec<Spec> {

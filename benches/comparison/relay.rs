@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::fs;
 use std::io::{self, BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::thread;
@@ -83,12 +83,12 @@ impl Relay {
                 }
             }
             Peer::Polling | Peer::PollingNotify | Peer::Walsender | Peer::Producer => {
-                let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
+                let this_program = std::env::current_exe().expect("the path of this program");
+                let mut command = Command::new(if peer.polls() { poller() } else { &this_program });
                 match peer {
                     Peer::Walsender => command.args(["walsender", slot, end.expect("a backlog")]),
                     Peer::Producer => command.args(["producer", &serde_json::to_string(spec).expect("JSON")]),
-                    Peer::PollingNotify => command.arg("polling").env("LINGER_MS", "0"),
-                    _ => command.arg("polling"),
+                    _ => &mut command,
                 };
                 command.env("DATABASE_URL", servers.peer_url(spec)).env("TABLE", peer.table());
                 command.env("KAFKA_BOOTSTRAP_SERVERS", servers.cluster.bootstrap());
@@ -188,6 +188,9 @@ fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
         Peer::WalpostProtocol1 => run = run.env("WALPOST_POSTGRES_STREAMING", "false"),
         _ => {}
     }
+    if let Some(age) = spec.prune_after {
+        run = run.env("WALPOST_PRUNE_OLDER_THAN", format!("{age}s"));
+    }
     if spec.window > 1 {
         let window = Settings::default().window;
         for (name, default) in [("WALPOST_WINDOW_BYTES", window.bytes), ("WALPOST_WINDOW_MESSAGES", window.messages)] {
@@ -275,6 +278,18 @@ fn debezium(servers: &Servers, spec: &Spec, slot: &str) -> Command {
     command.args(["-cp", debezium_classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
     command.arg(work.join("worker.properties")).arg(work.join("connector.properties"));
     command
+}
+
+/// Builds the polling relay on first use.
+pub fn poller() -> &'static Path {
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+        let program = super::folder().join("poller");
+        let mut build = Command::new("go");
+        build.args(["build", "-buildvcs=false", "-o"]).arg(&program).current_dir(repository().join("benches/poller"));
+        assert!(build.status().expect("Go, for benches/poller").success(), "benches/poller did not compile");
+        program
+    });
+    &PROGRAM
 }
 
 /// Downloads Debezium on first use.

@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use super::drain::{self, Backlog, Figures};
 use super::link::Link;
 use super::meter::now_s;
-use super::relay::{Binaries, debezium_classpath};
+use super::relay::{Binaries, debezium_classpath, poller};
 use super::results::{Outcome, Results};
 use super::servers::Servers;
 use super::spec::{Spec, Workload};
@@ -32,7 +32,7 @@ impl Runner {
         if turns.is_empty() {
             eprintln!("bench: the results already contain these measurements; pass --again to repeat them");
         }
-        fetch_programs(turns.iter().any(|spec| spec.peer.is_debezium()));
+        fetch_programs(&turns);
         let (replicated, single): (Vec<&Spec>, Vec<&Spec>) = turns.into_iter().partition(|spec| spec.replicated);
         let mut failures = 0;
         for specs in [replicated, single].iter().filter(|specs| !specs.is_empty()) {
@@ -45,7 +45,7 @@ impl Runner {
 
     /// Starts and warms up a replicated cluster, and keeps it for other invocations.
     pub fn keep_cluster(&self) -> ! {
-        fetch_programs(false);
+        fetch_programs(&[]);
         Cluster::keep(&self.cluster_file, || self.start_replicated().cluster)
     }
 
@@ -103,10 +103,13 @@ impl Runner {
 }
 
 /// Downloads are impossible inside a network namespace, so they happen first.
-fn fetch_programs(with_debezium: bool) {
+fn fetch_programs(specs: &[&Spec]) {
     kafka_classpath();
     postgres_bindir(MAJOR);
-    if with_debezium {
+    if specs.iter().any(|spec| spec.peer.polls()) {
+        poller();
+    }
+    if specs.iter().any(|spec| spec.peer.is_debezium()) {
         debezium_classpath();
     }
 }

@@ -76,7 +76,7 @@ impl Peer {
 pub enum Workload {
     /// A backlog that is read as fast as possible.
     Drain,
-    /// One-row commits at a steady rate.
+    /// Commits at a steady rate, of one row unless `per_commit` is set.
     Steady,
     /// One-row commits at a steady rate, concurrent with one large transaction on another table.
     Transaction,
@@ -120,6 +120,9 @@ pub struct Spec {
     pub warm_up: u64,
     /// Another session keeps a snapshot open throughout the load.
     pub old_snapshot: bool,
+    /// The age in seconds at which published rows are deleted.
+    #[serde(default)]
+    pub prune_after: Option<u64>,
     /// Kafka has three brokers behind the delayed link, instead of one on loopback.
     #[serde(default)]
     pub replicated: bool,
@@ -154,6 +157,7 @@ impl Spec {
             seconds: 0,
             warm_up: 0,
             old_snapshot: false,
+            prune_after: None,
             replicated: false,
             link: false,
             producers: 1,
@@ -245,6 +249,9 @@ impl Spec {
             if value != usual {
                 title += &format!(" with {value} {unit}");
             }
+        }
+        if let Some(age) = self.prune_after {
+            title += &format!(" pruned after {age} s");
         }
         if self.old_snapshot {
             title += " with an old snapshot";

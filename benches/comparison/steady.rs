@@ -1,4 +1,4 @@
-//! One-row commits at a steady rate, and the empty outbox: the latency and the cost of a relay that has no backlog.
+//! Commits at a steady rate, and the empty outbox: the latency and the cost of a relay that has no backlog.
 
 use std::time::Instant;
 
@@ -7,6 +7,7 @@ use super::latency::{self, Arrival};
 use super::link;
 use super::load;
 use super::meter::{Reading, compiler_cpu_s, cpu_s, peak_rss_mb};
+use super::pruning::PruningJob;
 use super::relay::Relay;
 use super::servers::Servers;
 use super::spec::{Peer, Spec};
@@ -27,6 +28,7 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
         reader.execute(&format!("begin isolation level repeatable read; select count(*) from {table}"));
         reader
     });
+    let pruning = PruningJob::start(&servers.url, spec);
     // librdkafka alone generates its own records.
     let writer = (spec.peer != Peer::Producer).then(|| load::steady(servers, spec, total));
     pace(Instant::now() + seconds(spec.warm_up));
@@ -49,18 +51,29 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
     if let (Some(before), Some(after)) = (compiled_before, compiled_s()) {
         figures.insert("compiler_cores".to_owned(), (after - before) / used.time_s);
     }
+    if let Some(pruning) = pruning {
+        pruning.finish();
+    }
     let mut rows = spec.rate * total;
     if let Some(writer) = writer {
         load::finish(&writer, total);
         drop(reader);
         figures.insert("wal_bytes".to_owned(), used.wal_bytes / rows_measured);
+        for (name, cpu_s) in [
+            ("postgres_cpu_us", used.postgres_cpu_s),
+            ("kafka_cpu_us", used.kafka_cpu_s),
+            ("relay_cpu_us", used.relay_cpu_s),
+        ] {
+            figures.insert(name.to_owned(), cpu_s * 1e6 / rows_measured);
+        }
         figures.insert("scans".to_owned(), used.scans);
         figures.insert("statements".to_owned(), used.statements);
         servers.sql.execute("select pg_stat_force_next_flush()");
         let one = |expression: &str| servers.sql.number(&format!("select {expression}")) as f64;
         figures.insert("dead_rows".to_owned(), one(&format!("pg_stat_get_dead_tuples('{table}'::regclass)")));
         figures.insert("table_mb".to_owned(), one(&format!("pg_total_relation_size('{table}')")) / 1e6);
-        rows = one(&format!("count(*) from {table}")) as u64;
+        rows = inserted(servers, table) as u64;
+        figures.insert("pruned_rows".to_owned(), rows as f64 - one(&format!("count(*) from {table}")));
         figures.insert("rate_reached".to_owned(), rows as f64 / total as f64);
     }
     if spec.peer != Peer::None {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::goals::{backlog_rate, best_pool};
 use super::markdown::{integer, number, paragraph, table};
 use super::meter::processor;
-use super::plan::{self, BACKLOG_PARTITIONS, LINK_COMMITS, PARTITIONS, RATES};
+use super::plan::{self, BACKLOG_PARTITIONS, LINK_COMMITS, PARTITIONS, RATES, RELAYS};
 use super::report::RESULTS_PAGE;
 use super::results::Results;
 use super::spec::{Peer, Spec};
@@ -14,9 +14,10 @@ use super::spec::{Peer, Spec};
 type Render = fn(&Results) -> Option<String>;
 
 /// The page, the name of the block in that page, and the function that renders the block.
-pub const BLOCKS: [(&str, &str, Render); 7] = [
+pub const BLOCKS: [(&str, &str, Render); 8] = [
     ("README.md", "comparison", comparison),
     ("docs/performance.md", "latency", latency),
+    ("docs/performance.md", "volume", volume),
     ("docs/performance.md", "backlog", backlog),
     ("docs/performance.md", "application", application),
     ("docs/performance.md", "transaction", transaction),
@@ -24,8 +25,9 @@ pub const BLOCKS: [(&str, &str, Render); 7] = [
     (RESULTS_PAGE, "link", link),
 ];
 
-const RELAYS: [Peer; 2] = [Peer::Walpost, Peer::DebeziumTuned];
 const NOTIFY: &str = "Poller woken by `NOTIFY`";
+const DATABASE_COST: &str = "CPU of Postgres / WAL for each event, µs / bytes";
+const DATABASE_FIGURES: [&str; 2] = ["postgres_cpu_us", "wal_bytes"];
 const PERCENTILES: [&str; 2] = ["p50_ms", "p99_ms"];
 
 /// Joins the figures of one cell, or returns `None` if one is missing.
@@ -65,8 +67,24 @@ fn replicated_backlogs(results: &Results) -> Option<Vec<&Spec>> {
     BACKLOG_PARTITIONS.iter().map(|&count| results.latest_spec(&plan::replicated_backlog(u64::MAX, count))).collect()
 }
 
-fn rate_label(spec: &Spec) -> String {
-    format!("{} commits/s, {} partitions", integer(spec.rate), spec.all_partitions())
+pub fn rate_label(spec: &Spec) -> String {
+    let unit = if spec.per_commit > 1 { "events" } else { "commits" };
+    let snapshot = if spec.old_snapshot { ", old snapshot" } else { "" };
+    format!("{} {unit}/s, {} partitions{snapshot}", integer(spec.rate), spec.all_partitions())
+}
+
+/// Like [`cell`], but adds the lowest and the highest run of each figure.
+fn with_ranges(results: &Results, load: &Spec, figures: &[&str]) -> Option<String> {
+    let show = |figure: &&str| {
+        let spread = results.spread(results.latest_spec(load)?, figure)?;
+        Some(format!("{} ({}–{})", number(spread.median), number(spread.low), number(spread.high)))
+    };
+    Some(figures.iter().map(show).collect::<Option<Vec<_>>>()?.join(" / "))
+}
+
+/// A backlog needs no notifications.
+fn draining(peer: Peer) -> Peer {
+    if peer.polls() { Peer::Polling } else { peer }
 }
 
 fn backlog_label(spec: &Spec) -> String {
@@ -85,18 +103,45 @@ fn latency(results: &Results) -> Option<String> {
     let specs = replicated_rates(results)?;
     let mut rows = Vec::new();
     for spec in &specs {
-        let of = |spec: Spec| cell(PERCENTILES.map(|figure| results.latest(&spec, figure)));
+        let of = |spec: Spec| with_ranges(results, &spec, &PERCENTILES);
         rows.push(vec![
             rate_label(spec),
             of(spec.with(Peer::Walpost))?,
+            of(spec.with(Peer::PollingNotify))?,
             of(spec.with(Peer::DebeziumTuned))?,
             optional(cell(PERCENTILES.map(|figure| best_pool(results, spec, figure)))),
             optional(of(spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]))),
         ]);
     }
-    let header = ["Load", "walpost", "Debezium", "librdkafka alone", "`pg_recvlogical`"];
-    let conditions = format!("Each cell shows p50 / p99 in milliseconds, over {} seconds.", specs[0].seconds);
+    let header = ["Load", "walpost", NOTIFY, "Debezium", "librdkafka alone", "`pg_recvlogical`"];
+    let conditions = format!(
+        "Each cell shows p50 / p99 in milliseconds over {} seconds, with the range of the runs.",
+        specs[0].seconds
+    );
     Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))
+}
+
+fn volume(results: &Results) -> Option<String> {
+    let specs: Vec<&Spec> = plan::volumes().iter().map(|load| results.latest_spec(load)).collect::<Option<_>>()?;
+    let mut rows = Vec::new();
+    for spec in &specs {
+        let label = format!("{}, for {} s: p50 / p99, ms", rate_label(spec), spec.seconds);
+        for (label, figures) in
+            [(&*label, &PERCENTILES[..]), (DATABASE_COST, &DATABASE_FIGURES), ("Events/s reached", &["rate_reached"])]
+        {
+            rows.push(row(label, &RELAYS, |peer| Some(optional(with_ranges(results, &spec.with(peer), figures))))?);
+        }
+    }
+    let conditions = format!(
+        "Each commit has {} events, and published rows are deleted after {} seconds.",
+        specs[0].per_commit, specs[0].prune_after?
+    );
+    Some(with_caption(
+        table(1, &["Load", "walpost", NOTIFY, "Debezium"], &rows),
+        &conditions,
+        results,
+        specs.into_iter(),
+    ))
 }
 
 fn cost(results: &Results) -> Option<String> {
@@ -108,12 +153,12 @@ fn cost(results: &Results) -> Option<String> {
         rows.push(vec![
             rate_label(spec),
             of(Peer::Walpost)?,
-            optional(of(Peer::Baseline)),
+            of(Peer::PollingNotify)?,
             of(Peer::DebeziumTuned)?,
             producers(results, spec),
         ]);
     }
-    let header = ["Load", "walpost", "walpost 0.2.0", "Debezium", "Producers of walpost"];
+    let header = ["Load", "walpost", NOTIFY, "Debezium", "Producers of walpost"];
     let conditions = "Each cell shows the cores that the relay uses / the cores that the three brokers use / the peak \
                       memory of the relay in MB.";
     Some(with_caption(table(1, &header, &rows), conditions, results, specs.into_iter()))
@@ -126,18 +171,20 @@ fn backlog(results: &Results) -> Option<String> {
         let of = |peer| {
             let spec = spec.with(peer);
             let [cpu, memory] = ["relay_cpu_us", "peak_rss_mb"].map(|figure| results.latest(&spec, figure));
-            cell([backlog_rate(results, &spec), cpu, memory])
+            let is_whole = backlog_rate(results, &spec) == results.latest(&spec, "rate");
+            let rate = with_ranges(results, &spec, &[if is_whole { "rate" } else { "rate_second_half" }])?;
+            Some(format!("{rate} / {}", cell([cpu, memory])?))
         };
         rows.push(vec![
             backlog_label(spec),
             of(Peer::Walpost)?,
-            optional(of(Peer::Baseline)),
+            of(Peer::Polling)?,
             of(Peer::DebeziumTuned)?,
             producers(results, spec),
         ]);
     }
-    let header = ["Backlog", "walpost", "walpost 0.2.0", "Debezium", "Producers of walpost"];
-    let peers = [Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned];
+    let header = ["Backlog", "walpost", "Poller", "Debezium", "Producers of walpost"];
+    let peers = RELAYS.map(draining);
     let loads = specs.iter().flat_map(|spec| peers.map(|peer| spec.with(peer)));
     let sizes: BTreeSet<u64> = loads.filter_map(|load| Some(results.latest_spec(&load)?.rows)).collect();
     let conditions = format!(
@@ -210,18 +257,19 @@ fn comparison(results: &Results) -> Option<String> {
         let of_peer = |peer| cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)));
         row(&format!("{}: {title}", rate_label(spec)), &RELAYS, of_peer)
     };
+    let volume = results.latest_spec(&plan::volumes()[0])?;
     let mut rows = vec![
+        of("p50 / p99, ms", volume, &PERCENTILES)?,
+        of(DATABASE_COST, volume, &DATABASE_FIGURES)?,
+        of("peak memory, MB", volume, &["peak_rss_mb"])?,
         of("p50 / p99, ms", few, &PERCENTILES)?,
         of("p50 / p99, ms", many, &PERCENTILES)?,
-        of("CPU of the relay / the brokers, cores", many, &["relay_cores", "kafka_cores"])?,
-        of("WAL for each event, bytes", many, &["wal_bytes"])?,
-        of("peak memory, MB", many, &["peak_rss_mb"])?,
     ];
     for spec in &backlogs {
         let label = format!("Backlog, {}: rows/s", backlog_label(spec));
-        rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(peer))]))?);
+        rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(draining(peer)))]))?);
     }
-    let table = table(1, &["Three brokers, replication factor 3", "walpost", "Debezium"], &rows);
+    let table = table(1, &["Three brokers, replication factor 3", "walpost", NOTIFY, "Debezium"], &rows);
     let conditions = "Every connection to a broker is delayed by 1 ms in each direction.";
-    Some(with_caption(table, conditions, results, backlogs.into_iter().chain([few, many])))
+    Some(with_caption(table, conditions, results, backlogs.into_iter().chain([volume, few, many])))
 }
