@@ -167,11 +167,11 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     hold(seconds(8), "there is a pause between attempts", || {
         relay.metric("walpost_retries_total", "kafka").unwrap_or_default() < 10.0
     });
+    let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
+    assert!(find("none.{aggregate_type}").contains("an ACL does not allow reading"));
     kafka.acl(grant(&remedy));
     relay.wait_published(1, seconds(40));
-    let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
     assert!(find("reads.{aggregate_type}").contains("published: "));
-    assert!(find("none.{aggregate_type}").contains("an ACL does not allow reading"));
     insert("made-by-the-broker");
     let remedy = waits_for(&relay, "Create");
     relay.stop();
