@@ -172,7 +172,7 @@ pub enum Measurement {
         /// Rows per commit [default: 1]
         #[arg(long, value_parser = value_parser!(u64).range(2..))]
         per_commit: Option<u64>,
-        /// Delete published rows at this age in seconds
+        /// Delete published rows at this age in seconds; walpost needs at least 60
         #[arg(long)]
         prune_after: Option<u64>,
         #[arg(long, default_value_t = 60)]

@@ -190,8 +190,8 @@ fn application(form: Form) -> Vec<Vec<Spec>> {
 pub fn volumes() -> [Spec; 3] {
     let [few, many] = BACKLOG_PARTITIONS;
     let load =
-        |seconds| Spec { per_commit: 10, prune_after: Some(30), ..Spec::steady(Peer::Walpost, 5000, seconds, 30) };
-    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(60).replicated(many)]
+        |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 30) };
+    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(100).replicated(many)]
 }
 
 pub fn small_commits() -> Spec {
