@@ -108,7 +108,10 @@ impl TableReader {
     /// Returns the transaction's `pg_snapshot` as text. If the transaction has created a slot, this is the slot's
     /// snapshot.
     pub async fn snapshot(&mut self) -> Result<String, ConnectError> {
-        let rows = self.connection.simple_query("SELECT pg_current_snapshot()").await?;
+        // A slot's snapshot can have an xmax below its xmin, which is not valid as input.
+        let select = "SELECT CASE WHEN pg_snapshot_xmax(s) < low THEN concat(low, ':', low, ':') ELSE s::text END \
+                      FROM pg_current_snapshot() s, pg_snapshot_xmin(s) low";
+        let rows = self.connection.simple_query(select).await?;
         Ok(rows.into_iter().flatten().next().flatten().unwrap_or_default())
     }
 

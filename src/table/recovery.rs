@@ -37,7 +37,8 @@ pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";
 /// A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions, and then approaches zero again.
 /// No visible row is really newer than the statement's snapshot, so that is the upper bound.
 pub fn written_since(horizon: u64) -> String {
-    let newest = "(SELECT age(pg_snapshot_xmax(pg_current_snapshot())::xid))";
+    // A new slot does not track the commits of its first phase, so its snapshot's xmax can be below its xmin.
+    let newest = "(SELECT age(greatest(pg_snapshot_xmin(s), pg_snapshot_xmax(s))::xid) FROM pg_current_snapshot() s)";
     format!("age(xmin) BETWEEN {newest} AND age('{horizon}'::xid8::xid)")
 }
 

@@ -9,5 +9,6 @@ mod not_repeated;
 mod readable_slot;
 mod recover;
 mod replay;
+mod slot_snapshot;
 mod row_order;
 pub mod table_gaps;

@@ -102,7 +102,8 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
         unmarked_only: false,
     };
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \
-                     WHERE age(xmin) BETWEEN (SELECT age(pg_snapshot_xmax(pg_current_snapshot())::xid)) \
+                     WHERE age(xmin) BETWEEN (SELECT age(greatest(pg_snapshot_xmin(s), pg_snapshot_xmax(s))::xid) \
+                     FROM pg_current_snapshot() s) \
                      AND age('757'::xid8::xid) ORDER BY id";
     assert_eq!(selection.sql(), statement);
     let all = RowSelection { condition: None, order_by: None, ..selection.clone() };
