@@ -53,7 +53,8 @@ pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Re
     }
     tracing::warn!(
         "the publication {} has a new owner, and publishing continues. Pruning may keep the rows that exist now. When \
-         they are due, `walpost prune --include-earlier` deletes them (docs/guides/cleanup.md#deleting-the-remaining-rows)",
+         they are due, `walpost prune --include-earlier` deletes them, but without checking that they were published \
+         (docs/guides/cleanup.md#deleting-the-remaining-rows)",
         config.postgres.publication
     );
     Ok(())
