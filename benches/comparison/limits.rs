@@ -36,7 +36,11 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
             last_sent = Some(sent);
         }
         let Some(age) = last_sent.and_then(|sent| sent.elapsed().ok()) else { continue };
-        coalescer.on_decoded(LastFrame { lag: Duration::MAX, age, ends_transaction: true }, Instant::now().into());
+        coalescer.on_decoded(
+            LastFrame { lag: Duration::MAX, age, ends_transaction: true },
+            None,
+            Instant::now().into(),
+        );
         if let Some(until) = coalescer.paused_until {
             stream.listen(false);
             pace(until.into());
@@ -49,15 +53,17 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
 /// Produces records like walpost's, with its client settings, through a pool of producers. A backlog is sent at once.
 /// At a steady rate, the intervals are random, as those of pgbench are.
 pub fn produce(spec: &Spec) -> Result<(), Box<dyn Error>> {
+    // In a backlog on replicated topics, walpost lets batches grow until its window is nearly full.
+    let (linger_ms, records) = if spec.replicated && spec.rate == 0 { ("250", 26_000) } else { ("1", 15_500) };
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", env::var("KAFKA_BOOTSTRAP_SERVERS")?)
         .set("enable.idempotence", "true")
-        .set("linger.ms", "1")
+        .set("linger.ms", linger_ms)
         .set("batch.size", "256000")
         .set("queue.buffering.max.kbytes", (16_384 / spec.producers).to_string())
         // This is approximately the number of small rows that walpost keeps in flight.
-        .set("queue.buffering.max.messages", (15_500 / spec.producers).to_string());
+        .set("queue.buffering.max.messages", (records / spec.producers).to_string());
     let pool: Vec<BaseProducer> = (0..spec.producers).map(|_| config.create()).collect::<Result<_, _>>()?;
     let partitions = partitions_by_leader(&pool[0], spec)?;
     let padding = "x".repeat(spec.payload.saturating_sub(38) as usize);

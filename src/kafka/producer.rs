@@ -19,7 +19,7 @@ use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::delivery_poller::PolledProducer;
 use crate::kafka::mailbox::Mailbox;
-use crate::kafka::properties::{self, ProducerFailureMode};
+use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
 use crate::kafka::refusal::OTHER_CLUSTER;
 use crate::kafka::topic_handles::TopicHandles;
 use crate::kafka::worker;
@@ -91,7 +91,7 @@ impl Producer {
         let credentials_version = credentials.version();
         let context = ReportingContext::new(config, &credentials, mailbox.clone(), generation);
         // The relay is healthy even if an additional producer cannot connect.
-        let is_additional = matches!(kind, ProducerFailureMode::Gapless { is_additional: true, .. });
+        let is_additional = kind.role() != PoolRole::First;
         context.muted.store(is_additional, Ordering::Relaxed);
         let opener = credentials.clone();
         let mut create: Box<dyn FnOnce() -> KafkaResult<Poller> + Send> = Box::new(move || {

@@ -17,6 +17,9 @@ use crate::kafka::context::LastErrorContext;
 const BATCH_SIZE: usize = 256_000;
 /// The default `linger.ms`, which keeps the rows of a transaction together.
 const LINGER: Duration = Duration::from_millis(1);
+/// The default `linger.ms` in a backlog. The sink needs several milliseconds to pass on a large batch, and librdkafka
+/// would otherwise send its beginning alone.
+const BACKLOG_LINGER: Duration = Duration::from_millis(10);
 /// The requests in flight on a connection. Five is the maximum with idempotence, and the user may lower it.
 const REQUESTS_MAX: usize = 5;
 /// The requests in flight on a connection of an additional producer. The limit is lower, because a pool has many
@@ -34,10 +37,27 @@ const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerFailureMode {
     /// The normal producer. A failed batch stops everything behind it, so that a retry never reorders records.
-    /// All producers of the pool but the first are additional.
-    Gapless { batch_size: usize, is_additional: bool },
+    Gapless { batch_size: usize, role: PoolRole },
     /// A producer for one record at a time, which identifies a rejected record and stays usable afterwards.
     Isolating,
+}
+
+impl ProducerFailureMode {
+    pub(super) fn role(self) -> PoolRole {
+        match self {
+            ProducerFailureMode::Gapless { role, .. } => role,
+            ProducerFailureMode::Isolating => PoolRole::First,
+        }
+    }
+}
+
+/// The purpose of a producer in the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolRole {
+    First,
+    Additional,
+    /// An additional producer that waits longer for a batch to be complete.
+    Backlog,
 }
 
 /// librdkafka rejects the settings, or cannot start.
@@ -68,7 +88,7 @@ pub fn parse(config: &Settings) -> Result<(), InvalidKafkaSettings> {
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
 pub fn check(config: &Settings) -> Result<(), InvalidKafkaSettings> {
     let mut client =
-        producer(config, ProducerFailureMode::Gapless { batch_size: batch_size(config), is_additional: false });
+        producer(config, ProducerFailureMode::Gapless { batch_size: batch_size(config), role: PoolRole::First });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
         // With this mechanism, the client would request a token immediately.
@@ -110,11 +130,10 @@ pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientCo
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
     let is_event_hubs = config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs);
-    let is_additional = matches!(kind, ProducerFailureMode::Gapless { is_additional: true, .. });
     let mut defaults = ClientConfig::new();
     defaults
-        .set("linger.ms", LINGER.as_millis().to_string())
-        .set(IN_FLIGHT, requests_in_flight(config, is_additional).to_string())
+        .set("linger.ms", linger(config, kind.role()).as_millis().to_string())
+        .set(IN_FLIGHT, requests_in_flight(config, kind.role()).to_string())
         .set("batch.num.messages", "10000")
         // librdkafka requires a limit, but the topic's should decide.
         .set("message.max.bytes", if is_event_hubs { EVENT_HUBS_BYTES_MAX } else { "100000000" })
@@ -150,16 +169,17 @@ pub(super) fn batch_size(config: &Settings) -> usize {
     config.kafka.properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok()).unwrap_or(BATCH_SIZE)
 }
 
-/// Returns how long the normal producer waits for more records before it sends a batch.
-pub(super) fn linger(config: &Settings) -> Duration {
+/// Returns how long a producer waits for more records before it sends a batch.
+pub(super) fn linger(config: &Settings, role: PoolRole) -> Duration {
+    let default = if role == PoolRole::Backlog { BACKLOG_LINGER } else { LINGER };
     let millis = config.kafka.properties.get("linger.ms").and_then(|value| value.expose().trim().parse::<f64>().ok());
-    millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(LINGER)
+    millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(default)
 }
 
 /// Returns how many requests a producer has in flight on one connection at most.
-pub(super) fn requests_in_flight(config: &Settings, is_additional: bool) -> usize {
+pub(super) fn requests_in_flight(config: &Settings, role: PoolRole) -> usize {
     let configured = config.kafka.properties.get(IN_FLIGHT).and_then(|value| value.expose().trim().parse().ok());
-    configured.unwrap_or(if is_additional { ADDITIONAL_REQUESTS_MAX } else { REQUESTS_MAX })
+    configured.unwrap_or(if role == PoolRole::First { REQUESTS_MAX } else { ADDITIONAL_REQUESTS_MAX })
 }
 
 /// Returns the settings of the admin client. It never produces, so its metadata requests may create topics.
@@ -258,10 +278,10 @@ mod tests {
     fn the_sink_knows_the_limits_that_its_producers_use() {
         let configured = config(&[("queue.buffering.max.ms", "0.5"), ("max.in.flight", "4")]);
         for (config, linger_ms, requests) in [(config(&[]), "1", [5, 3]), (configured, "0.5", [4, 4])] {
-            assert_eq!((linger(&config).as_secs_f64() * 1000.0).to_string(), linger_ms);
-            for (is_additional, requests) in [false, true].into_iter().zip(requests) {
-                let client = producer(&config, ProducerFailureMode::Gapless { batch_size: 1, is_additional });
-                assert_eq!(requests_in_flight(&config, is_additional), requests);
+            assert_eq!((linger(&config, PoolRole::First).as_secs_f64() * 1000.0).to_string(), linger_ms);
+            for (role, requests) in [PoolRole::First, PoolRole::Additional].into_iter().zip(requests) {
+                let client = producer(&config, ProducerFailureMode::Gapless { batch_size: 1, role });
+                assert_eq!(requests_in_flight(&config, role), requests);
                 assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
                 assert_eq!(client.get("linger.ms"), Some(linger_ms));
             }

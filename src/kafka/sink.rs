@@ -34,27 +34,33 @@ mod decisions;
 mod deduplication;
 mod failures;
 mod flushing;
+mod gathering;
 mod held;
 mod losses;
+mod pacing;
 mod partitions;
 mod pending;
 mod pool;
+mod pool_member;
 mod pool_sizer;
 mod producers;
 mod producing;
 mod proof;
+mod ticket_map;
 mod topics;
 #[cfg(test)]
 mod component_tests;
 #[cfg(all(test, feature = "simulation"))]
-mod proof_tests;
+mod lifecycle_tests;
 #[cfg(test)]
 mod scripted_tests;
 
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
+use gathering::Gathering;
 use held::HoldQueueId;
 use losses::{LossReport, LossWatch};
+use pacing::Pacing;
 use pending::PendingRecords;
 use producers::Producers;
 use topics::Topics;
@@ -67,6 +73,13 @@ pub struct KafkaSink {
     inbox: MailboxContents,
     mode: SinkPhase,
     pending: PendingRecords,
+    pacing: Pacing,
+    gathering: Gathering,
+    /// See [`KafkaSink::set_lag`].
+    lag: Duration,
+    /// A lag that applies at any rate, in place of the real one.
+    #[cfg(feature = "simulation")]
+    pub scripted_lag: Option<Box<dyn Fn(Instant) -> Duration + Send>>,
     producers: Producers,
     topics: Topics,
     deduplication: Deduplication,
@@ -122,6 +135,11 @@ impl KafkaSink {
             inbox: MailboxContents::default(),
             mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
+            pacing: Pacing::default(),
+            gathering: Gathering::new(config),
+            lag: Duration::ZERO,
+            #[cfg(feature = "simulation")]
+            scripted_lag: None,
             producers,
             topics,
             deduplication: Deduplication::new(config),
@@ -235,6 +253,16 @@ impl KafkaSink {
         self.producers.flush_if_quiet(now);
     }
 
+    /// Notes how long after their commit Postgres has sent the next rows. Late records are sent in larger batches.
+    pub fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
+    }
+
+    /// Returns how long the caller should let rows accumulate before it sends the next records.
+    pub fn batching_pause(&self, now: Instant) -> Option<Duration> {
+        self.pacing.pause(now).filter(|_| self.producers.has_default_linger())
+    }
+
     pub fn nothing_in_flight(&self) -> bool {
         self.pending.is_idle()
     }
@@ -301,6 +329,8 @@ impl KafkaSink {
             self.client.request(MetadataRequest::Cluster);
         }
         if matches!(self.mode, SinkPhase::Producing { .. }) {
+            let is_backlog = self.gathering.update_backlog(self.pending.iter().next().is_some(), now);
+            self.producers.set_backlog(is_backlog.then(|| self.pending.held.queue_count()));
             self.producers.resize_pool(self.brokers.is_throttled(now), &*self.client, now);
         }
         self.produce_held(now);
@@ -328,6 +358,7 @@ impl KafkaSink {
         for (topic, partition) in next_turn.into_iter().chain([(entry.topic, entry.partition)]) {
             self.pending.held.wake(HoldQueueId::Partition(topic, partition));
         }
+        self.pacing.on_acknowledgement(report.at - entry.sent_at);
         deliveries.push(entry.delivery(report.ticket, report.at));
         self.attempts = 0;
         self.brokers.on_delivery(now);

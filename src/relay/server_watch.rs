@@ -118,9 +118,14 @@ impl ServerWatch {
 
     /// Returns the last data frame, or None if none has arrived since the previous call.
     pub(super) fn take_last_frame(&mut self, ends_transaction: bool, now: Instant) -> Option<LastFrame> {
+        let lag = self.lag();
         let sent = self.data_sent_at.take()?;
-        let lag = sent.duration_since(self.commit_time?).unwrap_or_default();
-        Some(LastFrame { lag, age: self.clock.age(sent, now)?, ends_transaction })
+        Some(LastFrame { lag: lag?, age: self.clock.age(sent, now)?, ends_transaction })
+    }
+
+    /// Returns the time from the commit of the current transaction until the server sent its latest frame.
+    pub(super) fn lag(&self) -> Option<Duration> {
+        Some(self.data_sent_at?.duration_since(self.commit_time?).unwrap_or_default())
     }
 
     pub(super) fn stall(&self, now: Instant) -> Option<ServerStall> {

@@ -29,7 +29,11 @@ impl OpenBatchEstimate {
 
     /// Whether a record of this size would join the request.
     pub(crate) fn accepts(self, bytes: usize, limits: LingerAndBatchSize, now: Instant) -> bool {
-        now <= self.started + limits.linger && self.bytes + bytes <= limits.bytes
+        self.is_lingering(limits, now) && self.bytes + bytes <= limits.bytes
+    }
+
+    pub(crate) fn is_lingering(self, limits: LingerAndBatchSize, now: Instant) -> bool {
+        now <= self.started + limits.linger
     }
 
     /// Counts a record, which starts a new burst if it does not join this one.

@@ -11,7 +11,7 @@ use super::topics::TopicUnavailable;
 use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
-use crate::kafka::properties::ProducerFailureMode;
+use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::kafka::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
 use crate::message::router::{Header, PositionToken};
@@ -134,7 +134,7 @@ fn producers_send_nothing_beside_an_oversize_record() {
     }
     assert_eq!(
         client.producers.take(),
-        [ProducerFailureMode::Gapless { batch_size: 100, is_additional: false }, ProducerFailureMode::Isolating]
+        [ProducerFailureMode::Gapless { batch_size: 100, role: PoolRole::First }, ProducerFailureMode::Isolating]
     );
 }
 

@@ -10,9 +10,6 @@ use tokio::time::Instant;
 
 use crate::kafka::TopicIndex;
 
-/// This many partitions may be busy in addition to those whose requests are in flight. librdkafka prepares one further
-/// request and then sleeps, so it does not split the batch of the second partition while that is being passed on.
-const SPARE_TURNS: usize = 2;
 /// A partition that is busy for longer may be retrying without using the connection, and must not block the others.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
@@ -37,9 +34,9 @@ impl ConnectionPartitions {
         self.busy.len() + self.waiting.len()
     }
 
-    /// `requests` is the connection's limit of requests in flight.
-    pub(crate) fn is_full(&self, requests: usize, now: Instant) -> bool {
-        self.busy.iter().nth_back(requests + SPARE_TURNS - 1).is_some_and(|(since, _)| now < *since + TURN_MAX)
+    /// `turns` is the connection's limit of busy partitions.
+    pub(crate) fn is_full(&self, turns: usize, now: Instant) -> bool {
+        self.busy.iter().nth_back(turns.saturating_sub(1)).is_some_and(|(since, _)| now < *since + TURN_MAX)
     }
 
     /// Returns the start of the oldest turn.

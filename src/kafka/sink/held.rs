@@ -3,13 +3,14 @@
 //! The [`HoldQueueId`] of a record determines which later records wait for it. A narrow queue preserves the order of
 //! each key while other partitions and topics continue.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
+use super::ticket_map::TicketMap;
 use crate::kafka::TopicIndex;
 use crate::message::router::Record;
 
@@ -24,8 +25,8 @@ const DETACHED_BYTES_MAX: usize = 128 * 1024;
 pub(crate) enum HoldQueueId {
     /// The record has failed, or the producer cannot accept it. All later records wait.
     Main,
-    /// The record waits until its partition is opened, has moved to another producer, or has its turn on the
-    /// connection.
+    /// The record waits until its partition is opened, has moved to another producer, has gathered a batch, or has its
+    /// turn on the connection.
     Partition(TopicIndex, u32),
     /// The record waits for its topic: for metadata, for a retry, for the read-back or for a larger batch.
     Topic(TopicIndex),
@@ -33,8 +34,9 @@ pub(crate) enum HoldQueueId {
 
 #[derive(Default)]
 pub(crate) struct HeldRecords {
-    records: BTreeMap<usize, HeldRecord>,
-    queues: BTreeSet<(HoldQueueId, usize)>,
+    records: TicketMap<HeldRecord>,
+    /// The tickets of each queue that is not empty.
+    queues: BTreeMap<HoldQueueId, BTreeSet<usize>>,
     /// The number of partitions that each topic had when its records were put into partition queues.
     partition_counts: BTreeMap<TopicIndex, u32>,
     woken: BTreeSet<HoldQueueId>,
@@ -44,43 +46,50 @@ pub(crate) struct HeldRecords {
 struct HeldRecord {
     topic: TopicIndex,
     queue: HoldQueueId,
-    /// The record is boxed because the whole window is held after an outage, and the nodes of a tree are half empty.
-    record: Box<Record>,
+    record: Record,
 }
 
 impl HeldRecords {
     pub(crate) fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.queues.is_empty()
+    }
+
+    pub(crate) fn queue_count(&self) -> usize {
+        self.queues.len()
     }
 
     pub(crate) fn get(&self, ticket: usize) -> Option<&Record> {
-        self.records.get(&ticket).map(|held| &*held.record)
+        self.records.get(ticket).map(|held| &held.record)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {
-        self.records.iter().map(|(ticket, held)| (*ticket, &*held.record))
+        self.records.iter().map(|(ticket, held)| (ticket, &held.record))
     }
 
     pub(crate) fn push(&mut self, queue: HoldQueueId, ticket: usize, topic: TopicIndex, record: Record) {
         self.remove(ticket);
-        self.queues.insert((queue, ticket));
-        self.records.insert(ticket, HeldRecord { topic, queue, record: Box::new(record) });
+        self.queues.entry(queue).or_default().insert(ticket);
+        self.records.insert(ticket, HeldRecord { topic, queue, record });
     }
 
     pub(crate) fn remove(&mut self, ticket: usize) -> Option<(TopicIndex, Record)> {
-        let held = self.records.remove(&ticket)?;
-        self.queues.remove(&(held.queue, ticket));
-        Some((held.topic, *held.record))
+        let held = self.records.remove(ticket)?;
+        if let Entry::Occupied(mut queue) = self.queues.entry(held.queue) {
+            queue.get_mut().remove(&ticket);
+            if queue.get().is_empty() {
+                queue.remove();
+            }
+        }
+        Some((held.topic, held.record))
     }
 
     /// Returns the oldest ticket in the queue.
     pub(crate) fn first(&self, queue: HoldQueueId) -> Option<usize> {
-        let (found, ticket) = self.queues.range((queue, 0)..).next()?;
-        (*found == queue).then_some(*ticket)
+        self.queues.get(&queue)?.first().copied()
     }
 
     pub(crate) fn has(&self, queue: HoldQueueId) -> bool {
-        self.first(queue).is_some()
+        self.queues.contains_key(&queue)
     }
 
     /// Notes that the queue's first record may have become ready.
@@ -94,13 +103,7 @@ impl HeldRecords {
     pub(crate) fn take_woken(&mut self, now: Instant) -> Vec<HoldQueueId> {
         if !self.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
             self.retry_at = Some(now + RETRY_EVERY);
-            let mut queue = HoldQueueId::Main;
-            while let Some((next, _)) =
-                self.queues.range((Bound::Excluded((queue, usize::MAX)), Bound::Unbounded)).next()
-            {
-                queue = *next;
-                self.woken.insert(queue);
-            }
+            self.woken.extend(self.queues.keys().filter(|queue| **queue != HoldQueueId::Main));
         }
         let mut woken = Vec::from_iter(std::mem::take(&mut self.woken));
         let partitions = woken.partition_point(|queue| !matches!(queue, HoldQueueId::Topic(_)));
@@ -135,11 +138,13 @@ impl HeldRecords {
     }
 
     fn move_queues(&mut self, first: HoldQueueId, last: HoldQueueId, to: HoldQueueId) -> usize {
-        let moved: Vec<(HoldQueueId, usize)> = self.queues.range((first, 0)..=(last, usize::MAX)).copied().collect();
-        for &(from, ticket) in &moved {
-            self.queues.remove(&(from, ticket));
-            self.queues.insert((to, ticket));
-            self.records.entry(ticket).and_modify(|held| held.queue = to);
+        let sources = Vec::from_iter(self.queues.range(first..=last).map(|(queue, _)| *queue));
+        let moved = Vec::from_iter(sources.iter().filter_map(|queue| self.queues.remove(queue)).flatten());
+        for &ticket in &moved {
+            self.queues.entry(to).or_default().insert(ticket);
+            if let Some(held) = self.records.get_mut(ticket) {
+                held.queue = to;
+            }
         }
         moved.len()
     }
@@ -270,8 +275,10 @@ mod tests {
                     _ => held.move_all_to_main(),
                 }
                 prop_assert!(held.iter().map(|(ticket, _)| ticket).eq(expected.iter().copied()));
-                let places = held.records.iter().map(|(ticket, record)| (record.queue, *ticket));
-                prop_assert_eq!(&places.collect::<BTreeSet<_>>(), &held.queues);
+                let places = held.records.iter().map(|(ticket, record)| (record.queue, ticket));
+                let queued = held.queues.iter().flat_map(|(queue, tickets)| tickets.iter().map(|it| (*queue, *it)));
+                prop_assert_eq!(BTreeSet::from_iter(places), BTreeSet::from_iter(queued));
+                prop_assert!(!held.queues.values().any(BTreeSet::is_empty));
             }
         }
     }

@@ -97,7 +97,7 @@ impl PartitionState {
         }
     }
 
-    fn is_open_for(&self, generation: u32, now: Instant) -> bool {
+    pub(crate) fn is_open_for(&self, generation: u32, now: Instant) -> bool {
         self.opened_by.iter().any(|&(opener, at)| {
             (opener == generation || injected_bug!(TrustsAnotherProducersOpening)) && now - at <= REOPEN_AFTER
         })

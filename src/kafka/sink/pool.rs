@@ -5,7 +5,6 @@
 //! It stays with that producer until all its records are acknowledged. A record that the producer could not send yet
 //! is refused, and waits in the sink. See decision 12.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -14,12 +13,14 @@ use tokio::time::Instant;
 use super::burst::LingerAndBatchSize;
 use super::connection_load::{ConnectionPartitions, PartitionId};
 use super::flushing::FlushLimiter;
-use super::partitions::{PartitionState, PartitionStates, ProducerAssignment};
+use super::partitions::{PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
+use super::pool_member::{MemberSettings, MemberState, PoolMember, choose_member};
 use super::proof::{FailedProof, RequiredCluster};
 use crate::kafka::TopicIndex;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::DeliveredReport;
+use crate::kafka::properties::PoolRole;
 use crate::message::router::Record;
 
 /// A new producer requests its id after half a second, and a record would have to wait for that.
@@ -28,6 +29,8 @@ const WARM_UP: Duration = Duration::from_millis(750);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Producers are started this far apart, because some services limit the rate of new connections.
 const START_EVERY: Duration = Duration::from_millis(100);
+/// After a producer has failed to start, working ones are not replaced for this long.
+const KEEP_AFTER_FAILURE: Duration = Duration::from_secs(600);
 /// With this many records in flight, a partition starts no further request. The broker would serve that only after the
 /// previous ones anyway, and later records can join it while it waits in the sink.
 const PIPELINED_RECORDS: usize = 2;
@@ -36,36 +39,15 @@ const PIPELINED_RECORDS: usize = 2;
 #[derive(Default)]
 pub(crate) struct ProducerPool {
     pub cluster: RequiredCluster,
+    /// Whether the additional members should have the role [`PoolRole::Backlog`].
+    pub is_backlog: bool,
     /// The first member is never retired.
     members: Vec<PoolMember>,
     partitions: PartitionStates,
-    limits: LingerAndBatchSize,
+    batch_size: usize,
     /// How often the set of active members has changed.
     resizes: u32,
-}
-
-struct PoolMember {
-    producer: Box<dyn RecordProducer>,
-    generation: u32,
-    /// The limit of requests in flight on each of its connections.
-    requests: usize,
-    state: MemberState,
-    in_flight: usize,
-    /// The number of records since the last [`ProducerPool::flush`].
-    new_records: u32,
-    /// The time of its latest acknowledgement, or of its first record after an idle period.
-    silent_since: Instant,
-    /// The load of its connection to each broker. Partitions whose leader is unknown are counted under `None`.
-    connections: BTreeMap<Option<i32>, ConnectionPartitions>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MemberState {
-    /// The member was created at this time, and gets no records yet.
-    Starting(Instant),
-    Active,
-    /// The member gets no more records, and is closed when those in flight are acknowledged.
-    Retiring,
+    failed_start_at: Option<Instant>,
 }
 
 /// The partition that a record goes to.
@@ -95,42 +77,17 @@ pub(crate) enum NotSent {
     Producer(Code),
 }
 
-impl PoolMember {
-    fn new(
-        producer: Box<dyn RecordProducer>,
-        generation: u32,
-        requests: usize,
-        state: MemberState,
-        now: Instant,
-    ) -> PoolMember {
-        PoolMember {
-            producer,
-            generation,
-            requests,
-            state,
-            in_flight: 0,
-            new_records: 0,
-            silent_since: now,
-            connections: BTreeMap::new(),
-        }
-    }
-
-    fn connection(&mut self, broker: Option<i32>) -> &mut ConnectionPartitions {
-        self.connections.entry(broker).or_default()
-    }
-}
-
 impl ProducerPool {
     /// Adds the first producer to an empty pool. It accepts records as soon as it is proven.
     pub(crate) fn open(
         &mut self,
         producer: Box<dyn RecordProducer>,
         generation: u32,
-        requests: usize,
-        limits: LingerAndBatchSize,
+        settings: MemberSettings,
+        batch_size: usize,
     ) {
-        self.limits = limits;
-        self.members.push(PoolMember::new(producer, generation, requests, MemberState::Active, Instant::now()));
+        self.batch_size = batch_size;
+        self.members.push(PoolMember::new(producer, generation, settings, MemberState::Active, Instant::now()));
     }
 
     /// Closes all producers. Their remaining records are reported as failed.
@@ -191,6 +148,10 @@ impl ProducerPool {
         })
     }
 
+    pub(crate) fn has_in_flight(&mut self, destination: Destination) -> bool {
+        self.partitions.get_mut(destination.topic, destination.partition).owner.is_some()
+    }
+
     pub(crate) fn send(
         &mut self,
         ticket: usize,
@@ -206,12 +167,14 @@ impl ProducerPool {
         if injected_bug!(MovesAPartitionInFlight) {
             partition.owner.take_if(|owner| owner.assignment.resizes != self.resizes);
         }
-        let index = choose_member(&self.members, partition, self.resizes).ok_or(NotSent::Producer(Code::QueueFull))?;
+        let index = choose_member(&self.members, partition, self.resizes, self.is_backlog, now)
+            .ok_or(NotSent::Producer(Code::QueueFull))?;
         let member = &mut self.members[index];
         let assignment = ProducerAssignment { generation: member.generation, resizes: self.resizes };
         let broker = partition.owner.map_or(partition.leader, |owner| owner.broker);
         let connection = member.connections.entry(broker).or_default();
         let bytes = wire_size(record);
+        let limits = LingerAndBatchSize { linger: member.settings.linger, bytes: self.batch_size };
         // A broker without replicas responds so quickly that waiting in the sink would cost more than it saves.
         let takes_turns = destination.is_replicated;
         if let Some(owner) = &mut partition.owner {
@@ -220,12 +183,13 @@ impl ProducerPool {
             let is_moving = owner.assignment != assignment;
             let has_used_its_turn = takes_turns
                 && (owner.in_flight >= PIPELINED_RECORDS || connection.has_waiting())
-                && !owner.burst.accepts(bytes, self.limits, now);
+                && !owner.burst.accepts(bytes, limits, now);
             if is_opening || is_moving || has_used_its_turn {
+                member.has_full_batch |= has_used_its_turn && owner.burst.is_lingering(limits, now);
                 partition.next_owner = Some(owner.assignment);
                 return Err(NotSent::PartitionBusy);
             }
-        } else if takes_turns && broker.is_some() && connection.is_full(member.requests, now) {
+        } else if takes_turns && broker.is_some() && connection.is_full(member.settings.turns, now) {
             connection.wait(id, ticket);
             partition.next_owner = Some(assignment);
             return Err(NotSent::PartitionBusy);
@@ -244,7 +208,7 @@ impl ProducerPool {
         debug_assert!(owner.last_ticket <= ticket, "a record never overtakes an earlier record of its partition");
         owner.last_ticket = ticket;
         owner.in_flight += 1;
-        owner.burst.add(bytes, self.limits, now);
+        owner.burst.add(bytes, limits, now);
         partition.owner = Some(owner);
         partition.next_owner = None;
         if member.in_flight == 0 {
@@ -261,6 +225,15 @@ impl ProducerPool {
         for member in self.members.iter_mut().filter(|member| member.new_records > 0) {
             let brokers = member.connections.keys().flatten().count() as u32;
             if limiter.admits(std::mem::take(&mut member.new_records), brokers, now) {
+                member.producer.flush();
+            }
+        }
+    }
+
+    /// Sends the full batches of a backlog. Their wait would limit the throughput of a partition.
+    pub(crate) fn flush_full_batches(&mut self) {
+        for member in self.members.iter_mut().filter(|member| member.settings.role == PoolRole::Backlog) {
+            if std::mem::take(&mut member.has_full_batch) {
                 member.producer.flush();
             }
         }
@@ -295,12 +268,17 @@ impl ProducerPool {
     pub(crate) fn wants_producer(&self, size: usize, now: Instant) -> bool {
         let is_recent =
             |member: &PoolMember| matches!(member.state, MemberState::Starting(at) if now < at + START_EVERY);
-        self.members.iter().filter(|member| member.state != MemberState::Retiring).count() < size
-            && !self.members.iter().any(is_recent)
+        self.members.len() < size && !self.members.iter().any(is_recent)
     }
 
-    pub(crate) fn add(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, now: Instant) {
-        self.members.push(PoolMember::new(producer, generation, requests, MemberState::Starting(now), now));
+    pub(crate) fn add(
+        &mut self,
+        producer: Box<dyn RecordProducer>,
+        generation: u32,
+        settings: MemberSettings,
+        now: Instant,
+    ) {
+        self.members.push(PoolMember::new(producer, generation, settings, MemberState::Starting(now), now));
     }
 
     /// Closes the new producers that cannot be used, and returns the reason for one of them.
@@ -313,15 +291,24 @@ impl ProducerPool {
             own.map(|own| failure = Some(own)).is_some()
         };
         self.members.extract_if(.., has_failed).for_each(|member| member.producer.close());
+        if failure.is_some() {
+            self.failed_start_at = Some(now);
+        }
         failure
     }
 
     /// Retires the producers beyond `size`, closes the retired ones that are idle, and activates the new ones.
     pub(crate) fn resize(&mut self, size: usize, now: Instant) {
-        if self.members.len() == size && self.active_count() == size {
-            return;
-        }
         let was_active = self.active_count();
+        if self.members.len() == size && was_active == size {
+            if self.failed_start_at.is_some_and(|at| now < at + KEEP_AFTER_FAILURE) {
+                return;
+            }
+            // Members with the wrong role are replaced one at a time, so that the others carry the load meanwhile.
+            let wrong = if self.is_backlog { PoolRole::Additional } else { PoolRole::Backlog };
+            let Some(member) = self.members.iter_mut().find(|member| member.settings.role == wrong) else { return };
+            member.state = MemberState::Retiring;
+        }
         for member in self.members.iter_mut().filter(|member| member.state != MemberState::Retiring).skip(size) {
             member.state = MemberState::Retiring;
         }
@@ -345,23 +332,6 @@ impl ProducerPool {
             connections.for_each(ConnectionPartitions::forget_waiting);
         }
     }
-}
-
-/// Returns the position of the member that the partition is assigned to. An unassigned partition takes the first active
-/// member that has the fewest partitions on its connection to the leader.
-fn choose_member(members: &[PoolMember], partition: &PartitionState, resizes: u32) -> Option<usize> {
-    let position =
-        |assignment: ProducerAssignment| members.iter().position(|it| it.generation == assignment.generation);
-    if let Some(owner) = &partition.owner {
-        return position(owner.assignment);
-    }
-    let load =
-        |member: &PoolMember| member.connections.get(&partition.leader).map_or(0, ConnectionPartitions::partitions);
-    let least_busy = || {
-        let active = members.iter().enumerate().filter(|(_, member)| member.state == MemberState::Active);
-        active.min_by_key(|(_, member)| load(member)).map(|(index, _)| index)
-    };
-    partition.next_owner.filter(|next| next.resizes == resizes).and_then(position).or_else(least_busy)
 }
 
 #[cfg(test)]

@@ -15,6 +15,8 @@ const RATE_MIN: f64 = 20.0;
 const COMPETITORS_MIN: f64 = 0.05;
 /// The pool grows after this many consecutive samples with queueing, so that a single burst does not count.
 const QUEUEING_SAMPLES: u32 = 3;
+/// A backlog gets a producer for this many partitions, which is a connection for each on the smallest replicated cluster.
+const BACKLOG_PARTITIONS: usize = 3;
 /// A producer is closed if it has sent less than this fraction of the records during this time. The time is long, because
 /// brokers keep state for each producer id for a day, and every burst would otherwise use new ids.
 const SHARE_MIN: f64 = 0.002;
@@ -31,6 +33,8 @@ const LIMIT_LASTS: Duration = Duration::from_secs(1800);
 pub(crate) struct PoolSizer {
     size: usize,
     max: usize,
+    /// The size that the current backlog needs.
+    backlog_size: usize,
     /// A lower maximum, and the time at which it ends.
     limit: Option<(usize, Instant)>,
     resized_at: Instant,
@@ -71,6 +75,7 @@ impl PoolSizer {
         PoolSizer {
             size: 1,
             max,
+            backlog_size: 1,
             limit: None,
             resized_at: now,
             sample: Sample::starting_at(now),
@@ -89,6 +94,11 @@ impl PoolSizer {
         }
         self.sample.sent += 1;
         self.sample.competitors += if is_replicated { placement.competitors as u64 } else { 0 };
+    }
+
+    /// Notes for how many partitions a backlog has records waiting.
+    pub(crate) fn set_backlog(&mut self, partitions: usize) {
+        self.backlog_size = 1 + partitions.div_ceil(BACKLOG_PARTITIONS);
     }
 
     /// Reduces the pool to `size` after a failure or throttling. If the pool has grown recently, that may be the cause,
@@ -111,6 +121,10 @@ impl PoolSizer {
         if self.probation_ends.take_if(|end| now >= *end).is_some() {
             self.failed_probations = 0;
         }
+        // During an outage, new producers would only fail, and delay the growth after it.
+        if !is_throttled && self.sample.sent > 0 {
+            self.grow(self.backlog_size, now);
+        }
         if self.size > 1 && now >= self.resized_at + SHARE_PERIOD {
             self.drop_unused(now);
         } else if is_throttled && now >= self.resized_at + HALVE_EVERY {
@@ -128,11 +142,16 @@ impl PoolSizer {
         let Some(competitors) = self.sample.queueing(now) else { return self.restart_sampling(now) };
         self.sample = Sample::starting_at(now);
         self.queueing_samples = self.queueing_samples.saturating_add(1);
-        let max = self.limit.filter(|(_, ends)| now < *ends).map_or(self.max, |(limit, _)| limit);
-        if self.queueing_samples >= QUEUEING_SAMPLES && self.size < max && now >= self.no_growth_before {
+        if self.queueing_samples >= QUEUEING_SAMPLES {
             // This is twice the size that would give each busy partition its own connection, because the number of busy
             // partitions fluctuates.
-            let wanted = (2.0 * self.size as f64 * (1.0 + competitors)).ceil() as usize;
+            self.grow((2.0 * self.size as f64 * (1.0 + competitors)).ceil() as usize, now);
+        }
+    }
+
+    fn grow(&mut self, wanted: usize, now: Instant) {
+        let max = self.limit.filter(|(_, ends)| now < *ends).map_or(self.max, |(limit, _)| limit);
+        if self.size < wanted.min(max) && now >= self.no_growth_before {
             self.probation_ends = Some(now + PROBATION);
             self.set_size(wanted.min(max), now);
         }

@@ -16,18 +16,18 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
 use super::backoff;
-use super::burst::LingerAndBatchSize;
 use super::connection_load::PartitionId;
 use super::flushing::FlushLimiter;
 use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
 use super::pool::{Destination, NotSent, ProducerPool};
+use super::pool_member::MemberSettings;
 use super::pool_sizer::PoolSizer;
 use super::proof::FailedProof;
 use crate::config::Settings;
 use crate::kafka::client::{Client, RecordProducer};
 use crate::kafka::mailbox::DeliveredReport;
-use crate::kafka::properties::{self, ProducerFailureMode};
+use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::message::router::Record;
 
 /// The number of deliveries after which isolation ends and batching resumes.
@@ -42,12 +42,11 @@ const WORKING_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) struct Producers {
     pool: ProducerPool,
     sizer: PoolSizer,
-    linger: Duration,
     /// This is `None` if the user has set `linger.ms`, which then applies to every record.
     flushes: Option<FlushLimiter>,
-    /// The limits of requests in flight on a connection, for the first producer and for the additional ones.
-    first_requests: usize,
-    additional_requests: usize,
+    first_settings: MemberSettings,
+    additional_settings: MemberSettings,
+    backlog_settings: MemberSettings,
     /// The kind of the pool's producers, or `None` while the pool is closed.
     kind: Option<ProducerFailureMode>,
     /// The producer for oversize records, with its generation.
@@ -87,10 +86,10 @@ impl Producers {
         Producers {
             pool: ProducerPool::default(),
             sizer: PoolSizer::new(config.kafka.max_producers, now),
-            linger: properties::linger(config),
             flushes: (!config.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
-            first_requests: properties::requests_in_flight(config, false),
-            additional_requests: properties::requests_in_flight(config, true),
+            first_settings: MemberSettings::new(config, PoolRole::First),
+            additional_settings: MemberSettings::new(config, PoolRole::Additional),
+            backlog_settings: MemberSettings::new(config, PoolRole::Backlog),
             kind: None,
             oversize: None,
             oversize_in_flight: None,
@@ -111,11 +110,10 @@ impl Producers {
         let kind = if self.isolated_left > 0 {
             ProducerFailureMode::Isolating
         } else {
-            ProducerFailureMode::Gapless { batch_size, is_additional: false }
+            ProducerFailureMode::Gapless { batch_size, role: PoolRole::First }
         };
         let (producer, generation) = self.create(kind, client)?;
-        let limits = LingerAndBatchSize { linger: self.linger, bytes: batch_size };
-        self.pool.open(producer, generation, self.first_requests, limits);
+        self.pool.open(producer, generation, self.first_settings, batch_size);
         self.kind = Some(kind);
         self.connecting_since = Some(Instant::now());
         Ok(())
@@ -169,6 +167,18 @@ impl Producers {
         Some(Err(failure))
     }
 
+    /// Whether the user has left `linger.ms` to walpost.
+    pub(crate) fn has_default_linger(&self) -> bool {
+        self.flushes.is_some()
+    }
+
+    /// Notes whether there is a backlog, and for how many partitions it has records waiting.
+    pub(crate) fn set_backlog(&mut self, partitions: Option<usize>) {
+        let partitions = partitions.filter(|_| self.has_default_linger());
+        self.pool.is_backlog = partitions.is_some();
+        self.sizer.set_backlog(partitions.unwrap_or(0));
+    }
+
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
     pub(crate) fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
         let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
@@ -183,9 +193,10 @@ impl Producers {
         let size = self.sizer.size(self.pool.active_count(), is_throttled, now);
         #[cfg(feature = "simulation")]
         let size = self.scripted_size.as_mut().map_or(size, |scripted| scripted(now));
+        let settings = if self.pool.is_backlog { self.backlog_settings } else { self.additional_settings };
         if self.pool.wants_producer(size, now) {
-            match self.create(ProducerFailureMode::Gapless { batch_size, is_additional: true }, client) {
-                Ok((producer, generation)) => self.pool.add(producer, generation, self.additional_requests, now),
+            match self.create(ProducerFailureMode::Gapless { batch_size, role: settings.role }, client) {
+                Ok((producer, generation)) => self.pool.add(producer, generation, settings, now),
                 Err(error) => {
                     tracing::warn!(%error, "could not create an additional Kafka producer");
                     self.sizer.fall_back(self.pool.active_count(), now);
@@ -284,6 +295,10 @@ impl Producers {
         (idle || self.isolated_left == 0) && self.oversize_in_flight.is_none()
     }
 
+    pub(crate) fn has_in_flight(&mut self, destination: Destination) -> bool {
+        self.pool.has_in_flight(destination)
+    }
+
     pub(crate) fn send(
         &mut self,
         ticket: usize,
@@ -306,6 +321,10 @@ impl Producers {
         if let Some(limiter) = &mut self.flushes {
             self.pool.flush(limiter, now);
         }
+    }
+
+    pub(crate) fn flush_full_batches(&mut self) {
+        self.pool.flush_full_batches();
     }
 
     /// Fails if the producer cannot be created.

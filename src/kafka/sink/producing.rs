@@ -1,6 +1,6 @@
 //! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
@@ -33,11 +33,16 @@ impl KafkaSink {
         }
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
+        self.pacing.on_record(now);
+        // At a low rate, waiting would hardly enlarge a batch. A record without a commit time is not from the stream.
+        let lag = if committed.is_some() && self.pacing.is_rate_high(now) { self.lag } else { Duration::ZERO };
+        #[cfg(feature = "simulation")]
+        let lag = self.scripted_lag.as_ref().map_or(lag, |scripted| scripted(now));
+        self.gathering.on_record(ticket.0, bytes, lag, now);
         let result = if self.pending.held.has(HoldQueueId::Topic(topic)) && !injected_bug!(OvertakesItsTopic) {
             SendResult::Wait(HoldQueueId::Topic(topic))
         } else {
-            // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
-            self.produce(ticket.0, topic, &record, committed, now.max(Instant::now()))
+            self.produce(ticket.0, topic, &record, committed, now)
         };
         if result == SendResult::Wait(HoldQueueId::Main) {
             return Err(SinkBusy(record));
@@ -95,7 +100,11 @@ impl KafkaSink {
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
                 let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
-                self.producers.send(ticket, record, destination, now)
+                if self.waits_for_larger_batch(ticket, destination, now) {
+                    return SendResult::Wait(queue);
+                }
+                // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
+                self.producers.send(ticket, record, destination, now.max(Instant::now()))
             }
             DuplicateLookup::New if !self.pending.is_idle() => SendResult::Wait(HoldQueueId::Main),
             DuplicateLookup::New => {
@@ -104,6 +113,15 @@ impl KafkaSink {
                     .unwrap_or(SendResult::Wait(HoldQueueId::Main))
             }
         }
+    }
+
+    /// Only a record that would begin its partition's turn waits. The later records of the partition then join it.
+    fn waits_for_larger_batch(&mut self, ticket: usize, destination: Destination, now: Instant) -> bool {
+        if !destination.is_replicated || self.producers.has_in_flight(destination) {
+            return false;
+        }
+        let since = self.pending.get_mut(ticket).map_or(now, |entry| entry.sent_at);
+        self.gathering.hold(ticket, since, self.pending.held.queue_count(), now)
     }
 
     fn apply(&mut self, result: SendResult, ticket: usize, topic: TopicIndex, record: Record, now: Instant) {
@@ -132,10 +150,14 @@ impl KafkaSink {
 
     /// Produces the held records that are ready.
     pub(super) fn produce_held(&mut self, now: Instant) {
+        if self.pending.is_idle() {
+            self.gathering.on_idle(now);
+        }
         self.produce_main_queue(now);
         for queue in self.pending.held.take_woken(now) {
             self.produce_queue(queue, now);
         }
+        self.producers.flush_full_batches();
     }
 
     fn produce_main_queue(&mut self, now: Instant) {

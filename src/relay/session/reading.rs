@@ -49,7 +49,7 @@ impl<S: Transport> Session<'_, S> {
             match self.stream.next() {
                 Ok(None) => {
                     if let Some(frame) = self.server.take_last_frame(self.read_state.next_row.is_none(), now) {
-                        self.coalescer.on_decoded(frame, now);
+                        self.coalescer.on_decoded(frame, self.publisher.sink().batching_pause(now), now);
                         if frame.lag >= CAUGHT_UP_WITHIN {
                             self.late_at = Some(now);
                         }
@@ -153,6 +153,7 @@ impl<S: Transport> Session<'_, S> {
                     // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
                     self.checkpoint_tracker.on_rows_settled();
                 } else {
+                    self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
                     self.mapper.publish(&row, position, &mut self.publisher, now);
                 }
             }

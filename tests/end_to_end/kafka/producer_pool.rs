@@ -52,6 +52,26 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
 }
 
 #[test]
+fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
+    let kafka = Kafka::builder().brokers(2).heap("256m").start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    let workload = fixture.workload().rows(60_000).largest_transaction(1_000);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
+    let mut expected = workload.run();
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(5_000, seconds(120));
+    relay.stop();
+
+    let relay = fixture.walpost("run").spawn();
+    let workload = workload.rows(1_000).largest_transaction(5);
+    expected.extend(workload.run());
+    kafka.wait_arrived(&workload, &expected, seconds(180));
+    relay.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+#[test]
 fn unreplicated_topics_get_one_producer() {
     let kafka = delayed(Kafka::builder().heap("256m").proxied().start());
     let postgres = Postgres::start_major(MAJOR);

@@ -4,8 +4,11 @@ use super::super::component_tests::{AcceptingProducer, CLUSTER, record};
 use super::*;
 
 const TOPIC: TopicIndex = TopicIndex(0);
-const REQUESTS: usize = 3;
 const LIMITS: LingerAndBatchSize = LingerAndBatchSize { linger: Duration::from_millis(1), bytes: 10_000 };
+
+fn settings(role: PoolRole) -> MemberSettings {
+    MemberSettings { role, linger: LIMITS.linger, turns: 5 }
+}
 
 struct Fixture {
     pool: ProducerPool,
@@ -24,7 +27,7 @@ impl Fixture {
         let mut fixture =
             Fixture { pool: ProducerPool::default(), now: Instant::now(), next_ticket: 0, is_replicated: true };
         fixture.pool.cluster.set(CLUSTER);
-        fixture.pool.open(Box::new(AcceptingProducer), 1, REQUESTS, LIMITS);
+        fixture.pool.open(Box::new(AcceptingProducer), 1, settings(PoolRole::First), LIMITS.bytes);
         for partition in 0..count {
             assert_eq!(fixture.send(partition), Ok(1));
             fixture.acknowledge(partition, 1);
@@ -41,7 +44,8 @@ impl Fixture {
 
     fn grow(&mut self) {
         assert!(self.pool.wants_producer(2, self.now));
-        self.pool.add(Box::new(AcceptingProducer), 2, REQUESTS, self.now);
+        let role = if self.pool.is_backlog { PoolRole::Backlog } else { PoolRole::Additional };
+        self.pool.add(Box::new(AcceptingProducer), 2, settings(role), self.now);
         self.pool.resize(2, self.now);
         assert_eq!(self.pool.active_count(), 1, "a new producer has no id yet");
         self.now += WARM_UP;
@@ -178,4 +182,22 @@ fn a_broker_that_answers_only_the_first_producer_lacks_connections() {
     assert_eq!([0, 2].map(|partition| fixture.send(partition)), [Ok(1), Ok(2)]);
     fixture.acknowledge(0, 1);
     assert!(!fixture.pool.lacks_connection(later), "the connection has worked before");
+}
+
+#[test]
+fn a_backlog_prefers_its_own_producer_which_retires_afterwards() {
+    let mut fixture = Fixture::new();
+    fixture.pool.is_backlog = true;
+    fixture.grow();
+    assert_eq!([0, 2].map(|partition| fixture.send(partition)), [Ok(2); 2]);
+    fixture.pool.is_backlog = false;
+    for partition in [0, 2] {
+        fixture.pool.resize(2, fixture.now);
+        assert_eq!(fixture.send(partition), Err(NotSent::PartitionBusy));
+        assert!(!fixture.pool.wants_producer(2, fixture.now), "a retiring producer still has its connections");
+        fixture.acknowledge(partition, 2);
+        assert_eq!(fixture.send(partition), Ok(1));
+    }
+    fixture.pool.resize(2, fixture.now);
+    assert!(fixture.pool.wants_producer(2, fixture.now));
 }

@@ -1,6 +1,8 @@
-//! Tests which producers get records and flushes, with a client whose producers connect as the test says.
+//! Tests how the sink starts, replaces and flushes its producers, with a scripted client and a paused clock.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
+use std::time::SystemTime;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
@@ -9,7 +11,7 @@ use super::*;
 use crate::config::Secret;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
-use crate::kafka::properties::ProducerFailureMode;
+use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::kafka::read_back::TailRequest;
 
 const PARTITIONS: u32 = 24;
@@ -22,6 +24,10 @@ struct Cluster {
     /// Whether only the first producer gets acknowledgements.
     mutes_additional: bool,
     producers: u32,
+    /// The role of each producer that is not closed, by generation.
+    roles: BTreeMap<u32, PoolRole>,
+    /// The number of requests. Each has all records that a partition has got in one step.
+    requests: usize,
     /// The generation, ticket and record of everything that is not reported yet.
     queued: Vec<(u32, usize, Record)>,
     /// The generation of each producer that has had a record.
@@ -46,8 +52,9 @@ impl ScriptedClient {
 }
 
 impl Client for ScriptedClient {
-    fn producer(&self, _: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.cluster().producers += 1;
+        self.cluster().roles.insert(generation, kind.role());
         Ok(Box::new(ScriptedProducer { client: self.clone(), generation, cluster: self.cluster().bootstrap }))
     }
 
@@ -91,6 +98,7 @@ impl RecordProducer for ScriptedProducer {
 
     fn close(self: Box<Self>) {
         self.purge_queue();
+        self.client.cluster().roles.remove(&self.generation);
     }
 }
 
@@ -124,6 +132,10 @@ impl Fixture {
         Fixture { client, sink, sent: 0, delivered: 0 }
     }
 
+    fn producers_with(&self, role: PoolRole) -> usize {
+        self.client.cluster().roles.values().filter(|own| **own == role).count()
+    }
+
     /// Offers records of this size at a rate that makes the pool grow, and returns how many are delivered.
     async fn run(&mut self, seconds: u32, records_per_step: usize, bytes: usize) -> usize {
         let before = self.delivered;
@@ -131,6 +143,8 @@ impl Fixture {
             tokio::time::advance(STEP).await;
             let mut cluster = self.client.cluster();
             let muted = cluster.mutes_additional;
+            cluster.requests +=
+                BTreeSet::from_iter(cluster.queued.iter().map(|it| it.2.partition_hash % PARTITIONS)).len();
             for (generation, ticket, record) in cluster.queued.extract_if(.., |it| it.0 == 1 || !muted) {
                 self.client.1.acknowledged(generation, ticket, ticket as i64, Some(1), || record);
             }
@@ -146,7 +160,8 @@ impl Fixture {
             for _ in 0..records_per_step {
                 let record =
                     Record { partition_hash: self.sent as u32, value: Some(vec![0; bytes].into()), ..record(1) };
-                self.sent += usize::from(self.sink.send(Ticket(self.sent), record, None, Instant::now()).is_ok());
+                let committed = Some(SystemTime::UNIX_EPOCH);
+                self.sent += usize::from(self.sink.send(Ticket(self.sent), record, committed, Instant::now()).is_ok());
             }
             self.sink.on_input_idle(Instant::now());
         }
@@ -204,5 +219,45 @@ async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger
         fixture.client.cluster().flushes = 0;
         fixture.run(1, records_per_step, 10).await;
         assert_eq!(fixture.client.cluster().flushes, flushes, "{linger:?}, {records_per_step} records");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_gets_large_batches_and_its_own_producers_until_it_ends() {
+    let mut fixture = Fixture::new();
+    for (lag, role, requests) in [(60, PoolRole::Backlog, 20..=48), (0, PoolRole::Additional, 1_000..=1_200)] {
+        fixture.sink.set_lag(Duration::from_secs(lag));
+        fixture.run(9, 120, 100).await;
+        fixture.client.cluster().requests = 0;
+        fixture.run(1, 120, 100).await;
+        let counted = fixture.client.cluster().requests;
+        assert!(requests.contains(&counted), "{counted} requests for 6,000 records with a lag of {lag} s");
+        assert_eq!(fixture.producers_with(role), 7);
+    }
+    fixture.run(1, 0, 0).await;
+    assert_eq!(fixture.delivered, 120_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
+    let mut fixture = Fixture::new();
+    fixture.sink.set_lag(Duration::from_secs(60));
+    fixture.run(9, 120, 100).await;
+    assert_eq!(fixture.producers_with(PoolRole::Backlog), 7);
+    fixture.client.cluster().bootstrap = None;
+    fixture.run(60, 0, 0).await;
+    assert_eq!(fixture.producers_with(PoolRole::Backlog), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_users_linger_replaces_the_pause_and_the_producers_of_a_backlog() {
+    let mut config = Settings::default();
+    config.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
+    for (config, is_tuned) in [(Settings::default(), true), (config, false)] {
+        let mut fixture = Fixture::with(config);
+        fixture.sink.set_lag(Duration::from_secs(60));
+        fixture.run(4, 120, 100).await;
+        assert_eq!(fixture.sink.batching_pause(Instant::now()).is_some(), is_tuned);
+        assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);
     }
 }
