@@ -69,7 +69,10 @@ pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let script = dir.join("script.sql");
     let mut event = match spec.per_commit {
         0 => insert(spec, ":n::bigint", ""),
-        rows => insert(spec, "n", &format!("from generate_series(:n::bigint + 1, :n::bigint + {rows}) n")),
+        // With a parameter in the bounds of the series, Postgres would plan the statement for each execution.
+        rows => {
+            insert(spec, "n", &format!("from (select :n::bigint + i from generate_series(1, {rows}) i) series (n)"))
+        }
     };
     if spec.workload == Workload::Transaction {
         event = format!("begin;\nsavepoint orm;\n{event};\nrelease orm;\ncommit");

@@ -115,15 +115,23 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
         comparisons.extend(rates.iter().map(|rate| replicated_rate(is_short, partitions, *rate)));
         if BACKLOG_PARTITIONS.contains(&partitions) {
             let backlog = replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions);
-            comparisons.push(for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog));
+            let peers = for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog);
+            comparisons.push([peers, vec![client_alone(&backlog)]].concat());
         }
         for load in volumes().into_iter().filter(|load| load.all_partitions() == partitions) {
             // A snapshot does not affect the readers of the WAL differently.
             let peers = if load.old_snapshot { &RELAYS[..2] } else { &RELAYS };
-            comparisons.push(for_each(peers, &load));
+            let mut specs = for_each(peers, &load);
+            specs.extend((!load.old_snapshot).then(|| Spec { seconds: 10, warm_up: 5, ..client_alone(&load) }));
+            comparisons.push(specs);
         }
     }
     comparisons
+}
+
+/// The same load for librdkafka alone, with as many producers as walpost uses at most.
+pub fn client_alone(load: &Spec) -> Spec {
+    Spec { producers: 8, ..load.with(Peer::Producer) }
 }
 
 pub fn replicated_backlog(rows: u64, partitions: u64) -> Spec {
@@ -191,7 +199,7 @@ pub fn volumes() -> [Spec; 3] {
     let [few, many] = BACKLOG_PARTITIONS;
     let load =
         |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 30) };
-    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(100).replicated(many)]
+    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(60).replicated(many)]
 }
 
 pub fn small_commits() -> Spec {

@@ -129,7 +129,9 @@ fn volume(results: &Results) -> Option<String> {
         for (label, figures) in
             [(&*label, &PERCENTILES[..]), (DATABASE_COST, &DATABASE_FIGURES), ("Events/s reached", &["rate_reached"])]
         {
-            rows.push(row(label, &RELAYS, |peer| Some(optional(with_ranges(results, &spec.with(peer), figures))))?);
+            let mut row = row(label, &RELAYS, |peer| Some(optional(with_ranges(results, &spec.with(peer), figures))))?;
+            row.push(with_ranges(results, &plan::client_alone(spec), figures).unwrap_or_default());
+            rows.push(row);
         }
     }
     let conditions = format!(
@@ -137,7 +139,7 @@ fn volume(results: &Results) -> Option<String> {
         specs[0].per_commit, specs[0].prune_after?
     );
     Some(with_caption(
-        table(1, &["Load", "walpost", NOTIFY, "Debezium"], &rows),
+        table(1, &["Load", "walpost", NOTIFY, "Debezium", "librdkafka alone"], &rows),
         &conditions,
         results,
         specs.into_iter(),
@@ -170,26 +172,26 @@ fn backlog(results: &Results) -> Option<String> {
     for spec in &specs {
         let of = |peer| {
             let spec = spec.with(peer);
-            let [cpu, memory] = ["relay_cpu_us", "peak_rss_mb"].map(|figure| results.latest(&spec, figure));
+            let costs = ["relay_cpu_us", "kafka_cpu_us", "peak_rss_mb"].map(|figure| results.latest(&spec, figure));
             let is_whole = backlog_rate(results, &spec) == results.latest(&spec, "rate");
             let rate = with_ranges(results, &spec, &[if is_whole { "rate" } else { "rate_second_half" }])?;
-            Some(format!("{rate} / {}", cell([cpu, memory])?))
+            Some(format!("{rate} / {}", cell(costs)?))
         };
         rows.push(vec![
             backlog_label(spec),
             of(Peer::Walpost)?,
             of(Peer::Polling)?,
             of(Peer::DebeziumTuned)?,
-            producers(results, spec),
+            optional(with_ranges(results, &plan::client_alone(spec), &["rate"])),
         ]);
     }
-    let header = ["Backlog", "walpost", "Poller", "Debezium", "Producers of walpost"];
+    let header = ["Backlog", "walpost", "Poller", "Debezium", "librdkafka alone"];
     let peers = RELAYS.map(draining);
     let loads = specs.iter().flat_map(|spec| peers.map(|peer| spec.with(peer)));
     let sizes: BTreeSet<u64> = loads.filter_map(|load| Some(results.latest_spec(&load)?.rows)).collect();
     let conditions = format!(
-        "Each cell shows rows per second / the relay's CPU time per row in µs / its peak memory in MB. \
-         The backlog has {} rows, with {} per commit.",
+        "Each cell shows rows per second / the CPU time per row of the relay / of the brokers, in µs / the relay's peak \
+         memory in MB. The backlog has {} rows, with {} per commit.",
         sizes.into_iter().map(integer).collect::<Vec<_>>().join(" or "),
         specs[0].per_commit
     );
@@ -211,7 +213,7 @@ fn link(results: &Results) -> Option<String> {
 fn transaction(results: &Results) -> Option<String> {
     let spec = results.latest_spec(&Spec::transaction(Peer::Walpost, 0))?;
     let of = |label: &str, peer| {
-        let cells = ["max_ms", "spilled_mb"].map(|figure| cell([results.latest(&spec.with(peer), figure)]));
+        let cells = ["max_ms", "spilled_mb"].map(|figure| with_ranges(results, &spec.with(peer), &[figure]));
         [Some(label.to_owned())].into_iter().chain(cells).collect::<Option<Vec<String>>>()
     };
     let mut rows = vec![of("walpost", Peer::Walpost)?, of("walpost without streaming", Peer::WalpostProtocol1)?];
@@ -232,10 +234,7 @@ fn application(results: &Results) -> Option<String> {
         plan::APPLICATION_RATES.map(|rate| results.latest_spec(&Spec::steady(Peer::Walpost, rate, 0, 0)));
     let (steady, highest) = (steady?, highest?);
     let of = |label: &str, spec: &Spec, figures: &[&str]| {
-        let of_peer = |peer| {
-            cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)))
-                .or((peer == Peer::None).then(String::new))
-        };
+        let of_peer = |peer| with_ranges(results, &spec.with(peer), figures).or((peer == Peer::None).then(String::new));
         row(label, &plan::APPLICATION_PEERS, of_peer)
     };
     let load = format!("{} commits/s", steady.rate);
@@ -255,13 +254,16 @@ fn comparison(results: &Results) -> Option<String> {
     let backlogs = replicated_backlogs(results)?;
     let of = |title: &str, spec: &Spec, figures: &[&str]| {
         let of_peer = |peer| cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)));
-        row(&format!("{}: {title}", rate_label(spec)), &RELAYS, of_peer)
+        let absent = |peer: Peer| (spec.old_snapshot && peer.is_debezium()).then(|| optional(None));
+        row(&format!("{}: {title}", rate_label(spec)), &RELAYS, |peer| of_peer(peer).or(absent(peer)))
     };
     let volume = results.latest_spec(&plan::volumes()[0])?;
     let mut rows = vec![
         of("p50 / p99, ms", volume, &PERCENTILES)?,
         of(DATABASE_COST, volume, &DATABASE_FIGURES)?,
         of("peak memory, MB", volume, &["peak_rss_mb"])?,
+        of("p50 / p99, ms", results.latest_spec(&plan::volumes()[1])?, &PERCENTILES)?,
+        of("p50 / p99, ms", results.latest_spec(&plan::volumes()[2])?, &PERCENTILES)?,
         of("p50 / p99, ms", few, &PERCENTILES)?,
         of("p50 / p99, ms", many, &PERCENTILES)?,
     ];

@@ -28,7 +28,6 @@ pub fn single(servers: &Servers) {
 pub fn replicated(servers: &Servers) {
     eprintln!("bench: warming up the brokers");
     let began = now_s();
-    // The polling relay compresses its batches, as Debezium does.
     drain::run(servers, &Spec::drain(Peer::Polling, BACKLOG_ROWS / 3, 1000).replicated(12), &mut None);
     let round = Spec { producers: 4, ..Spec::steady(Peer::Producer, 2000, ROUND_S, 1).replicated(12) };
     let compiled_s = || servers.cluster.pids().into_iter().map(compiler_cpu_s).sum::<f64>();
