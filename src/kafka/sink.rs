@@ -358,7 +358,6 @@ impl KafkaSink {
         for (topic, partition) in next_turn.into_iter().chain([(entry.topic, entry.partition)]) {
             self.pending.held.wake(HoldQueueId::Partition(topic, partition));
         }
-        self.pacing.on_acknowledgement(report.at - entry.sent_at);
         deliveries.push(entry.delivery(report.ticket, report.at));
         self.attempts = 0;
         self.brokers.on_delivery(now);

@@ -256,7 +256,8 @@ async fn the_users_linger_replaces_the_pause_and_the_producers_of_a_backlog() {
     for (config, is_tuned) in [(Settings::default(), true), (config, false)] {
         let mut fixture = Fixture::with(config);
         fixture.sink.set_lag(Duration::from_secs(60));
-        fixture.run(4, 120, 100).await;
+        fixture.run(4, 200, 100).await;
+        assert!(std::mem::take(&mut fixture.sink.pacing.has_replicated_topic));
         assert_eq!(fixture.sink.batching_pause(Instant::now()).is_some(), is_tuned);
         assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);
     }

@@ -7,19 +7,19 @@ use tokio::time::Instant;
 
 /// The number of records per second above which the rate is high.
 const HIGH_RATE: f64 = 4000.0;
-/// The pause grows by this time for each further record per second.
-const PAUSE_PER_RECORD: Duration = Duration::from_micros(2);
+/// The pause begins at this rate, and grows by this time for each further record per second.
+const PAUSED_RATE: f64 = 6000.0;
+const PAUSE_PER_RECORD: Duration = Duration::from_micros(3);
 const PAUSE_MAX: Duration = Duration::from_millis(12);
-/// The number of acknowledgements over which the latency is averaged.
-const LATENCY_RECORDS: u32 = 1024;
 
-/// The recent rate of records, and the time that Kafka takes to acknowledge them.
+/// The recent rate of records.
 #[derive(Default)]
 pub(crate) struct Pacing {
     /// A count of records that decays with a time constant of one second, and thus approaches their rate.
     rate: f64,
     latest_at: Option<Instant>,
-    latency: Duration,
+    /// The records of a replicated topic accumulate while they wait for their turn, so a pause would only delay them.
+    pub has_replicated_topic: bool,
 }
 
 impl Pacing {
@@ -28,19 +28,14 @@ impl Pacing {
         self.latest_at = Some(now);
     }
 
-    pub(crate) fn on_acknowledgement(&mut self, latency: Duration) {
-        self.latency = self.latency - self.latency / LATENCY_RECORDS + latency / LATENCY_RECORDS;
-    }
-
     pub(crate) fn is_rate_high(&self, now: Instant) -> bool {
         self.rate(now) > HIGH_RATE
     }
 
-    /// Returns the time for which rows should accumulate. It grows with the latency too, because a busy partition waits
-    /// for its previous request anyway.
+    /// Returns the time for which rows should accumulate.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
-        let excess = self.rate(now) - HIGH_RATE;
-        (excess > 0.0).then(|| PAUSE_PER_RECORD.mul_f64(excess).max(self.latency / 2).min(PAUSE_MAX))
+        let excess = self.rate(now) - PAUSED_RATE;
+        (excess > 0.0 && !self.has_replicated_topic).then(|| PAUSE_PER_RECORD.mul_f64(excess).min(PAUSE_MAX))
     }
 
     fn rate(&self, now: Instant) -> f64 {
@@ -56,20 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_high_rate_is_paused_and_the_pause_follows_the_rate_and_the_latency() {
+    fn the_pause_grows_with_a_high_rate_unless_a_topic_is_replicated() {
         let (mut pacing, mut now) = (Pacing::default(), Instant::now());
-        for (rate, latency_ms, pause_ms) in [
-            (3500, 100, None),
-            (5000, 1, Some(2.0)),
-            (5000, 14, Some(7.0)),
-            (5000, 100, Some(12.0)),
-            (20_000, 1, Some(12.0)),
-            (500, 1, None),
+        for (rate, is_replicated, pause_ms) in [
+            (5000, false, None),
+            (8000, false, Some(6.0)),
+            (20_000, false, Some(12.0)),
+            (20_000, true, None),
+            (500, false, None),
         ] {
+            pacing.has_replicated_topic = is_replicated;
             for _ in 0..5 * rate {
                 now += Duration::from_secs(1) / rate;
                 pacing.on_record(now);
-                pacing.on_acknowledgement(Duration::from_millis(latency_ms));
             }
             assert_eq!(pacing.pause(now).map(|pause| (pause.as_secs_f64() * 1e3).round()), pause_ms, "{rate}");
             assert_eq!(pacing.pause(now + Duration::from_secs(2)), None);

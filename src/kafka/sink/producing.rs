@@ -100,6 +100,7 @@ impl KafkaSink {
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
                 let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
+                self.pacing.has_replicated_topic |= destination.is_replicated;
                 if self.waits_for_larger_batch(ticket, destination, now) {
                     return SendResult::Wait(queue);
                 }
