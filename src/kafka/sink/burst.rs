@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// The sink needs time to pass on the held records of a partition. With `linger.ms = 0`, each turn would otherwise end
+/// after the first records.
+const SHORTEST_BURST: Duration = Duration::from_millis(1);
+
 /// The settings by which a producer forms its batches.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LingerAndBatchSize {
@@ -33,7 +37,7 @@ impl OpenBatchEstimate {
     }
 
     pub(crate) fn is_lingering(self, limits: LingerAndBatchSize, now: Instant) -> bool {
-        now <= self.started + limits.linger
+        now <= self.started + limits.linger.max(SHORTEST_BURST)
     }
 
     /// Counts a record, which starts a new burst if it does not join this one.
@@ -42,5 +46,18 @@ impl OpenBatchEstimate {
             *self = OpenBatchEstimate::starting_at(now);
         }
         self.bytes += bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_passed_on_together_even_if_the_producer_does_not_linger() {
+        let (start, limits) = (Instant::now(), LingerAndBatchSize { linger: Duration::ZERO, bytes: 1000 });
+        let batch = OpenBatchEstimate::starting_at(start);
+        assert!(batch.accepts(100, limits, start + Duration::from_micros(500)));
+        assert!(!batch.accepts(100, limits, start + Duration::from_millis(2)));
     }
 }
