@@ -119,10 +119,13 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
             comparisons.push([peers, vec![client_alone(&backlog)]].concat());
         }
         for load in volumes().into_iter().filter(|load| load.all_partitions() == partitions) {
+            let mut specs = for_each(&[Peer::Walpost, Peer::PollingNotify], &load);
             // A snapshot does not affect the readers of the WAL differently.
-            let peers = if load.old_snapshot { &RELAYS[..2] } else { &RELAYS };
-            let mut specs = for_each(peers, &load);
-            specs.extend((!load.old_snapshot).then(|| Spec { seconds: 10, warm_up: 5, ..client_alone(&load) }));
+            if !load.old_snapshot {
+                let seconds = if is_short { load.seconds.min(60) } else { load.seconds };
+                specs.push(Spec { seconds, warm_up: 90, ..load.with(Peer::DebeziumTuned) });
+                specs.push(Spec { seconds: 10, warm_up: 5, ..client_alone(&load) });
+            }
             comparisons.push(specs);
         }
     }
@@ -198,8 +201,8 @@ fn application(form: Form) -> Vec<Vec<Spec>> {
 pub fn volumes() -> [Spec; 3] {
     let [few, many] = BACKLOG_PARTITIONS;
     let load =
-        |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 30) };
-    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(60).replicated(many)]
+        |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 15) };
+    [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(30).replicated(many)]
 }
 
 pub fn small_commits() -> Spec {

@@ -230,10 +230,12 @@ producer.override.acks=all
 producer.override.enable.idempotence=true
 producer.override.max.in.flight.requests.per.connection=5
 producer.override.linger.ms=5
-producer.override.batch.size=524288
 producer.override.buffer.memory=134217728
 producer.override.compression.type=lz4
 ";
+
+/// The part of `buffer.memory` that one batch of every partition may take. The rest is for the requests in flight.
+const OPEN_BATCHES_BYTES: u64 = 16 << 20;
 
 /// Returns the command for a standalone Kafka Connect worker with one connector. Unless the peer is tuned, the
 /// configuration contains only the settings that have no usable default.
@@ -265,6 +267,9 @@ fn debezium(servers: &Servers, spec: &Spec, slot: &str) -> Command {
     if tuned {
         worker += "connector.client.config.override.policy=All\n";
         connector += TUNED;
+        // The producer reserves a whole batch for each partition, and blocks when these fill `buffer.memory`.
+        let batch_size = (OPEN_BATCHES_BYTES / spec.all_partitions()).clamp(16 << 10, 512 << 10);
+        connector += &format!("producer.override.batch.size={batch_size}\n");
     }
     fs::write(work.join("worker.properties"), worker).expect("the worker's properties");
     fs::write(work.join("connector.properties"), connector).expect("the connector's properties");

@@ -135,8 +135,11 @@ fn volume(results: &Results) -> Option<String> {
         }
     }
     let conditions = format!(
-        "Each commit has {} events, and published rows are deleted after {} seconds.",
-        specs[0].per_commit, specs[0].prune_after?
+        "Each commit has {} events, and published rows are deleted after {} seconds. Debezium is measured for at most \
+         {} seconds.",
+        specs[0].per_commit,
+        specs[0].prune_after?,
+        results.latest_spec(&specs[0].with(Peer::DebeziumTuned))?.seconds
     );
     Some(with_caption(
         table(1, &["Load", "walpost", NOTIFY, "Debezium", "librdkafka alone"], &rows),
