@@ -5,6 +5,7 @@ use super::plan::{self, BACKLOG_PARTITIONS, Group, LINK_COMMITS, PARTITIONS, POO
 use super::results::Results;
 use super::spec::{Peer, Spec, Workload};
 use super::tables::rate_label;
+use super::warm_up::COMPILING_CORES;
 
 /// A difference from the baseline counts as noise if it is within this fraction, or if the ranges of the runs overlap.
 const NOISE: f64 = 0.1;
@@ -90,10 +91,13 @@ fn latency(results: &Results, goals: &mut Goals) {
     for (partitions, rate) in PARTITIONS.into_iter().flat_map(|partitions| RATES.map(|rate| (partitions, rate))) {
         let spec = Spec::steady(Peer::Walpost, rate, 0, 0).replicated(partitions);
         let load = format!("{} commits/s, {partitions} partitions", integer(rate));
-        let medians =
-            ["p50_ms", "p50_second_half_ms"].map(|name| results.latest(&spec.with(Peer::DebeziumTuned), name));
-        let caveat = match medians {
-            [Some(whole), Some(second_half)] if second_half < SETTLED * whole => " (**still warming up**)",
+        let of_debezium = |figure| results.latest(&spec.with(Peer::DebeziumTuned), figure);
+        let caveat = match ["p50_ms", "p50_second_half_ms", "compiler_cores"].map(of_debezium) {
+            [Some(whole), Some(second_half), Some(compiling)]
+                if second_half < SETTLED * whole || compiling > COMPILING_CORES =>
+            {
+                " (**still warming up**)"
+            }
             _ => "",
         };
         for (name, share_of_debezium) in [("p50", 0.5), ("p99", 1.0)] {

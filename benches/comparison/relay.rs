@@ -229,7 +229,6 @@ extended.headers.enabled=false
 producer.override.acks=all
 producer.override.enable.idempotence=true
 producer.override.max.in.flight.requests.per.connection=5
-producer.override.linger.ms=5
 producer.override.buffer.memory=134217728
 producer.override.compression.type=lz4
 ";
@@ -269,7 +268,13 @@ fn debezium(servers: &Servers, spec: &Spec, slot: &str) -> Command {
         connector += TUNED;
         // The producer reserves a whole batch for each partition, and blocks when these fill `buffer.memory`.
         let batch_size = (OPEN_BATCHES_BYTES / spec.all_partitions()).clamp(16 << 10, 512 << 10);
-        connector += &format!("producer.override.batch.size={batch_size}\n");
+        // Above a low rate, small requests make replicating brokers take the CPU time that the connector needs.
+        let linger_ms = match spec {
+            Spec { replicated: true, workload: Workload::Drain, .. } => 250,
+            Spec { replicated: true, rate: 5000.., .. } => 50,
+            _ => 5,
+        };
+        connector += &format!("producer.override.batch.size={batch_size}\nproducer.override.linger.ms={linger_ms}\n");
     }
     fs::write(work.join("worker.properties"), worker).expect("the worker's properties");
     fs::write(work.join("connector.properties"), connector).expect("the connector's properties");

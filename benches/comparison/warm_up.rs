@@ -13,7 +13,7 @@ const ROUND_S: u64 = 15;
 /// A round has improved if its median latency is below this fraction of the best earlier one.
 const IMPROVEMENT: f64 = 0.9;
 /// Cold brokers can be equally slow for several rounds. They count as cold while their compilers use this many cores.
-const COMPILING_CORES: f64 = 0.1;
+pub const COMPILING_CORES: f64 = 0.1;
 const STABLE_ROUNDS: usize = 2;
 const GIVE_UP_S: f64 = 480.0;
 

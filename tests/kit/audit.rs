@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::postgres::{Postgres, as_server_user, checked};
-use super::programs::{postgres_bindir, repository, test_program};
+use super::programs::{postgres_bindir, repository};
 use matching::Records;
 use row::{CleanedRow, squashed};
 use settings::DatabaseSettings;
@@ -26,11 +27,15 @@ const ROWS_SHOWN: usize = 20;
 /// The texts that exempt a row from the audit.
 pub(super) type Waivers = Mutex<Vec<String>>;
 
-/// Returns whether this program's servers are audited. The torture test and the benchmark have their own audits.
+static IS_ENABLED: AtomicBool = AtomicBool::new(true);
+
+/// Starts this program's servers without the audit, whose triggers slow down every `UPDATE` and `DELETE`.
+pub fn disable_audit() {
+    IS_ENABLED.store(false, Ordering::Relaxed);
+}
+
 pub(super) fn is_enabled() -> bool {
-    let program = test_program();
-    let name = program.file_name().expect("a file").to_string_lossy();
-    !name.starts_with("torture") && !name.starts_with("comparison")
+    IS_ENABLED.load(Ordering::Relaxed)
 }
 
 /// Installs the triggers in a new data directory.

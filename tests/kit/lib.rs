@@ -33,6 +33,7 @@ mod walpost;
 mod web;
 mod workload;
 
+pub use audit::disable_audit;
 pub use broker::Broker;
 pub use browser::{Browser, RenderedPage};
 pub use certs::{Certificate, CertificateAuthority};

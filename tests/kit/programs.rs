@@ -55,7 +55,7 @@ fn profile_dir() -> PathBuf {
     test_program().ancestors().nth(2).expect("a program in TARGET/PROFILE/deps").to_owned()
 }
 
-pub(super) fn test_program() -> PathBuf {
+fn test_program() -> PathBuf {
     env::current_exe().expect("the path of this program")
 }
 

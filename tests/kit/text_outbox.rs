@@ -170,17 +170,18 @@ impl ShortPayloadOutbox {
         });
     }
 
-    /// Drops the slots as soon as no relay holds them.
-    #[track_caller]
     /// Returns how many pages of the tables in the schema `public` have been read. This needs Postgres 15.
     pub fn pages_read(&self) -> i64 {
         let is_alone =
             "select count(*) = 0 from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
         wait_for(seconds(30), "the sessions to report their statistics", || self.sql.is_true(is_alone));
         self.sql.execute("select pg_stat_force_next_flush()");
-        self.sql.number("select heap_blks_read + heap_blks_hit from pg_statio_user_tables where schemaname = 'public'")
+        self.sql
+            .number("select sum(heap_blks_read + heap_blks_hit) from pg_statio_user_tables where schemaname = 'public'")
     }
 
+    /// Drops the slots as soon as no relay holds them.
+    #[track_caller]
     pub fn lose_slots(&self) {
         let drop =
             "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";

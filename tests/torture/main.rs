@@ -54,6 +54,8 @@ const CATCH_UP_WITHIN: Duration = seconds(180);
 
 #[test]
 fn no_row_is_lost_reordered_or_invented_under_random_faults() {
+    // This test has its own audit.
+    kit::disable_audit();
     let seed = setting("SEED", SEED);
     let minutes = setting("MINUTES", MINUTES);
     let report = std::env::var("REPORT").map_or_else(|_| folder().join("report.md"), PathBuf::from);
