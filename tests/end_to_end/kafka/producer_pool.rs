@@ -72,6 +72,32 @@ fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
 }
 
 #[test]
+fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message() {
+    let kafka = Kafka::builder().brokers(2).heap("256m").start();
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    kafka.create_topic(&outbox.name, PARTITIONS, &[("max.message.bytes", "300000")]);
+    outbox.set("BROKERS", &kafka.bootstrap()).run("setup --shards 2");
+    let insert =
+        |rows: &str| outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, payload) {rows}"));
+    insert("select n % 500, n from generate_series(0, 39999) n");
+    insert("select 7, string_agg(md5(n::text), '') from generate_series(1, 30000) n");
+    insert("select n % 500, n from generate_series(40000, 59999) n");
+    outbox.catch_up();
+
+    let number = |bytes: Option<Vec<u8>>| String::from_utf8(bytes.unwrap()).unwrap().parse::<usize>().unwrap();
+    let mut by_key = vec![Vec::new(); 500];
+    for record in kafka.read(&[&outbox.name]) {
+        by_key[number(record.key)].push(number(record.value));
+    }
+    for (key, values) in by_key.into_iter().enumerate() {
+        let end = if key == 7 { 40_000 } else { 60_000 };
+        assert_eq!(values, (key..end).step_by(500).collect::<Vec<_>>());
+    }
+    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 41);
+}
+
+#[test]
 fn unreplicated_topics_get_one_producer() {
     let kafka = delayed(Kafka::builder().heap("256m").proxied().start());
     let postgres = Postgres::start_major(MAJOR);
