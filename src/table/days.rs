@@ -78,6 +78,9 @@ pub(crate) async fn preview(
     evidence: &HorizonEvidence,
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
+    if partitions.is_empty() {
+        return Ok(PrunedPartitions::default());
+    }
     let table = cleaner.outbox.table.sql();
     let rows = cleaner.rows_without_evidence(client, evidence, &table).await?;
     let statement = fill(statement!(days, containing), &[("selected_rows", &rows)]);

@@ -16,6 +16,37 @@ fn insert(outbox: &ShortPayloadOutbox, rows: u32, key: &str, age: &str) {
     ));
 }
 
+/// Checks the output of each command, and that it reads less than a third of the largest table or partition.
+fn assert_reads_little(outbox: &ShortPayloadOutbox, commands: &[(&str, &str)]) {
+    let size = outbox.sql.number("select max(relpages) from pg_class where relname like 'outbox_messages%'");
+    for (command, result) in commands {
+        let before = outbox.pages_read();
+        let output = outbox.run(command);
+        assert!(output.stdout.contains(result) && !output.stderr.contains("reading all"), "{output:?}");
+        let pages = outbox.pages_read() - before;
+        assert!(pages < size / 3, "{command} read {pages} of {size} pages");
+    }
+}
+
+#[test]
+fn daily_partitions_are_not_read_whole() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").conf("timezone = 'UTC'").start();
+    let table = std::fs::read_to_string(repository().join("sql/001_outbox_table_by_day.sql")).unwrap();
+    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.sql.execute(&outbox.sql.value(
+        "select string_agg(format('create table outbox_messages_p%s partition of outbox_messages \
+         for values from (%L) to (%L)', to_char(current_date - n, 'YYYYMMDD'), current_date - n, current_date - n + 1), ';') \
+         from generate_series(0, 7) n",
+    ));
+    insert(&outbox, 50_000, "kept", "167 hours");
+    insert(&outbox, 150_000, "kept", "65 minutes");
+    outbox.run("setup");
+    insert(&outbox, 3, "recent", "1 second");
+    outbox.sql.execute("vacuum analyze outbox_messages");
+    outbox.catch_up();
+    assert_reads_little(&outbox, &[COMMANDS[0], COMMANDS[1], (COMMANDS[2].0, "\"would_drop\": []")]);
+}
+
 #[test]
 fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
@@ -33,15 +64,7 @@ fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows() {
     insert(&outbox, 3, "recent", "1 second");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();
-    let size = outbox.sql.number("select relpages from pg_class where relname = 'outbox_messages'");
-    let reads_little = |(command, result)| {
-        let before = outbox.pages_read();
-        let output = outbox.run(command);
-        assert!(output.stdout.contains(result) && !output.stderr.contains("reading all"), "{output:?}");
-        let pages = outbox.pages_read() - before;
-        assert!(pages < size / 3, "{command} read {pages} of {size} pages");
-    };
-    COMMANDS.into_iter().for_each(reads_little);
+    assert_reads_little(&outbox, &COMMANDS);
 
     // Without its index, each command prints the statement that creates one.
     outbox
