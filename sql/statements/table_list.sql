@@ -102,6 +102,11 @@ SELECT watches::text FROM walpost.table_lists WHERE outbox = $1::text
 INSERT INTO walpost.table_lists (outbox, watches) VALUES ($1::text, $2::text::jsonb)
 ON CONFLICT (outbox) DO UPDATE SET watches = excluded.watches
 
+-- name: add_watches
+-- $1 outbox, $2 some watches.
+INSERT INTO walpost.table_lists AS stored (outbox, watches) VALUES ($1::text, $2::text::jsonb)
+ON CONFLICT (outbox) DO UPDATE SET watches = stored.watches || excluded.watches
+
 -- name: undecided
 -- $1 outbox.
 SELECT c.oid, c.oid::regclass::text FROM walpost.table_lists JOIN pg_class c ON c.oid = ANY (undecided)

@@ -244,8 +244,7 @@ impl SessionStarter {
             // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
             if inspection.checkpoint_error.is_none() {
-                self.leader_status = leader::read(&control, &postgres.slot).await?;
-                self.standby_since = Some(Instant::now());
+                self.become_standby(&control).await?;
             }
             return Err(held(&postgres.slot, &holder));
         }

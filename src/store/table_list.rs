@@ -17,6 +17,10 @@ use crate::units::counted;
 const WHAT: &str = "walpost.table_lists";
 /// The key of the moment at which none of the outbox's tables existed. It is removed when a relay first streams.
 const NO_TABLES: &str = "";
+/// The prefix of the key for an entry that only `setup` or a standby knows so far. No table's name begins with it.
+const ANNOUNCED: &str = ".announced ";
+/// After this time, an entry that no leader has adopted counts as abandoned.
+const ANNOUNCEMENT_SECONDS: i64 = 7 * 86_400;
 /// The catalog's 32-bit transaction ids are trusted up to this age.
 const RECENT: i64 = 1_000_000_000;
 
@@ -63,6 +67,9 @@ impl Watches {
             let stored: Option<_> =
                 table.json(statement!(table_list, read_watches), &[&config.postgres.outbox()]).await?;
             watches.stored = stored.unwrap_or_default();
+            let is_current =
+                |it: &Moment| time - it.time < ANNOUNCEMENT_SECONDS && transaction - it.transaction < RECENT;
+            watches.stored.retain(|key, moment| !key.starts_with(ANNOUNCED) || is_current(moment));
         }
         let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
             Err(error) if error.is_absent() || matches!(error, QueryError::Unversioned | QueryError::TooNew { .. }) => {
@@ -96,10 +103,27 @@ impl Watches {
         Ok(self.is_after(created_by, moment))
     }
 
-    pub(crate) fn of(&self, entry: &str) -> Moment {
+    fn stored_for(&self, entry: &str) -> Option<Moment> {
+        let stored = self.stored.get(entry).or_else(|| self.stored.get(&format!("{ANNOUNCED}{entry}")));
         // Transaction ids go back if a dump is restored on another server.
-        let stored = self.stored.get(entry).filter(|it| it.transaction <= self.next_transaction);
-        stored.copied().or(self.last_run).unwrap_or(self.now)
+        stored.filter(|it| it.transaction <= self.next_transaction).copied()
+    }
+
+    pub(crate) fn of(&self, entry: &str) -> Moment {
+        self.stored_for(entry).or(self.last_run).unwrap_or(self.now)
+    }
+
+    /// Stores the moment of each entry that the leader does not know. It would otherwise advance with the leader's
+    /// horizon, past the rows that are written during a rolling update.
+    pub(crate) async fn announce(&self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
+        let names = config.list.entries().iter().map(|entry| &entry.settings.name);
+        let unknown = names.filter(|name| self.stored_for(name).is_none());
+        let watches = BTreeMap::from_iter(unknown.map(|name| (format!("{ANNOUNCED}{name}"), self.of(name))));
+        if !watches.is_empty() && has_current_format(client).await? {
+            let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string()];
+            query::write(client, WHAT).execute(statement!(table_list, add_watches), params).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
@@ -121,7 +145,7 @@ impl Watches {
         self.write(client, config, BTreeMap::from([(NO_TABLES.to_owned(), moment)])).await
     }
 
-    /// Stores a watch for each entry of the settings, and removes the others.
+    /// Stores a watch for each entry of the settings, and removes the others unless they are only announced.
     pub(crate) async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
         let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
         let entries = config.list.entries().iter().filter(|_| config.kind().tables_can_change());
@@ -130,7 +154,13 @@ impl Watches {
             (entry.settings.name.clone(), if has_waiting { moment } else { Moment { time: self.now.time, ..moment } })
         });
         let kept = self.without_tables().filter(|_| !is_streaming).map(|moment| (NO_TABLES.to_owned(), moment));
-        self.write(client, config, watches.chain(kept).collect()).await
+        let mut watches = BTreeMap::from_iter(watches.chain(kept));
+        for (key, moment) in &self.stored {
+            if key.strip_prefix(ANNOUNCED).is_some_and(|entry| !watches.contains_key(entry)) {
+                watches.insert(key.clone(), *moment);
+            }
+        }
+        self.write(client, config, watches).await
     }
 
     async fn write(

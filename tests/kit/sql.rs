@@ -8,6 +8,8 @@ use tokio::runtime::Runtime;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage, Statement};
 
+use super::wait::{seconds, wait_for};
+
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
 });
@@ -75,6 +77,16 @@ impl Sql {
     #[track_caller]
     pub fn is_true(&self, sql: &str) -> bool {
         self.optional(sql).as_deref() == Some("t")
+    }
+
+    /// Waits until the checkpoints of a running relay have passed every transaction that has committed so far.
+    #[track_caller]
+    pub fn wait_horizon(&self) {
+        let next = self.value("select pg_snapshot_xmax(pg_current_snapshot())");
+        wait_for(seconds(60), "the horizon", || {
+            self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            self.is_true(&format!("select bool_and(horizon >= '{next}') from walpost.checkpoint"))
+        });
     }
 
     /// Returns all rows, with each column as text.

@@ -160,22 +160,22 @@ impl ShortPayloadOutbox {
         assert_eq!(wait_some(seconds(60), expected, || Some(first_arrivals()).filter(is_decided)), expected);
     }
 
-    /// Waits until the checkpoints of a running relay have passed every transaction that has committed so far.
     #[track_caller]
     pub fn wait_horizon(&self) {
-        let next = self.sql.value("select pg_snapshot_xmax(pg_current_snapshot())");
-        wait_for(seconds(60), "the horizon", || {
-            self.sql.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
-            self.sql.is_true(&format!("select bool_and(horizon >= '{next}') from walpost.checkpoint"))
-        });
+        self.sql.wait_horizon();
     }
 
-    /// Returns how many pages of the tables in the schema `public` have been read. This needs Postgres 15.
-    pub fn pages_read(&self) -> i64 {
+    /// Waits until the statistics include the work of all sessions. This needs Postgres 15.
+    pub fn wait_for_statistics(&self) {
         let is_alone =
             "select count(*) = 0 from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()";
         wait_for(seconds(30), "the sessions to report their statistics", || self.sql.is_true(is_alone));
         self.sql.execute("select pg_stat_force_next_flush()");
+    }
+
+    /// Returns how many pages of the tables in the schema `public` have been read.
+    pub fn pages_read(&self) -> i64 {
+        self.wait_for_statistics();
         self.sql
             .number("select sum(heap_blks_read + heap_blks_hit) from pg_statio_user_tables where schemaname = 'public'")
     }

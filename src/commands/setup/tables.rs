@@ -178,6 +178,9 @@ impl Setup<'_> {
         let database = inspect(client, config).await?;
         let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         if let Some(holder) = database.slot_holder().filter(|_| !watches.expect(config)) {
+            if self.args.takes_over.is_none() {
+                watches.announce(client, config).await?;
+            }
             if self.args.at_start || self.args.takes_over.is_some() {
                 return waiting.first().map_or(Ok(()), |table| Err(relay_lacks(table, holder)));
             }

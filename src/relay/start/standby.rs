@@ -2,15 +2,28 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{SessionStarter, StartBlocked, held};
 use crate::catalog::slot;
-use crate::postgres::SqlSession;
+use crate::postgres::{QueryError, SqlSession, query};
 use crate::store::leader;
+use crate::store::table_list::Watches;
 
 /// A full inspection at this interval shows whether the standby could take over.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
 
 impl SessionStarter {
+    /// Follows a full inspection that has found another relay streaming.
+    pub(super) async fn become_standby(&mut self, client: &SqlSession) -> Result<(), QueryError> {
+        if self.config.kind().tables_can_change() {
+            query::within(Watches::read(client, &self.config).await?.announce(client, &self.config)).await?;
+        }
+        self.leader_status = leader::read(client, &self.config.postgres.slot).await?;
+        self.standby_since = Some(Instant::now());
+        Ok(())
+    }
+
     /// Fails if another relay was streaming at the last inspection, and the slot is still in use.
     pub(super) async fn remain_standby(&mut self, client: &SqlSession) -> Result<(), StartBlocked> {
         let Some(since) = self.standby_since.take().filter(|since| since.elapsed() < INSPECT_EVERY) else {

@@ -251,12 +251,8 @@ fn a_row_that_was_parked_without_its_message_id_is_not_pruned() {
     let settings = fs::read_to_string(&shared.settings).expect("the settings");
     let settings = format!("columns.message_id = [\"renamed\", \"message_id\"]\n{settings}");
     fs::write(&shared.settings, settings).expect("a settings file");
-    let next_transaction = sql.value("select pg_current_xact_id()");
     let relay = walpost("run").spawn();
-    wait_for(seconds(60), "the horizon to pass both rows", || {
-        sql.grow_wal();
-        sql.is_true(&format!("select horizon > '{next_transaction}' from walpost.checkpoint"))
-    });
+    sql.wait_horizon();
     relay.stop();
     for (option, deleted) in [("", 1), ("--include-earlier", 0)] {
         let pruned = walpost(&format!("prune --older-than 1m --yes --json {option}")).succeeds(seconds(30)).json();
@@ -373,28 +369,44 @@ fn tables_in_one_slot_are_recovered_together() {
 }
 
 #[test]
-fn a_table_is_added_to_a_slot_while_nobody_reads_it() {
+fn added_tables_bring_the_rows_since_setup_saw_them() {
+    add_tables_beside_a_relay_without_them(true, "run --setup");
+}
+
+#[test]
+fn added_tables_bring_the_rows_since_a_standby_saw_them() {
+    add_tables_beside_a_relay_without_them(false, "run");
+}
+
+fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
     let shared = TablesSharingSlot::new();
     let walpost = |arguments: &str| shared.walpost(arguments);
     let settings = fs::read_to_string(&shared.settings).expect("the settings");
     let (first, _) = settings.split_once("[tables").expect("tables");
     fs::write(&shared.settings, first.replace("mark", "keep")).expect("a settings file");
+    shared.insert(1, "payload");
     walpost("setup").succeeds(seconds(30));
     let relay = walpost("run").spawn();
-    shared.insert(1, "payload");
-    shared.wait_arrived([&[1], &[], &[]]);
+    relay.wait_streaming();
     fs::write(&shared.settings, settings.replace("mark", "keep")).expect("a settings file");
-    walpost("setup").succeeds(seconds(30));
+    let standby = || {
+        let new = walpost(run).spawn();
+        new.wait_state("standby", seconds(40));
+        new
+    };
+    let early = (!begins_with_setup).then(standby);
+    if begins_with_setup {
+        walpost("setup").succeeds(seconds(30));
+    }
     assert_eq!(shared.sql.number("select count(*) from pg_publication_rel"), 1, "the relay does not know the tables");
-    // A new replica waits for the old one to exit, and then creates the missing objects.
-    let new = walpost("run --setup").spawn();
-    new.wait_state("standby", seconds(40));
     shared.insert(2, "payload");
-    shared.wait_arrived([&[1, 2], &[], &[]]);
+    shared.sql.wait_horizon();
+    let new = early.unwrap_or_else(standby);
+    shared.wait_arrived([&[2], &[], &[]]);
     relay.stop();
     new.wait_state("streaming", seconds(40));
     shared.insert(3, "payload");
-    shared.wait_arrived([&[1, 2, 3], &[2, 3], &[2, 3]]);
+    shared.wait_arrived([&[2, 3]; 3]);
     new.stop();
 }
 
