@@ -28,6 +28,10 @@ SELECT name FROM (
 WHERE ends <= now() - make_interval(secs => $2::float8)
 ORDER BY ends
 
+-- name: bounds
+-- Returns a condition with which Postgres reads only these partitions of their table. $1 their names.
+SELECT coalesce(string_agg(pg_get_partition_constraintdef(to_regclass(name)), ' OR '), 'false') FROM unnest($1::text[]) name
+
 -- name: containing
 -- Lists the partitions, at any level, that contain one of the rows of a FROM clause.
 SELECT DISTINCT pg_partition_ancestors(leaf)::text FROM (SELECT DISTINCT tableoid AS leaf selected_rows) leaves

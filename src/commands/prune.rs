@@ -102,6 +102,7 @@ impl PruneArgs {
         let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
         let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
         cleaner.restrict(&mut evidence, &is_selected);
+        cleaner.restrict_to_due_now(session, older_than).await?;
         if !(is_by_age && cleaner.restrict_to_oldest(session, &mut evidence).await?) {
             plan_scan(session, &cleaner.outbox.table, &cleaner.outbox.mapping, criteria, &cleaner.is_due()).await?;
         }
@@ -132,6 +133,7 @@ impl PruneArgs {
         let mut deleted = 0;
         let mut sweep = CleanupScan::after(i64::MIN);
         let mut receipts = ReceiptScan::default();
+        let mut total = None;
         while !receipts.is_over() {
             let step = match sweep.is_over {
                 false => cleaner.sweep(session, evidence, &mut sweep).await,
@@ -142,6 +144,15 @@ impl PruneArgs {
                 progress.set_length(expected.max(deleted));
                 progress.set_position(deleted);
                 sleep(self.pause).await;
+            }
+            // The later receipts are younger, so they are read only as long as a backdated row is left.
+            if receipts.young_batches > 0 {
+                if total.is_none() {
+                    total = Some(deleted + cleaner.count(session, evidence).await?.with_evidence);
+                }
+                if total.is_some_and(|total| deleted >= total) {
+                    receipts.next_stage();
+                }
             }
         }
         progress.finish_and_clear();

@@ -190,10 +190,30 @@ impl Cleaner {
 
     /// Leaves out the rows that do not meet an SQL condition, both here and in the evidence for a sweep.
     pub(crate) fn restrict(&mut self, evidence: &mut HorizonEvidence, condition: &str) {
-        let due = self.words.iter_mut().filter(|(word, _)| *word == "is_due").map(|(_, due)| due);
-        for part in due.chain(&mut evidence.covers) {
-            *part = format!("({part} AND {condition})");
+        let restricted = |part: &str| format!("({part} AND {condition})");
+        evidence.covers = evidence.covers.as_deref().map(restricted);
+        self.change_due(restricted);
+    }
+
+    fn change_due(&mut self, change: impl Fn(&str) -> String) {
+        for (_, due) in self.words.iter_mut().filter(|(word, _)| *word == "is_due") {
+            *due = change(due);
         }
+    }
+
+    /// Leaves out the rows that reach their age later, so that a command has a fixed amount of work.
+    pub(crate) async fn restrict_to_due_now(
+        &mut self,
+        client: &Client,
+        older_than: Duration,
+    ) -> Result<(), QueryError> {
+        let select = format!("SELECT format('%L::timestamptz', now() - interval '{} seconds')", older_than.as_secs());
+        let limit: String = query::read(client, "the time").one(&select, &[]).await?;
+        let is_old = creation_time::is_before(&self.outbox.table, &self.outbox.mapping, &limit, Readings::Both);
+        if let Some(is_old) = is_old.filter(|_| !self.mode.is_immediate()) {
+            self.change_due(|due| format!("({due} AND {is_old})"));
+        }
+        Ok(())
     }
 
     /// Returns the SQL condition for a row that is due.
@@ -211,9 +231,7 @@ impl Cleaner {
         let Some(id) = self.outbox.indexed_integer_id(client).await? else { return Ok(false) };
         if let Some(last) = self.last_old_id(client).await? {
             // This keeps the planner from a BRIN index, whose ranges still have the times of deleted rows.
-            for (_, due) in self.words.iter_mut().filter(|(word, _)| *word == "is_due") {
-                *due = format!("({due}) IS TRUE");
-            }
+            self.change_due(|due| format!("({due}) IS TRUE"));
             self.restrict(evidence, &format!("{id} <= '{last}'::int8"));
         }
         Ok(true)

@@ -78,12 +78,10 @@ pub(crate) async fn preview(
     evidence: &HorizonEvidence,
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
-    if partitions.is_empty() {
-        return Ok(PrunedPartitions::default());
-    }
     let table = cleaner.outbox.table.sql();
+    let bounds: String = query::read(client, &table).one(statement!(days, bounds), &[&partitions]).await?;
     let rows = cleaner.rows_without_evidence(client, evidence, &table).await?;
-    let statement = fill(statement!(days, containing), &[("selected_rows", &rows)]);
+    let statement = fill(statement!(days, containing), &[("selected_rows", &format!("{rows} AND ({bounds})"))]);
     let unpublished: Vec<String> = query::read(client, &table).all(&statement, &[]).await?;
     let (kept, dropped) = partitions.into_iter().partition(|partition| unpublished.contains(partition));
     Ok(PrunedPartitions { dropped, kept })

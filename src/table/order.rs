@@ -84,6 +84,11 @@ fn by_column(column: &StreamedColumn) -> String {
     format!("{} NULLS FIRST, {BY_AGE}", quote_ident(&column.name))
 }
 
+/// Returns the ORDER BY list for a quoted column with the creation time. Rows without a time come last.
+pub(super) fn by_time(column: &str) -> String {
+    format!("{column}, {BY_AGE}")
+}
+
 /// Returns the ORDER BY list for rows that may have been updated, as in a backfill or a replay. An UPDATE changes the
 /// transaction id, so that is the last resort here. `condition` selects the rows.
 pub(crate) async fn of_old_rows(
@@ -93,7 +98,7 @@ pub(crate) async fn of_old_rows(
     columns: &[StreamedColumn],
     condition: &str,
 ) -> Result<Option<String>, QueryError> {
-    let by_time = mapping.column_name(Field::CreatedAt).map(|time| format!("{}, {BY_AGE}", quote_ident(time)));
+    let by_time = mapping.column_name(Field::CreatedAt).map(|time| by_time(&quote_ident(time)));
     let Some(id) = id_column(mapping, columns).filter(|id| INTEGERS.contains(&id.type_oid) && !id.pooled) else {
         let recorded = columns.iter().find(is_counter).or(columns.iter().find(|column| column.clock));
         return Ok(by_time.or(recorded.map(by_column)));

@@ -72,17 +72,23 @@ pub(crate) async fn rows(
     let columns = recovery::columns(client, table.oid).await?;
     let order_by = order::of_old_rows(client, table, mapping, &columns, &keys).await?;
     let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
-    let is_concerned = match ordering_scope {
-        None => chosen.clone(),
-        Some(_) if (choice.keys.is_empty() || choice.since.is_some()) && has_integer_ids && order_by == row_id => {
-            // Without OFFSET, Postgres would walk the primary key from the oldest row to the first chosen one.
-            let first =
-                format!("SELECT min(id)::int8 FROM (SELECT {row_id} FROM {name} WHERE {chosen} OFFSET 0) chosen (id)");
-            let first: Option<i64> = query::read(client, &name).one_with(scan.settings(), &first, &[]).await?;
-            let last = format!("SELECT max({row_id}) FROM {name}");
-            first.map_or("false".to_owned(), |first| format!("{row_id} BETWEEN {first} AND ({last}) AND {keys}"))
-        }
-        Some(_) => keys,
+    let first_chosen = async |column: &str| {
+        // Without OFFSET, Postgres would walk the column's index from the oldest row to the first chosen one.
+        let values = format!("(SELECT {column} FROM {name} WHERE {chosen} OFFSET 0) chosen (value)");
+        let first = format!("SELECT quote_nullable((SELECT value FROM {values} ORDER BY value LIMIT 1))");
+        query::read(client, &name).one_with::<String>(scan.settings(), &first, &[]).await
+    };
+    let time = mapping.column_name(Field::CreatedAt).map(|time| quote_ident(time));
+    let is_concerned = if ordering_scope.is_none() {
+        chosen.clone()
+    } else if !choice.keys.is_empty() && choice.since.is_none() {
+        keys
+    } else if has_integer_ids && order_by == row_id {
+        format!("{row_id} BETWEEN {} AND (SELECT max({row_id}) FROM {name}) AND {keys}", first_chosen(&row_id).await?)
+    } else if let Some(time) = time.filter(|time| order_by == order::by_time(time)) {
+        format!("({time} >= {} OR {time} IS NULL) AND {keys}", first_chosen(&time).await?)
+    } else {
+        keys
     };
     let words = [
         ("is_concerned", &*is_concerned),

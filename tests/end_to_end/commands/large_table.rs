@@ -36,15 +36,61 @@ fn daily_partitions_are_not_read_whole() {
     outbox.sql.execute(&outbox.sql.value(
         "select string_agg(format('create table outbox_messages_p%s partition of outbox_messages \
          for values from (%L) to (%L)', to_char(current_date - n, 'YYYYMMDD'), current_date - n, current_date - n + 1), ';') \
-         from generate_series(0, 7) n",
+         from generate_series(0, 9) n",
     ));
+    insert(&outbox, 5, "due", "9 days");
     insert(&outbox, 50_000, "kept", "167 hours");
     insert(&outbox, 150_000, "kept", "65 minutes");
     outbox.run("setup");
     insert(&outbox, 3, "recent", "1 second");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();
-    assert_reads_little(&outbox, &[COMMANDS[0], COMMANDS[1], (COMMANDS[2].0, "\"would_drop\": []")]);
+    let oldest = outbox.sql.value("select tableoid::regclass from outbox_messages where id = 1");
+    let (dropped, kept) = (format!("can be dropped: {oldest}"), format!("{oldest} is kept"));
+    let previews = [
+        ("prune --older-than 7d --include-earlier --dry-run", &*dropped),
+        ("prune --older-than 7d --dry-run", &*kept),
+        ("prune --older-than 30d --dry-run", "can be dropped: none"),
+    ];
+    assert_reads_little(&outbox, &[&COMMANDS[..2], &previews[..]].concat());
+}
+
+#[test]
+fn a_table_with_a_uuid_key_is_not_read_whole() {
+    const ROWS: i64 = 40_000;
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let table = "create table outbox_messages (id uuid primary key default gen_random_uuid(), aggregate_id text, \
+                 payload text default 'p', created_at timestamptz); create index on outbox_messages (created_at)";
+    let outbox = ShortPayloadOutbox::with(&postgres, table);
+    outbox.run("setup");
+    let insert = |rows: i64, key: &str, age: &str| {
+        let rows = format!("select '{key}', now() - {age}::interval from generate_series(1, {rows})");
+        outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, created_at) {rows}"));
+    };
+    insert(5, "due", "'9 days'");
+    insert(ROWS, "kept", "'3 days'");
+    insert(2, "backdated", "'6 days'");
+    for age in ["'2 hours'", "'30 minutes'", "'1 second'", "null"] {
+        insert(1, "recent", age);
+    }
+    outbox.sql.execute("vacuum analyze outbox_messages");
+    outbox.catch_up();
+    let rows_read = || {
+        outbox.wait_for_statistics();
+        outbox.sql.number("select seq_tup_read + idx_tup_fetch from pg_stat_user_tables where schemaname = 'public'")
+    };
+    for (command, field, rows) in [
+        // One row is selected, and two later ones follow it.
+        ("replay --since 1h --older-than 20m --dry-run --json", "would_publish", 3),
+        ("prune --older-than 7d --yes --json", "deleted", 5),
+        ("prune --older-than 7d --yes --json", "deleted", 0),
+    ] {
+        let before = rows_read();
+        assert_eq!(outbox.run(command).json()[field], rows, "{command}");
+        let read = rows_read() - before;
+        assert!(read < ROWS / 2, "{command} read {read} rows");
+    }
+    assert_eq!(outbox.run("prune --older-than 5d --yes --json").json()["deleted"], 2);
 }
 
 #[test]
