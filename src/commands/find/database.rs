@@ -100,13 +100,7 @@ pub(super) async fn read(
 
 async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
-    let mut relay = RelayFacts {
-        waiting,
-        stopped_ms: Some(0),
-        kafka_cluster_id: None,
-        topics: BTreeSet::new(),
-        epochs: Vec::new(),
-    };
+    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new() };
     for shard in &shards::of(session, config).await? {
         let database = inspect(session, shard).await?.permitted()?;
         database.require_table(config)?;
@@ -133,8 +127,7 @@ async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFac
         let stopped = database.checkpoint.as_ref().filter(|_| database.slot_holder().is_none());
         let stopped = stopped.map(|it| jiff::Timestamp::now().as_millisecond() - (it.age_seconds * 1000.0) as i64);
         relay.stopped_ms = relay.stopped_ms.zip(stopped).map(|(one, other)| one.max(other));
-        if let Some(checkpoint) = &database.checkpoint {
-            relay.epochs.push(checkpoint.epoch.unsigned_abs());
+        if database.checkpoint.is_some() {
             for key in [TOPICS, USED_TOPICS] {
                 relay.topics.extend(notes::read::<Vec<String>>(session, slot, key).await?.unwrap_or_default());
             }

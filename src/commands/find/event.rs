@@ -78,8 +78,6 @@ pub(super) struct RelayFacts {
     pub kafka_cluster_id: Option<String>,
     /// The topics to which a relay is known to have published.
     pub topics: BTreeSet<String>,
-    /// The current epoch of each slot.
-    pub epochs: Vec<u64>,
 }
 
 /// One line of `--json`.

@@ -91,7 +91,7 @@ impl<'a> Candidate<'a> {
         has_provenance && (self.id.is_some() || headers.id.is_empty())
     }
 
-    pub(super) fn epoch(&self) -> Option<u64> {
+    fn epoch(&self) -> Option<u64> {
         Some(self.record.header(&self.config.headers.token)?.parse::<PositionToken>().ok()?.epoch)
     }
 

@@ -4,6 +4,7 @@
 //! from the row's creation on. Timestamps can mislead and partitions can be added, so a search that finds nothing is
 //! repeated without these shortcuts.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -260,8 +261,10 @@ impl Search<'_> {
 
     /// Looks for the records of the rows that have none yet, either where they should be or `anywhere`.
     fn find_rows(&mut self, anywhere: bool) {
-        for ((topic, hash), mut indexes) in self.open_rows(anywhere) {
-            // An earlier read may have passed their records.
+        // The newest rows come first, because the search for them passes the records of many older ones.
+        let mut groups = Vec::from_iter(self.open_rows(anywhere));
+        groups.sort_by_key(|(_, indexes)| Reverse(indexes.last().copied()));
+        for ((topic, hash), mut indexes) in groups {
             indexes.retain(|index| self.found.events[*index].places.is_empty());
             let mut events = indexes.iter().map(|index| &self.found.events[*index]);
             let Some(since) = events.clone().map(|event| event.not_before_ms).min() else { continue };
@@ -349,9 +352,9 @@ impl Search<'_> {
         let has_own_headers = candidate.has_own_headers();
         let is_of_outbox = match topic_use {
             TopicUse::Own => has_own_headers,
-            TopicUse::Matching => candidate.epoch().is_some_and(|epoch| self.found.relay.epochs.contains(&epoch)),
-            TopicUse::Unlikely if has_own_headers => false,
-            TopicUse::Unlikely => return false,
+            TopicUse::Unlikely if !has_own_headers => return false,
+            // The epoch proves nothing, because a restart of Postgres gives all its outboxes the same one.
+            TopicUse::Matching | TopicUse::Unlikely => false,
         };
         if record.timestamp.is_some_and(|time| time >= self.found.criteria.period().end) {
             self.later_records += 1;

@@ -68,6 +68,24 @@ fn retention_and_the_limit_are_named_and_a_recurring_id_is_not_mistaken() {
 }
 
 #[test]
+fn the_rows_of_many_keys_are_found_in_one_pass() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox
+        .sql
+        .execute("insert into outbox_messages (aggregate_id, payload) select n, n from generate_series(1, 1000) n");
+    outbox.catch_up();
+    for ids in ["601..800", "701..900", "801..1000"] {
+        assert_eq!(
+            fates(&outbox, &format!("--id {ids} --max-records 1000")).matches("published").count(),
+            200,
+            "{ids}"
+        );
+    }
+}
+
+#[test]
 fn a_large_scan_is_announced_and_text_never_controls_the_terminal() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -124,6 +142,7 @@ fn the_record_of_another_outbox_is_not_published() {
         outbox.add(payload);
         outbox.catch_up();
     }
-    own.sql.execute("delete from outbox_messages; update walpost.checkpoint set epoch = epoch + 1000");
+    let epoch = other.sql.value("select epoch from walpost.checkpoint");
+    own.sql.execute(&format!("delete from outbox_messages; update walpost.checkpoint set epoch = {epoch}"));
     assert_eq!(fates(&own, "--key k"), "published@0 unknown@0");
 }
