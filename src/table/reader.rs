@@ -157,7 +157,7 @@ impl TableReader {
     }
 
     /// Sets whether the transaction's next cursors avoid reading the whole table. The planner overestimates the cost of
-    /// a BRIN index in a table whose space was reused.
+    /// a BRIN index in a table whose space was reused. In either case, they are planned for reading all their rows.
     pub(crate) async fn prefer_index(&mut self, is_preferred: bool) -> Result<(), ConnectError> {
         let scans = if is_preferred { "off" } else { "DEFAULT" };
         let settings =

@@ -78,6 +78,8 @@ impl Replay<'_> {
                 let began = Instant::now();
                 let batch = async {
                     reader.begin().await?;
+                    // For a cursor, Postgres would walk a whole index on the creation time to avoid sorting.
+                    reader.prefer_index(false).await?;
                     reader.open(&part.rows.select(table, &relation, ids), relation.clone()).await?;
                     publisher.publish(&mut source, &mut reader, &mut sink).await?;
                     Ok(reader.end().await?)

@@ -64,7 +64,8 @@ fn a_table_with_a_uuid_key_is_not_read_whole() {
     let outbox = ShortPayloadOutbox::with(&postgres, table);
     outbox.run("setup");
     let insert = |rows: i64, key: &str, age: &str| {
-        let rows = format!("select '{key}', now() - {age}::interval from generate_series(1, {rows})");
+        let rows =
+            format!("select '{key}', now() - {age}::interval + n * interval '1 ms' from generate_series(1, {rows}) n");
         outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, created_at) {rows}"));
     };
     insert(5, "due", "'9 days'");
@@ -73,6 +74,7 @@ fn a_table_with_a_uuid_key_is_not_read_whole() {
     for age in ["'2 hours'", "'30 minutes'", "'1 second'", "null"] {
         insert(1, "recent", age);
     }
+    insert(500, "latest", "'1 minute'");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();
     let rows_read = || {
@@ -82,6 +84,7 @@ fn a_table_with_a_uuid_key_is_not_read_whole() {
     for (command, field, rows) in [
         // One row is selected, and two later ones follow it.
         ("replay --since 1h --older-than 20m --dry-run --json", "would_publish", 3),
+        ("replay --since 1h --yes --json", "published", 503),
         ("prune --older-than 7d --yes --json", "deleted", 5),
         ("prune --older-than 7d --yes --json", "deleted", 0),
     ] {
