@@ -133,6 +133,7 @@ fn volume(results: &Results, goals: &mut Goals) {
     for spec in low_rates.into_iter().chain(plan::volumes()) {
         let mut add = |ratio, peer, figure, limit| {
             let [ours, theirs] = [Peer::Walpost, peer].map(|peer| results.latest(&spec.with(peer), figure));
+            let theirs = theirs.filter(|_| !results.is_unstable(&spec.with(peer)));
             goals.add(&rate_label(&spec), ratio, ours, theirs, Bound::AtMost(limit));
         };
         add("p50 / poller with `NOTIFY`", Peer::PollingNotify, "p50_ms", 0.5);

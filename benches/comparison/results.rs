@@ -69,6 +69,11 @@ impl Results {
         self.median(self.latest_spec(load)?, figure)
     }
 
+    /// Returns whether the median latencies of a load's runs differ more than tenfold, so that they allow no comparison.
+    pub fn is_unstable(&self, load: &Spec) -> bool {
+        self.latest_spec(load).and_then(|spec| self.spread(spec, "p50_ms")).is_some_and(|it| it.high > 10.0 * it.low)
+    }
+
     pub fn median(&self, spec: &Spec, figure: &str) -> Option<f64> {
         self.spread(spec, figure).map(|spread| spread.median)
     }

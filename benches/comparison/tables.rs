@@ -135,8 +135,8 @@ fn volume(results: &Results) -> Option<String> {
         }
     }
     let conditions = format!(
-        "Each commit has {} events, and published rows are deleted after {} seconds. Debezium is measured for at most \
-         {} seconds.",
+        "Each commit has {} events, and published rows are deleted after {} seconds, so a shorter run deletes none. \
+         Debezium is measured for at most {} seconds.",
         specs[0].per_commit,
         specs[0].prune_after?,
         results.latest_spec(&specs[0].with(Peer::DebeziumTuned))?.seconds
@@ -256,7 +256,10 @@ fn comparison(results: &Results) -> Option<String> {
     let (few, many) = (steady(PARTITIONS[0])?, steady(PARTITIONS[1])?);
     let backlogs = replicated_backlogs(results)?;
     let of = |title: &str, spec: &Spec, figures: &[&str]| {
-        let of_peer = |peer| cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)));
+        let of_peer = |peer| match results.is_unstable(&spec.with(peer)) {
+            true => Some("inconclusive".to_owned()),
+            false => cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure))),
+        };
         let absent = |peer: Peer| (spec.old_snapshot && peer.is_debezium()).then(|| optional(None));
         row(&format!("{}: {title}", rate_label(spec)), &RELAYS, |peer| of_peer(peer).or(absent(peer)))
     };
@@ -275,6 +278,10 @@ fn comparison(results: &Results) -> Option<String> {
         rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(draining(peer)))]))?);
     }
     let table = table(1, &["Three brokers, replication factor 3", "walpost", NOTIFY, "Debezium"], &rows);
-    let conditions = "Every connection to a broker is delayed by 1 ms in each direction.";
-    Some(with_caption(table, conditions, results, backlogs.into_iter().chain([volume, few, many])))
+    let conditions = format!(
+        "At {} events/s, each commit has {} events. Every connection to a broker is delayed by 1 ms in each direction.",
+        integer(volume.rate),
+        volume.per_commit
+    );
+    Some(with_caption(table, &conditions, results, backlogs.into_iter().chain([volume, few, many])))
 }
