@@ -384,10 +384,11 @@ fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
     let settings = fs::read_to_string(&shared.settings).expect("the settings");
     let (first, _) = settings.split_once("[tables").expect("tables");
     fs::write(&shared.settings, first.replace("mark", "keep")).expect("a settings file");
-    shared.insert(1, "payload");
     walpost("setup").succeeds(seconds(30));
     let relay = walpost("run").spawn();
-    relay.wait_streaming();
+    shared.insert(1, "payload");
+    shared.wait_arrived([&[1], &[], &[]]);
+    shared.sql.wait_horizon();
     fs::write(&shared.settings, settings.replace("mark", "keep")).expect("a settings file");
     let standby = || {
         let new = walpost(run).spawn();
@@ -402,11 +403,11 @@ fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
     shared.insert(2, "payload");
     shared.sql.wait_horizon();
     let new = early.unwrap_or_else(standby);
-    shared.wait_arrived([&[2], &[], &[]]);
+    shared.wait_arrived([&[1, 2], &[], &[]]);
     relay.stop();
     new.wait_state("streaming", seconds(40));
     shared.insert(3, "payload");
-    shared.wait_arrived([&[2, 3]; 3]);
+    shared.wait_arrived([&[1, 2, 3], &[2, 3], &[2, 3]]);
     new.stop();
 }
 
