@@ -14,6 +14,10 @@ use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
 
+/// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
+/// that are assigned in the meantime.
+pub(crate) const COMPARABLE: u64 = 2_000_000_000;
+
 /// The contents of the checkpoint at the start of a new epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct NewCheckpoint<'a> {

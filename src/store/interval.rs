@@ -15,12 +15,15 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 
+pub(super) mod former;
+
 const WHAT: &str = "walpost.first_rows";
 
 /// The interval of one table.
 #[derive(Clone, Debug)]
 pub(crate) struct Interval {
-    /// An SQL condition that is true for the rows in the interval that exists when the condition is evaluated.
+    /// An SQL condition that is true for the rows in the interval that exists when the condition is evaluated, and in
+    /// its [former intervals](former).
     pub contains: String,
     /// The id column and the first id, as they were when the interval was read. They only decide which rows need
     /// receipts, and are no evidence.
@@ -76,9 +79,12 @@ pub(crate) async fn read(
             is_earlier.map(|is_earlier| without_id(format!("NOT ({is_earlier})")))
         }
         (_, Some(column)) => {
-            let words =
-                [("row_id", &*quote_ident(&column.name)), ("id_name", &quote_literal(&column.name)), ("read", &read)];
-            let contains = of_table(statement!(interval, contains), outbox, table.oid, &words);
+            let id = quote_ident(&column.name);
+            let words = [("row_id", &*id), ("id_name", &quote_literal(&column.name)), ("read", &read)];
+            let mut contains = of_table(statement!(interval, contains), outbox, table.oid, &words);
+            if first > 0 {
+                contains = former::extend(client, outbox, table.oid, &id, contains).await?;
+            }
             Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
         }
         // The table was empty, or an earlier release has published all of its rows.

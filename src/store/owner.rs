@@ -1,7 +1,8 @@
 //! Tells a new owner of the publication, as after `REASSIGN OWNED`, from a change that can omit rows. Both give the
 //! publication a new `xmin`, so a note in the checkpoint stores the owner and the options that belong to the fingerprint.
 
-use super::{checkpoint, interval, notes};
+use super::interval::{self, former};
+use super::{checkpoint, notes};
 use crate::catalog::{self, InspectedTable, columns};
 use crate::config::{Outbox, Settings};
 use crate::postgres::{Client, QueryError, query};
@@ -37,11 +38,25 @@ pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, 
         && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
 }
 
-/// Accepts a new owner, if there is one. The new `xmin` could also hide a change that was reverted, so
-/// the horizon is no longer evidence for the existing rows.
+/// Accepts a new owner, if there is one. The new `xmin` could also hide a change that was reverted, so the horizon is
+/// no evidence for the existing rows that it has not passed yet.
 pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Result<(), QueryError> {
+    if has_changed(client, config).await?
+        && former::keep_during(client, config.postgres.outbox(), restart_intervals(client, version, config)).await?
+    {
+        tracing::warn!(
+            "the publication {} has a new owner. Publishing and cleanup continue, and no action is needed. Pruning may \
+             keep the rows of the last seconds before the change (docs/guides/cleanup.md#rows-that-cleanup-keeps)",
+            config.postgres.publication
+        );
+    }
+    Ok(())
+}
+
+/// Returns false if another relay has already accepted the owner.
+async fn restart_intervals(client: &Client, version: u32, config: &Outbox) -> Result<bool, QueryError> {
     if !has_changed(client, config).await? {
-        return Ok(());
+        return Ok(false);
     }
     let update = execute(client, config, statement!(owner, follow));
     interval::end_with(client, config.postgres.outbox(), update).await?;
@@ -51,11 +66,5 @@ pub(crate) async fn follow(client: &Client, version: u32, config: &Outbox) -> Re
             let _ = interval::begin(client, config, facts, &mapping).await;
         }
     }
-    tracing::warn!(
-        "the publication {} has a new owner, and publishing continues. Pruning may keep the rows that exist now. When \
-         they are due, `walpost prune --include-earlier` deletes them, but without checking that they were published \
-         (docs/guides/cleanup.md#deleting-the-remaining-rows)",
-        config.postgres.publication
-    );
-    Ok(())
+    Ok(true)
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio_postgres::Client;
 
-use super::recovery::{self, COMPARABLE};
+use super::recovery;
 use super::unsent::UnsentKind;
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{PublicationFacts, RelationKind, RelationName, TableFacts, row_moves};
@@ -23,6 +23,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
+use crate::store::checkpoint::COMPARABLE;
 use crate::store::interval::{self, Interval};
 use crate::store::receipts::ReceiptAccess;
 use crate::store::shards::reopened;

@@ -8,7 +8,7 @@
 use serde::Deserialize;
 
 use super::evidence::created_at;
-use super::recovery::{COMPARABLE, written_since};
+use super::recovery::written_since;
 use super::scans;
 use crate::catalog::TableFacts;
 use crate::config::Settings;
@@ -18,6 +18,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, Params};
 use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
+use crate::store::checkpoint::COMPARABLE;
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::units::human_bytes;
 

@@ -19,12 +19,8 @@ use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, HoldingCommand, LastHolderState, NewEpochValues, execute};
+use crate::store::checkpoint::{COMPARABLE, Checkpoint, HoldingCommand, LastHolderState, NewEpochValues, execute};
 use crate::units::Lsn;
-
-/// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
-/// that are assigned in the meantime.
-pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
 /// An ORDER BY list that puts the oldest transaction first. The rows of a transaction are stored in roughly the order
 /// of their insertion. A row that is older than 2^31 transactions has a negative age, as explained at

@@ -5,10 +5,10 @@
 //! replay or a recovery, an entry omits only the row that it certainly refers to.
 
 use super::evidence::InspectedOutbox;
-use super::recovery::COMPARABLE;
 use crate::message::outbox::{Field, FieldReader};
 use crate::names::quote_literal;
 use crate::sql::fill;
+use crate::store::checkpoint::COMPARABLE;
 use crate::store::receipts::ReceiptAccess;
 
 /// A reason why a message is not in its topic.

@@ -180,6 +180,12 @@ impl ShortPayloadOutbox {
             .number("select sum(heap_blks_read + heap_blks_hit) from pg_statio_user_tables where schemaname = 'public'")
     }
 
+    /// Runs `ALTER PUBLICATION` with this action for all publications, in one transaction.
+    pub fn alter_publications(&self, action: &str) {
+        let statements = format!("'alter publication ' || pubname || $$ {action}$$");
+        self.sql.execute(&self.sql.value(&format!("select string_agg({statements}, ';') from pg_publication")));
+    }
+
     /// Drops the slots as soon as no relay holds them.
     #[track_caller]
     pub fn lose_slots(&self) {

@@ -125,24 +125,20 @@ fn a_new_owner_of_the_publication_needs_no_recovery_unless_its_options_differ() 
         let (role, url) = outbox.role(&postgres);
         outbox.set("TABLE", table).set("PRUNE_OLDER_THAN", "90d").run(&format!("{setup} --grants {role}"));
         let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
-        let alter = |action: &str| {
-            let statements = format!("'alter publication ' || pubname || $$ {action}$$");
-            outbox.sql.execute(&outbox.sql.value(&format!("select string_agg({statements}, ';') from pg_publication")));
-        };
         outbox.add("1");
         outbox.wait_horizon();
-        alter("owner to pg_monitor");
+        outbox.alter_publications("owner to pg_monitor");
         add_and_delete(&outbox, "2");
         outbox.wait_horizon();
         relay.stop();
-        alter("owner to postgres");
+        outbox.alter_publications("owner to postgres");
         outbox.add("3");
         outbox.catch_up();
         outbox.run("prune --older-than 1d --yes");
-        assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("1 2 3", "1"), "{setup} {table}");
+        assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("1 2 3", ""), "{setup} {table}");
 
-        alter("owner to pg_monitor");
-        alter("set (publish = 'update')");
+        outbox.alter_publications("owner to pg_monitor");
+        outbox.alter_publications("set (publish = 'update')");
         outbox.refuses("run --until-caught-up", 100);
     }
 }
