@@ -154,6 +154,11 @@ impl Failure {
         self
     }
 
+    /// Replaces the remedy if a privilege is missing.
+    pub fn if_not_permitted(self, remedy: impl Into<String>) -> Failure {
+        if self.kind == FailureKind::NotPermitted { self.with_remedy(remedy) } else { self }
+    }
+
     pub fn with_kind(self, kind: FailureKind) -> Failure {
         Failure { kind, ..self }
     }

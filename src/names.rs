@@ -1,5 +1,5 @@
-//! Parses table names as SQL does, and quotes identifiers and literals. Every name that a user configures reaches a
-//! statement through this module.
+//! Parses table names as SQL does, and quotes identifiers, literals and shell words. Every name that a user configures
+//! reaches a statement through this module.
 
 use std::fmt;
 
@@ -219,6 +219,13 @@ impl fmt::Display for TableName {
         }
         f.write_str(&quote_ident(&self.name))
     }
+}
+
+/// Quotes text for a command that the user may copy.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = text.starts_with(char::is_alphanumeric)
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 #[cfg(test)]

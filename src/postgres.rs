@@ -38,6 +38,7 @@ pub use address::ConnectionStringError;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
+pub(crate) use remedy::{grants_command, grants_command_for};
 pub use tokio_postgres::{Client, Error as SqlError};
 pub use transaction::Transaction;
 
@@ -300,6 +301,7 @@ impl SessionHandshake for SqlSessionHandshake<'_> {
             .map_err(|error| ConnectionFailure::from_client(&error))?;
         entry.check_attrs(|name| connection.parameter(name).map(str::to_owned))?;
         let server_version = connection.parameter("server_version").map_or(0, version_number);
+        remedy::on_login(connection.parameter("session_authorization").unwrap_or(&address.user));
         let (report, ending) = oneshot::channel();
         let (server, follows_primary) = (entry.server.clone(), self.follows_primary);
         tokio::spawn(async move {

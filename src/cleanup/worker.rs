@@ -15,7 +15,7 @@ use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
-use crate::postgres::{QueryError, SqlSession};
+use crate::postgres::{QueryError, SqlSession, grants_command};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 use crate::store::definition;
@@ -256,10 +256,10 @@ impl TableWorker {
             is_by_day,
         };
         if let Some(cleaner) = &table.after_publish {
-            self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(outbox::with_grant_hint)?;
+            self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(with_grant_remedy)?;
         }
         if !self.modes.is_empty() || has_receipts(outbox) {
-            self.prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
+            self.prune.run(&context, table.prune.as_ref()).await.map_err(with_grant_remedy)?;
         }
         if !self.modes.is_empty() {
             self.status.cleanup.set_failure(name, None);
@@ -320,6 +320,10 @@ impl TableWorker {
         }
         Ok(PRUNE_EVERY)
     }
+}
+
+fn with_grant_remedy(error: Failure) -> Failure {
+    error.if_not_permitted(format!("run `{}` as the owner of the table", grants_command()))
 }
 
 fn has_receipts(outbox: &InspectedOutbox) -> bool {

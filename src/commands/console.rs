@@ -65,13 +65,6 @@ pub(super) fn printable(line: &str) -> String {
     line.chars().map(|it| if is_control(it) { format!("\\u{:04x}", u32::from(it)) } else { it.to_string() }).collect()
 }
 
-/// Quotes text for a command that the user may copy.
-pub(super) fn shell_word(text: &str) -> String {
-    let is_plain = text.starts_with(char::is_alphanumeric)
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
-}
-
 fn ignore_broken_pipe(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) }
 }

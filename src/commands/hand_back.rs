@@ -21,7 +21,7 @@ use crate::message::router::Router;
 use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use crate::operations::{outbox, shards};
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::{Connector, SqlSession};
+use crate::postgres::{Connector, SqlSession, grants_command};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
@@ -112,7 +112,7 @@ impl HandBackArgs {
         if !cleaner.is_permitted(session).await? {
             let reason =
                 format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
-            let remedy = "run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE` as the owner";
+            let remedy = format!("run `WALPOST_AFTER_PUBLISH=mark {}` as the owner", grants_command());
             return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
         // A role without REPLICATION fails here, before anything is marked.

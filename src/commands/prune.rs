@@ -23,6 +23,8 @@ use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
 
+const AS_OWNER: &str = "run this command as the owner of the table";
+
 /// The arguments of `walpost prune`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PruneArgs {
@@ -139,7 +141,7 @@ impl PruneArgs {
                 false => cleaner.sweep(session, evidence, &mut sweep).await,
                 true => receipts.step(session, outbox, Some(cleaner)).await,
             };
-            if let rows @ 1.. = step.map_err(outbox::with_grant_hint)? {
+            if let rows @ 1.. = step.map_err(|error| Failure::from(error).if_not_permitted(AS_OWNER))? {
                 deleted += rows;
                 progress.set_length(expected.max(deleted));
                 progress.set_position(deleted);

@@ -13,7 +13,7 @@ use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::operations::connect;
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
-use crate::postgres::Client;
+use crate::postgres::{Client, grants_command};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::interval;
@@ -307,7 +307,8 @@ impl Setup<'_> {
         }
         let has_schema = created?;
         if let Some(take_over) = self.args.takes_over.as_ref().filter(|_| has_schema) {
-            let remedy = "run `walpost setup --grants ROLE` as the owner of the schema walpost, and then this command";
+            let remedy =
+                format!("run `{}` as the owner of the schema walpost, and then this command", grants_command());
             let saved = take_over.save(self.client, &config.postgres.slot).await;
             saved.map_err(|error| Failure::from(error).with_remedy(remedy))?;
         }

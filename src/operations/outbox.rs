@@ -4,7 +4,7 @@ use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns}
 use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
-use crate::postgres::{Client, SqlSession};
+use crate::postgres::{Client, SqlSession, grants_command};
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
@@ -24,7 +24,7 @@ pub(crate) async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupM
     if outbox.receipts != ReceiptAccess::Writable && matches!(config.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
         let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered \
             message could be mistaken for a published row";
-        let remedy = "run `walpost setup --grants ROLE` as the owner, and restart the relay";
+        let remedy = format!("run `{}` as the owner, and restart the relay", grants_command());
         return Err(Failure::new(FailureKind::Configuration, reason, remedy));
     }
     Ok(Cleaner::new(&outbox, mode)?)
@@ -42,7 +42,7 @@ pub(crate) async fn usable_cleaner(session: &SqlSession, config: &Table, mode: C
         return Err(Failure::new(
             FailureKind::Configuration,
             reason,
-            "run `walpost setup --grants ROLE` as the owner, and restart the relay",
+            format!("run `{}` as the owner, and restart the relay", grants_command()),
         ));
     }
     Ok(cleaner)
@@ -111,14 +111,6 @@ pub(crate) async fn inspect(session: &SqlSession, config: &Table, table: TableFa
         scope,
         receipts,
     })
-}
-
-/// Adds the remedy for a missing privilege to mark or delete rows.
-pub(crate) fn with_grant_hint(error: impl Into<Failure>) -> Failure {
-    let error = error.into();
-    let remedy = "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that \
-        prune.older_than and after_publish need";
-    if error.kind() == FailureKind::NotPermitted { error.with_remedy(remedy) } else { error }
 }
 
 impl From<CleanupUnsupported> for Failure {

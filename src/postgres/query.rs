@@ -36,7 +36,7 @@ pub enum QueryError {
     TimedOut,
     #[error("there is no walpost.checkpoint in this database; run `walpost setup`")]
     NotSetUp { source: SqlError },
-    #[error("the role may not {operation} walpost.checkpoint; run `walpost setup --grants ROLE` as the owner")]
+    #[error("the role may not {operation} walpost.checkpoint; run `{}` as the owner", super::grants_command())]
     NotPermitted { operation: &'static str, source: SqlError },
     #[error("the server is read-only, so walpost.checkpoint cannot be written")]
     ReadOnly { source: SqlError },

@@ -1,11 +1,29 @@
 //! The remedies for server errors and authentication failures, each in one sentence. A statement between backticks can
 //! be run exactly as it is printed.
 
-use crate::names::quote_ident;
+use std::sync::{Mutex, PoisonError};
+
+use crate::names::{quote_ident, shell_word};
 use crate::postgres::error::{AuthError, ErrorKind, ServerError};
 
 pub(super) const POOLER: &str = "logical replication needs a direct connection: connect to Postgres itself, not to a \
                                  pooler such as PgBouncer (this is often another port or host name)";
+
+/// The role of the latest login. A process has one connection string, whose role changes only in a rotation.
+static ROLE: Mutex<Option<String>> = Mutex::new(None);
+
+pub(super) fn on_login(role: &str) {
+    *ROLE.lock().unwrap_or_else(PoisonError::into_inner) = Some(role.to_owned());
+}
+
+/// Returns the command with which the owner grants walpost's privileges to the role of this process.
+pub(crate) fn grants_command() -> String {
+    grants_command_for(ROLE.lock().unwrap_or_else(PoisonError::into_inner).as_deref().unwrap_or("ROLE"))
+}
+
+pub(crate) fn grants_command_for(role: &str) -> String {
+    format!("walpost setup --grants {}", shell_word(role))
+}
 
 pub(super) fn auth_remedy(error: &AuthError, user: &str) -> String {
     match error {
@@ -82,7 +100,8 @@ pub(super) fn server_remedy(error: &ServerError, user: &str, database: &str) -> 
         ErrorKind::NotPermitted => {
             format!(
                 "run `ALTER ROLE {role} REPLICATION` as a superuser (`walpost doctor` shows the equivalent for a \
-                 managed server), and see `walpost setup --grants`"
+                 managed server). The owner grants the other privileges with `{}`",
+                grants_command_for(user)
             )
         }
         ErrorKind::ReadOnly => "this server is a standby or read-only: specify the primary, or list all servers with \

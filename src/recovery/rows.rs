@@ -14,7 +14,7 @@ use crate::names::quote_ident;
 use crate::operations::outbox;
 use crate::operations::slot_admin::{refuse, refuse_if};
 use crate::pgoutput::Relation;
-use crate::postgres::{Client, ConnectError, ErrorKind, query};
+use crate::postgres::{Client, ConnectError, ErrorKind, grants_command, query};
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::definition::JoinRecord;
 use crate::store::gaps::{GapDetails, MissedRows};
@@ -131,8 +131,9 @@ impl TableRowSelection {
             (ErrorKind::NotPermitted, _, Some(failure)) => {
                 let reason = format!("the role may not read all rows of {table}: {failure}");
                 let remedy = format!(
-                    "run `walpost setup --grants ROLE` as the owner, which does GRANT SELECT ON {table} and grants the \
-                     use of its schema; if the table has row security, also run ALTER ROLE ... BYPASSRLS as a superuser"
+                    "run `{}` as the owner, which does GRANT SELECT ON {table} and grants the use of its schema. If \
+                     the table has row security, the role also needs the attribute BYPASSRLS",
+                    grants_command()
                 );
                 Failure::new(FailureKind::NotPermitted, reason, remedy)
             }

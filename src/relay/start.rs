@@ -29,7 +29,7 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::names::TablePattern;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
-use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::postgres::{Connector, QueryError, SqlSession, grants_command};
 use crate::relay::RunOptions;
 use crate::relay::continuity::{TopicGate, may_have_other_producer};
 use crate::relay::control::{self, ControlConnection};
@@ -394,7 +394,7 @@ impl SessionStarter {
                 // Streaming leaves an existing checkpoint behind, which later looks like a gap.
                 let remedy = match error {
                     QueryError::NotPermitted { .. } => {
-                        "stop the relay, then run `walpost setup --grants ROLE --accept-gap` as the owner"
+                        &format!("stop the relay, then run `{} --accept-gap` as the owner", grants_command())
                     }
                     _ => "`walpost setup` creates it",
                 };

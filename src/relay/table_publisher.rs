@@ -18,7 +18,7 @@ use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
-use crate::postgres::{Client, ConnectError};
+use crate::postgres::{Client, ConnectError, grants_command};
 use crate::relay::condition::{STALLED_AFTER, TOPIC_PATIENCE};
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
@@ -152,7 +152,8 @@ impl<'a> TablePublisher<'a> {
         };
         match load.await {
             Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(
-                "the role may not use walpost.parked_messages (walpost setup --grants), so nothing can be parked"
+                "nothing can be parked, because the role may not use walpost.parked_messages; run `{}` as the owner",
+                grants_command()
             ),
             queues => {
                 self.parking = ParkingBuffer::new(Some(queues?));

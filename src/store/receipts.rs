@@ -19,6 +19,7 @@ use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{IdentityColumns, KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
+use crate::postgres::grants_command;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 
@@ -317,7 +318,7 @@ impl ReceiptStore {
                 Err(error) if error.sqlstate().is_none() => return Err(error),
                 Err(_) => "cleanup may delete the rows of messages that were skipped or sent as dead letters",
             };
-            tracing::warn!("{}; {consequence}. Run `walpost setup --grants ROLE` as the owner", error.text());
+            tracing::warn!("{}; {consequence}. Run `{}` as the owner", error.text(), grants_command());
         }
         self.queue.lock().unsent.drain(..unsent.len());
         Ok(())

@@ -18,7 +18,7 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::message::outbox::{MARK, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
-use crate::postgres::{Client, ErrorKind};
+use crate::postgres::{Client, ErrorKind, grants_command};
 use crate::sql::fill;
 use crate::store::definition::{self, DefinitionWriter, JoinRecord};
 use crate::store::table_list::{self, ExistingRows, Watches};
@@ -29,8 +29,14 @@ pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
 /// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
 const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
-const AS_OWNER: &str = "run `walpost setup` as the owner of the table, the publication and the schema walpost, and add \
-                        --grants with the relay's role; the relay can keep running, and no row is lost in the meantime";
+
+fn as_owner() -> String {
+    format!(
+        "run `{}` as the owner of the table, the publication and the schema walpost. The relay can keep running, and no \
+         row is lost in the meantime",
+        grants_command()
+    )
+}
 
 impl ExistingRows {
     /// Returns `None` if an operator must decide.
@@ -147,7 +153,7 @@ impl JoinError {
 impl From<QueryError> for JoinError {
     fn from(error: QueryError) -> JoinError {
         match error.kind() {
-            Some(ErrorKind::NotPermitted) => JoinError::NotPermitted(Diagnosis::new(error.text(), AS_OWNER)),
+            Some(ErrorKind::NotPermitted) => JoinError::NotPermitted(Diagnosis::new(error.text(), as_owner())),
             _ => JoinError::temporary(error.text()),
         }
     }
@@ -221,7 +227,7 @@ pub(crate) async fn check(client: &Client, version: u32, table: &InspectedTable)
     if !owns_table || publication.as_ref().is_some_and(|it| !it.owned) || !catalog::has_current_format(client).await? {
         return Err(JoinError::NotPermitted(Diagnosis::new(
             "only an owner can add a table to the publication",
-            AS_OWNER,
+            as_owner(),
         )));
     }
     columns::mapping(config, facts).map_err(|error| unsuitable(error.text()))

@@ -4,7 +4,7 @@ use super::CheckResult;
 use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::operations::outbox;
-use crate::postgres::SqlSession;
+use crate::postgres::{SqlSession, grants_command};
 use crate::status::client::{TIMEOUT, request_status};
 use crate::table::cleanup::CleanupMode;
 
@@ -22,8 +22,10 @@ pub(super) async fn check(session: &SqlSession, config: &Table) -> Option<CheckR
             NAME,
             saw,
             "published rows are not marked or deleted, so they accumulate",
-            "fix the problem above; to grant missing privileges, run `walpost setup --grants ROLE` as the owner, with \
-             the same settings",
+            format!(
+                "fix the problem above. If a privilege is missing, run `{}` as the owner, with the same settings",
+                grants_command()
+            ),
         ),
     })
 }

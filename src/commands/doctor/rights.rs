@@ -7,7 +7,7 @@ use crate::catalog::provider::Provider;
 use crate::catalog::server::RoleFacts;
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::quote_ident;
-use crate::postgres::{ErrorKind, QueryError};
+use crate::postgres::{ErrorKind, QueryError, grants_command_for};
 
 pub(crate) fn checks(
     role: &RoleFacts,
@@ -80,7 +80,7 @@ fn read_table(role: &RoleFacts) -> Option<CheckResult> {
         name,
         format!("the role lacks {missing}"),
         "streaming works without this privilege, but the commands that read the table need it",
-        format!("run `walpost setup --grants {}` as the owner of the table", quote_ident(&role.name)),
+        format!("run `{}` as the owner of the table", grants_command_for(&role.name)),
     ))
 }
 
@@ -88,7 +88,7 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> CheckR
     let name = "rights.checkpoint";
     let off = "without the checkpoint, gap detection is off";
     let why = "the relay will not start";
-    let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
+    let grants = format!("run `{}` as the owner of the schema walpost", grants_command_for(&role.name));
     match checkpoint_error {
         None => match role.checkpoint_missing.as_deref() {
             None | Some([]) => CheckResult::ok(name, "walpost.checkpoint can be read and written"),
@@ -114,7 +114,7 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> CheckR
 fn park(role: &RoleFacts) -> CheckResult {
     let name = "rights.parked";
     let off = "a message that cannot be sent stops the relay, because it cannot be parked";
-    let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
+    let grants = format!("run `{}` as the owner of the schema walpost", grants_command_for(&role.name));
     match role.parked_missing.as_deref() {
         Some([]) => CheckResult::ok(name, "walpost.parked_messages can be read and written"),
         Some(missing) => CheckResult::warn(
@@ -172,7 +172,7 @@ mod tests {
     fn missing_recovery_privileges_cause_a_warning_with_the_grant() {
         let (outcome_, text) = outcome(&RoleFacts { table_select: Some(false), ..role() }, "rights.table");
         assert_eq!(outcome_, CheckSeverity::Warn);
-        assert!(text.contains("--grants \"Relay\""), "{text}");
+        assert!(text.contains("--grants Relay`"), "{text}");
         let missing = RoleFacts { checkpoint_missing: Some(vec!["UPDATE".into()]), ..role() };
         let (outcome_, text) = outcome(&missing, "rights.checkpoint");
         assert_eq!(outcome_, CheckSeverity::Warn);

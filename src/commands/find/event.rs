@@ -6,9 +6,9 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::records::Content;
-use crate::commands::console::shell_word;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::QuotedBytes;
+use crate::names::shell_word;
 use crate::table::find::TableRowFacts;
 
 pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they have received the message id";

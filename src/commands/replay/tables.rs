@@ -1,11 +1,11 @@
 //! Chooses the tables and the rows of a replay, and the position at which an interrupted one resumes.
 
 use super::ReplayArgs;
-use crate::commands::console::shell_word;
 use crate::commands::selection::{TableFailures, ZoneWarning, plan_scan};
 use crate::config::{Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::Router;
+use crate::names::shell_word;
 use crate::operations::outbox;
 use crate::postgres::SqlSession;
 use crate::table::creation_time::Readings;

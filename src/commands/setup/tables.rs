@@ -165,12 +165,13 @@ impl Setup<'_> {
         }
         definition::store_settings(client, config, DefinitionWriter::Setup).await?;
         let joined = if config.kind().tables_can_change() { self.join_tables(config, watches).await } else { Ok(()) };
+        let remedy = "run this command as the owner of the table, the publication and the schema walpost";
         if self.args.accept_gap {
             for table in table_list::decide(client, config).await? {
                 writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;
             }
         }
-        joined
+        joined.map_err(|error| error.if_not_permitted(remedy))
     }
 
     async fn join_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {

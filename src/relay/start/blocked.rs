@@ -6,7 +6,7 @@ use crate::catalog::history::ResumeVerdict;
 use crate::catalog::synchronous;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::may_pass;
-use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError};
+use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError, grants_command};
 use crate::relay::condition::COMMITS_WAIT;
 use crate::relay::control;
 use crate::status::State;
@@ -77,7 +77,7 @@ impl From<QueryError> for StartBlocked {
             return StartBlocked::Refused(Diagnosis::new(error.text(), ""));
         }
         let kind = error.kind().unwrap_or(ErrorKind::Other);
-        let grant = "run `walpost setup --grants ROLE` as the owner of the table";
+        let grant = &format!("run `{}` as the owner of the table", grants_command());
         failed(error.sqlstate(), kind, error.text(), if kind == ErrorKind::NotPermitted { grant } else { RETRIES })
     }
 }

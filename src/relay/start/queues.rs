@@ -1,7 +1,7 @@
 //! Loads the parked messages when a session begins.
 
 use super::{SessionStarter, StartWarning};
-use crate::postgres::{Client, ErrorKind, QueryError};
+use crate::postgres::{Client, ErrorKind, QueryError, grants_command};
 use crate::relay::session::KnownTables;
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::ParkedQueues;
@@ -28,7 +28,7 @@ impl SessionStarter {
         } else {
             match load.await {
                 Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => {
-                    "the relay's role may not use it (run `walpost setup --grants ROLE`)"
+                    &format!("the relay's role may not use it (run `{}`)", grants_command())
                 }
                 queues => return queues.map(Some),
             }

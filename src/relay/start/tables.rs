@@ -9,7 +9,7 @@ use crate::catalog::{InspectedTable, Inspection, columns};
 use crate::config::TableState;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
-use crate::postgres::{Client, QueryError};
+use crate::postgres::{Client, QueryError, grants_command};
 use crate::relay::continuity::TopicGate;
 use crate::relay::joiner::JoinAttempts;
 use crate::relay::receipts::ReceiptPolicy;
@@ -152,8 +152,8 @@ impl SessionStarter {
         } else if self.warned.insert(StartWarning::NoReceipts) {
             tracing::warn!(
                 "walpost.receipts is missing or not writable, so the column mapping is not stored, and cleanup relies \
-                 only on the checkpoint's horizon; run `walpost setup --grants ROLE` as the owner, and restart the \
-                 relay"
+                 only on the checkpoint's horizon; run `{}` as the owner, and restart the relay",
+                grants_command()
             );
         }
         let outbox = self.config.postgres.outbox().to_owned();

@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use super::ActionableMessage;
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::decoder::BYTEA_OID;
-use crate::postgres::{QueryError, query};
+use crate::postgres::{QueryError, grants_command, query};
 use crate::sql::fill;
 use crate::store::parked_queues::ParkedRow;
 use crate::store::parked_queues::reference::{self, ValueReference};
@@ -140,8 +140,10 @@ async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Byte
             if source.code().is_some_and(|code| !code.code().starts_with("57")) =>
         {
             let error = source.as_db_error().map_or("", |server| server.message());
-            let remedy =
-                "check that the table is unchanged and that the relay's role may read it (walpost setup --grants)";
+            let remedy = format!(
+                "check that the table is unchanged. If the relay may not read it, run `{}` as the owner",
+                grants_command()
+            );
             Err(format!("its value in {named} cannot be read ({error}): {remedy}"))
         }
         Ok(Err(error)) => return Err(error),

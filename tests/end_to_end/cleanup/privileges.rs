@@ -28,11 +28,17 @@ fn an_owner_without_replication_and_a_relay_role_together_can_mark() {
     outbox.add("b");
     let error =
         relay.wait_status(seconds(40), "the failure", |status| status["cleanup_error"].as_str().map(str::to_owned));
-    assert!(error.contains("--grants"), "{error}");
+    assert!(error.contains(&format!("`walpost setup --grants {role}`")), "{error}");
     assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(1.0));
     let status = outbox.walpost("status").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(30));
     assert!(status.stdout.contains("failing: "), "{status:?}");
     assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("after_publish").outcome, "fail");
+    assert!(outbox.refuses("prune --older-than 1d --yes", 77).contains("run this command as the owner"));
+    outbox.set("DATABASE_URL", &postgres.url_as("owner", &name)).run(&format!("setup --grants {role}"));
+    outbox.wait_in_table(UNMARKED, "");
+    outbox.wait_horizon();
+    outbox.run("prune --older-than 1d --yes");
+    assert_eq!(outbox.in_table("true"), "");
 }
 
 #[test]

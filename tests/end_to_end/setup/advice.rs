@@ -145,7 +145,7 @@ fn a_standby_reports_failing_cleanup_and_a_parked_message_until_they_are_resolve
     assert!(standby.get("/").unwrap().1.contains("state busy"));
 
     // This shell lacks the relay's setting.
-    follow(&outbox, &error.replace("ROLE", &role));
+    follow(&outbox, &error);
     assert!(outbox.run("parked show 1").stdout.contains("--json prints everything"));
     let has_outcome = |text| outbox.run("parked retry 1").stdout.contains(text);
     wait_for(seconds(60), "a failed retry", || has_outcome("1 message parked again"));

@@ -60,7 +60,7 @@ fn a_relay_that_may_not_read_its_checkpoint_streams_and_its_remedy_works() {
     outbox.insert([1]);
     let log = as_relay("run --until-caught-up").succeeds(seconds(60)).stderr;
     assert!(
-        log.contains("gap detection is off") && log.contains("`walpost setup --grants ROLE --accept-gap`"),
+        log.contains("gap detection is off") && log.contains("`walpost setup --grants relay --accept-gap`"),
         "{log}"
     );
     assert_eq!(check(as_relay("doctor"), "rights.checkpoint").outcome, "warn");

@@ -41,7 +41,10 @@ fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
             outbox.wait_horizon();
         }
         insert(&outbox, "billing", "waiting");
-        relay.wait_state("stalled", seconds(30));
+        relay.wait_status(seconds(30), "the command that lets the table join", |status| {
+            (status["state"] == "stalled" && status["remedy"].as_str()?.contains(&format!("`walpost {setup}`")))
+                .then_some(())
+        });
         outbox.run(&setup);
         insert(&outbox, "billing", "streamed");
         outbox.wait_published(&format!("{steps} early waiting streamed"));
