@@ -17,6 +17,7 @@ mod served;
 pub(crate) mod provider;
 mod publication;
 pub(crate) mod publication_age;
+pub(crate) mod renaming;
 pub(crate) mod row_filter;
 pub(crate) mod row_moves;
 pub mod server;

@@ -38,7 +38,7 @@ pub use address::ConnectionStringError;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
-pub(crate) use remedy::{grants_command, grants_command_for};
+pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
 pub use tokio_postgres::{Client, Error as SqlError};
 pub use transaction::Transaction;
 

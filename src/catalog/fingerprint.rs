@@ -228,6 +228,11 @@ pub(super) fn only_tables_differ(recorded: &StoredFingerprint, now: &str) -> boo
     agree(recorded, now, &["publication", "children", "schemas"]) && !recorded.has_changed && !is_unlogged
 }
 
+/// Returns whether the publication is unchanged, and only the table's name may lead elsewhere.
+pub(crate) fn only_name_differs(recorded: &StoredFingerprint, now: &str) -> bool {
+    only_tables_differ(recorded, now) && agree(recorded, now, &["tables", "names"])
+}
+
 /// Returns whether two fingerprints have the same values for these keys.
 pub(super) fn agree(one: &str, other: &str, keys: &[&str]) -> bool {
     keys.iter().all(|key| value(one, key) == value(other, key))

@@ -10,7 +10,7 @@ use super::slot::{self, SlotFacts};
 use super::{
     DatabaseIdentity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable,
 };
-use crate::catalog::{self, InspectedTable, fingerprint, members, row_filter};
+use crate::catalog::{self, InspectedTable, fingerprint, members, renaming, row_filter};
 use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
@@ -29,6 +29,8 @@ pub struct Inspection {
     pub recorded: TableFacts,
     /// Whether the checkpoint's table has become a partition of that table.
     pub was_partitioned: bool,
+    /// The name of the checkpoint's table, if the settings name no table and that one still exists.
+    pub new_name: Option<TableName>,
     pub publication: Option<PublicationFacts>,
     /// The current fingerprint.
     pub fingerprint: String,
@@ -82,15 +84,19 @@ impl Inspection {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
         }
-        let mut was_partitioned = false;
+        let (mut was_partitioned, mut new_name) = (false, None);
         if let Some(checkpoint) = checkpoint.as_ref().filter(|checkpoint| checkpoint.table_oid != recorded.oid) {
             let params: query::Params<'_> = &[&checkpoint.table_oid, &recorded.oid];
             was_partitioned =
                 query::read(client, "the partitions").one(statement!(recovery, is_partition_of), params).await?;
+            if !matches!(lookup, TableLookup::Elsewhere { .. }) {
+                new_name = renaming::new_name(client, &config.outbox, &recorded, checkpoint.table_oid).await?;
+            }
         }
         Ok(Inspection {
             recorded,
             was_partitioned,
+            new_name,
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
@@ -126,7 +132,15 @@ impl Inspection {
 
     /// Returns the table, provided that its rows are written to the WAL.
     pub fn usable_table(&self) -> Result<&TableFacts, TableProblem> {
-        usable(&self.table_name, &self.lookup)
+        usable(&self.table_name, &self.lookup).map_err(|problem| match &self.new_name {
+            Some(name) => TableProblem {
+                diagnosis: Diagnosis::new(
+                    format!("{}. The table of this slot is called {name}", problem.diagnosis.reason),
+                    format!("set postgres.table = {:?}, and restart the relay", name.to_string()),
+                ),
+            },
+            None => problem,
+        })
     }
 
     /// Fails if the outbox requires its table, and that is not usable.

@@ -8,7 +8,7 @@ use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, TablePattern, quote_ident};
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::Json;
-use crate::postgres::{Client, QueryError, query};
+use crate::postgres::{Client, QueryError, own_role_sql, query};
 
 /// A table as the catalog describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -311,8 +311,9 @@ pub async fn hidden_rows(
         Diagnosis::new(
             format!("row security hides rows of {} from this role", table.sql()),
             format!(
-                "as a superuser run ALTER ROLE ... BYPASSRLS, or give the role a policy with USING (true) for \
-                 {commands}"
+                "run `ALTER ROLE {} BYPASSRLS` as a superuser, or give the role a policy with USING (true) for \
+                 {commands}",
+                own_role_sql()
             ),
         )
     }))
@@ -344,7 +345,7 @@ pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a Table
             let schema = quote_ident(schema);
             if listed || first.is_some_and(|hint| !hint.usable) {
                 let reason = format!("the role has no USAGE on schema {schema}, which contains {name}");
-                return problem(reason, &format!("run GRANT USAGE ON SCHEMA {schema} TO the role"));
+                return problem(reason, &format!("run GRANT USAGE ON SCHEMA {schema} TO {}", own_role_sql()));
             }
             let hint = format!("{schema}.{}", quote_ident(&name.name));
             let reason = format!("there is no table {name} in the search path ({search_path}), but there is {hint}");

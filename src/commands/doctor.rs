@@ -183,7 +183,7 @@ async fn inspect(
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     let is_whole = !matches!(subject, Subject::Table(_));
     if table.is_some() || config.outbox.kind().requires_its_table() {
-        checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
+        checks.extend(table::checks(inspection.usable_table(), mapped.as_ref(), &role, server.version));
     }
     for warning in table.iter().flat_map(|table| columns::warnings(config, table)) {
         checks.push(CheckResult::of(

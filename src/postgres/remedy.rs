@@ -16,9 +16,18 @@ pub(super) fn on_login(role: &str) {
     *ROLE.lock().unwrap_or_else(PoisonError::into_inner) = Some(role.to_owned());
 }
 
+fn own_role() -> String {
+    ROLE.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_else(|| "ROLE".to_owned())
+}
+
+/// Returns the role of this process for a statement in a remedy.
+pub(crate) fn own_role_sql() -> String {
+    quote_ident(&own_role())
+}
+
 /// Returns the command with which the owner grants walpost's privileges to the role of this process.
 pub(crate) fn grants_command() -> String {
-    grants_command_for(ROLE.lock().unwrap_or_else(PoisonError::into_inner).as_deref().unwrap_or("ROLE"))
+    grants_command_for(&own_role())
 }
 
 pub(crate) fn grants_command_for(role: &str) -> String {

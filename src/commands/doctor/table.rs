@@ -3,7 +3,7 @@
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::RoleFacts;
-use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
+use crate::catalog::{TableFacts, TableProblem, row_moves};
 use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Field;
@@ -18,14 +18,13 @@ pub(crate) fn name(setting: &str) -> Result<TableName, CheckResult> {
 }
 
 pub(crate) fn checks(
-    name: &TableName,
-    lookup: &TableLookup,
+    table: Result<&TableFacts, TableProblem>,
     mapped: Option<&Result<Vec<String>, ColumnsError>>,
     role: &RoleFacts,
     version: u32,
 ) -> Vec<CheckResult> {
     let why = "walpost cannot read the table's rows from the WAL";
-    let table = match usable(name, lookup) {
+    let table = match table {
         Ok(table) => table,
         Err(problem) => return vec![CheckResult::of(CheckSeverity::Fail, "table.exists", why, problem.diagnosis)],
     };
@@ -147,6 +146,7 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<CheckResult> {
 mod tests {
     use super::*;
     use crate::catalog::{GeneratedKind, Persistence, setup_plan};
+    use crate::catalog::{TableLookup, usable};
     use crate::config::Preset;
 
     fn role() -> RoleFacts {
@@ -163,7 +163,7 @@ mod tests {
         change(&mut table);
         let mapped = Ok(table.columns.iter().map(|column| column.name.clone()).collect());
         let name = TableName { schema: None, name: "outbox_messages".into() };
-        checks(&name, &TableLookup::Found(Box::new(table)), Some(&mapped), &role(), version)
+        checks(usable(&name, &TableLookup::Found(Box::new(table))), Some(&mapped), &role(), version)
     }
 
     fn failing(checks: &[CheckResult]) -> Vec<&'static str> {

@@ -7,7 +7,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::Router;
 use crate::names::shell_word;
 use crate::operations::outbox;
-use crate::postgres::SqlSession;
+use crate::postgres::{SqlSession, own_role_sql};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::RowCriteria;
 use crate::table::evidence::InspectedOutbox;
@@ -132,7 +132,8 @@ impl TableToReplay {
         // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
         if table.row_security {
             let reason = format!("row security may hide rows of {} from this role", table.sql());
-            return Err(Failure::new(FailureKind::NotPermitted, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
+            let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", own_role_sql());
+            return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
         let scope = match args.to {
             None => Some(Router::of_table(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),

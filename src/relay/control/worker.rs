@@ -13,8 +13,8 @@ use super::{
     APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
     OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
-use crate::catalog::fingerprint::{StoredFingerprint, difference};
-use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
+use crate::catalog::fingerprint::{StoredFingerprint, difference, only_name_differs};
+use crate::catalog::{self, DatabaseIdentity, history, renaming, slot, synchronous};
 use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::ErrorKind;
@@ -398,6 +398,15 @@ impl ControlWorker {
                 if within(owner::has_changed(session, &self.config)).await.unwrap_or(false) {
                     // The next session accepts the owner, and decides again which rows need receipts.
                     return ControlConnectionEvent::Outdated("the publication has a new owner".to_owned());
+                }
+                let new_name = async {
+                    let named = catalog::recorded_table(session, &self.config).await?;
+                    renaming::new_name(session, &self.config, &named, self.table_oid).await
+                };
+                if only_name_differs(&recorded, &now)
+                    && let Ok(Some(name)) = within(new_name).await
+                {
+                    return ControlConnectionEvent::Outdated(format!("the table was renamed to {name}"));
                 }
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
                     tracing::warn!(

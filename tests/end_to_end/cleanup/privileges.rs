@@ -90,9 +90,12 @@ fn row_security_that_hides_rows_is_reported_and_loses_no_receipt() {
 
     // Such a policy does not suffice for a replay. With FORCE, neither does owning the table.
     outbox.sql.execute(&format!("alter table outbox_messages force row level security, owner to {role}"));
-    assert!(outbox.refuses("replay --all --dry-run", 77).contains("BYPASSRLS"));
+    let remedy = format!("ALTER ROLE {role} BYPASSRLS");
+    assert!(outbox.refuses("replay --all --dry-run", 77).contains(&remedy));
     let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.row_security");
     assert!(check.outcome == "warn" && check.remedy.contains("BYPASSRLS"), "{check:?}");
+    outbox.sql.execute(&remedy);
+    outbox.run("replay --all --dry-run");
 }
 
 #[test]

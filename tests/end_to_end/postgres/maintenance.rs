@@ -165,3 +165,36 @@ fn pruning_continues_when_another_column_has_become_the_id() {
         outbox.wait_in_table("payload <> 'young'", "history");
     }
 }
+
+#[test]
+fn a_renamed_table_needs_its_new_name_but_no_recovery() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("AFTER_PUBLISH", "delete").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    let wait_for_remedy = |name: &str| {
+        let remedy = format!("set postgres.table = \"{name}\", and restart the relay");
+        relay.wait_status(seconds(60), "the new name", |status| (status["remedy"] == remedy).then_some(()));
+    };
+    outbox.add("1");
+    outbox.wait_published("1");
+    outbox.sql.execute("alter table outbox_messages rename to events; insert into events (payload) values (2)");
+    wait_for_remedy("public.events");
+    outbox.sql.execute("alter table events rename to outbox_messages");
+    outbox.add("3");
+    outbox.wait_published("1 2 3");
+
+    // The application continues through a view.
+    outbox.sql.execute(
+        "create schema shop; alter table outbox_messages set schema shop; \
+         create view outbox_messages as table shop.outbox_messages",
+    );
+    outbox.add("4");
+    wait_for_remedy("shop.outbox_messages");
+    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.exists");
+    assert!(check.remedy.contains("shop.outbox_messages"), "{check:?}");
+    relay.stop();
+    let _relay = outbox.set("TABLE", "shop.outbox_messages").walpost("run").spawn();
+    outbox.wait_published("1 2 3 4");
+    outbox.wait_in_table("true", "");
+}
