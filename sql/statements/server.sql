@@ -130,3 +130,10 @@ SELECT jsonb_build_object(
 -- Also returns whether commits wait for a standby, and the Unix time $1, in milliseconds, has passed.
 SELECT pg_current_snapshot()::text,
        current_setting('synchronous_standby_names') <> '' AND date_part('epoch', clock_timestamp()) * 1000 > $1::int8
+
+-- name: role_without_grant_option
+-- Returns the current role, unless it may grant privileges on walpost's tables and on the table $1. Without that
+-- option, GRANT only raises a warning.
+SELECT current_user::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE (c.oid = $1::oid OR (n.nspname, c.relname) = ('walpost', 'checkpoint'))
+  AND NOT has_table_privilege(c.oid, 'SELECT WITH GRANT OPTION')

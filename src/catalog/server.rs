@@ -231,6 +231,13 @@ pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError
     query::read(client, "the roles").one("SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1)", &[&name]).await
 }
 
+/// Returns the session's role if it cannot grant the relay's privileges for this table.
+pub(crate) async fn role_without_grant_option(client: &Client, table_oid: u32) -> Result<Option<String>, QueryError> {
+    query::read(client, "the role's privileges")
+        .first(statement!(server, role_without_grant_option), &[&table_oid])
+        .await
+}
+
 /// Returns whether the role has the attributes LOGIN and REPLICATION.
 pub async fn role_replicates(client: &Client, role: &str) -> Result<bool, QueryError> {
     let statement = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text AND rolcanlogin AND rolreplication)";

@@ -83,7 +83,8 @@ async fn run(config: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fal
     outbox::require_id_header(config)?;
     let criteria = args.selection.criteria(&session).await?;
     let mut chosen = ChosenRows::read(&session, config, args, criteria).await?;
-    if chosen.tables.is_empty() || (args.dry_run || !args.yes) && !preview(args, &chosen, out)? {
+    let obstacle = if args.to.is_none() { SlotLock::obstacle(config, &session).await? } else { None };
+    if chosen.tables.is_empty() || (args.dry_run || !args.yes) && !preview(args, &chosen, obstacle, out)? {
         return chosen.failures.finish();
     }
     let mut lock = None;
@@ -98,8 +99,9 @@ async fn run(config: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fal
     chosen.failures.finish()
 }
 
-/// Prints the numbers of rows, and returns whether the user has agreed to publish them.
-fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fallible<bool> {
+/// Prints the numbers of rows, and returns whether the user has agreed to publish them. `obstacle` would make the
+/// replay fail now.
+fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, out: &mut Console<'_>) -> Fallible<bool> {
     let is_done = args.dry_run || chosen.count() == 0;
     if is_done && args.json {
         let report = json!({ "published": 0, "would_publish": chosen.count(), "left_out": chosen.left_out() });
@@ -114,8 +116,8 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fal
             }
         }
         print_left_out(chosen.left_out(), &RowCounts::default(), out)?;
-        if args.to.is_none() && chosen.count() > 0 {
-            writeln!(out, "without --to, a replay requires that all relays are stopped")?;
+        if let Some(obstacle) = obstacle.filter(|_| chosen.count() > 0) {
+            writeln!(out, "warning: {obstacle}")?;
         }
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;

@@ -7,6 +7,7 @@ use crate::catalog::TableFacts;
 use crate::config::{self, Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
+use crate::names::shell_word;
 use crate::postgres::{Client, query};
 use crate::store::table_list::some_of;
 use crate::table::creation_time::{self, Readings};
@@ -81,8 +82,12 @@ impl SelectionArgs {
     pub(super) fn main_tables(&self, config: &Outbox, option: &str) -> Fallible<Vec<Table>> {
         let (main, others): (Vec<_>, Vec<_>) = config.tables().into_iter().partition(|table| table.listed.entry == 0);
         if self.in_table.is_none() && !others.is_empty() {
-            let others = some_of(&Vec::from_iter(others.into_iter().map(|table| table.own.name)));
-            warn(&format!("{option} applies only to postgres.table; for {others}, repeat the command with --in-table"));
+            let others = Vec::from_iter(others.into_iter().map(|table| table.own.name));
+            let (all, next) = (some_of(&others), shell_word(&some_of(&others[..1])));
+            let such_as = if others.len() > 1 { "an option such as " } else { "" };
+            warn(&format!(
+                "{option} applies only to postgres.table; for {all}, repeat the command with {such_as}`--in-table {next}`"
+            ));
         }
         self.tables(config, main)
     }

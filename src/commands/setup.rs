@@ -411,6 +411,10 @@ impl Setup<'_> {
         for step in
             plan.steps.iter().filter(|step| !matches!(step.kind, SetupObjectKind::Table | SetupObjectKind::Slot))
         {
+            if step.kind == SetupObjectKind::Grants {
+                self.run_grants(step, &table).await?;
+                continue;
+            }
             match self.run_step(step, follow.filter(|_| step.kind == SetupObjectKind::Publication)).await {
                 // insufficient_privilege
                 Err(error) if step.kind == SetupObjectKind::Schema && step_failed_with(&error, "42501") => {

@@ -25,6 +25,7 @@ use crate::relay::resume_state::TAKEOVER_DELAY;
 use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
+use crate::store::table_list::some_of;
 use crate::store::{backlog, definition, gaps, interval, notes, owner, parked, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
@@ -258,7 +259,11 @@ impl Recovery<'_> {
         // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
         // with another recovery.
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
-        tracing::info!("{}: publishing from the table {}", plan.reason, self.config.main.name);
+        tracing::info!(
+            "{}: publishing from the table {}",
+            plan.reason,
+            some_of(&Vec::from_iter(plan.tables().map(|rows| rows.table.sql())))
+        );
         let begun =
             log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
         self.is_unfinished.set(begun);

@@ -74,7 +74,7 @@ async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
     match automatic::obstacle(input.session, input.config).await {
         Ok(None) => CheckResult::ok(
             name,
-            "once a relay has streamed, it recovers by itself if the slot is invalidated or lost in a failover",
+            "a relay that has streamed from this slot recovers by itself if the slot is invalidated or lost in a failover",
         ),
         Ok(Some(obstacle)) => CheckResult::warn(
             name,
@@ -181,7 +181,7 @@ fn survival(primary: &Primary<'_>, others: &OtherHosts, unlisted: &[PhysicalRepl
         return Some(CheckResult::skip(name, "doctor could not inspect every standby"));
     }
     match others.standbys.is_empty() {
-        true => slot.failover.then(|| CheckResult::ok(name, "failover is enabled; no standby is connected")),
+        true => slot.failover.then(|| CheckResult::ok(name, "failover is enabled; no standby server is connected")),
         false => Some(CheckResult::ok(name, format!("every standby has a current copy of slot {}", slot.name))),
     }
 }

@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::APPLICATION_NAME;
-use crate::catalog::TableFacts;
+use crate::catalog::{TableFacts, slot};
 use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -34,6 +34,16 @@ impl Drop for SlotLock {
 }
 
 impl SlotLock {
+    /// Returns the failure that [`SlotLock::acquire`] would have because of a running relay.
+    pub(crate) async fn obstacle(config: &Outbox, session: &SqlSession) -> Fallible<Option<Failure>> {
+        for config in shards::of(session, &config.with_all_shards()).await? {
+            if slot::facts(session, &config.postgres.slot).await?.is_some_and(|slot| slot.active) {
+                return Ok(Some(in_use(&config.postgres.slot)));
+            }
+        }
+        Ok(None)
+    }
+
     pub(crate) async fn acquire(
         config: &Outbox,
         connector: &Connector,

@@ -4,20 +4,23 @@ use super::gap::decision_required;
 use super::{Setup, following};
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::{CurrentState, SetupObjectKind};
+use crate::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::names::TablePattern;
+use crate::names::{TablePattern, quote_ident};
 use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
-use crate::store::steps::FingerprintUpdate;
+use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, ExistingRows, Watches};
 use crate::store::{checkpoint, interval};
 use crate::table::joining::{self, Joined};
 use crate::units::counted;
+
+const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, with that \
+                        role's connection string in WALPOST_DATABASE_URL";
 
 /// A table cannot be added while a relay streams, because that relay's settings do not include it.
 #[derive(Debug, thiserror::Error)]
@@ -118,11 +121,14 @@ impl Setup<'_> {
                 .iter()
                 .filter(|step| matches!(step.kind, SetupObjectKind::Publication | SetupObjectKind::Grants))
             {
-                if step.kind == SetupObjectKind::Grants || step.done {
-                    if config.is_pattern_match() && step.done {
-                        continue;
+                if step.kind == SetupObjectKind::Grants {
+                    self.run_grants(step, facts).await?;
+                    continue;
+                }
+                if step.done {
+                    if !config.is_pattern_match() {
+                        self.run_step(step, None).await?;
                     }
-                    self.run_step(step, None).await?;
                     continue;
                 }
                 if let Some(holder) = database.slot_holder().filter(|_| is_new) {
@@ -165,13 +171,12 @@ impl Setup<'_> {
         }
         definition::store_settings(client, config, DefinitionWriter::Setup).await?;
         let joined = if config.kind().tables_can_change() { self.join_tables(config, watches).await } else { Ok(()) };
-        let remedy = "run this command as the owner of the table, the publication and the schema walpost";
         if self.args.accept_gap {
             for table in table_list::decide(client, config).await? {
                 writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;
             }
         }
-        joined.map_err(|error| error.if_not_permitted(remedy))
+        joined.map_err(|error| error.if_not_permitted(AS_OWNER))
     }
 
     async fn join_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {
@@ -222,7 +227,21 @@ impl Setup<'_> {
         let present = CurrentState { table: Some(table), ..database.present() };
         let plan = self.args.plan_for(config, &table.table_name(), &present, None)?;
         for step in plan.steps.iter().filter(|step| step.kind == SetupObjectKind::Grants) {
-            self.run_step(step, None).await?;
+            self.run_grants(step, table).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn run_grants(&mut self, step: &SetupStep, table: &TableFacts) -> Fallible {
+        steps::run(self.client, step, None).await?;
+        match catalog::server::role_without_grant_option(self.client, table.oid).await? {
+            None => writeln!(self.out, "{}: granted", step.title)?,
+            Some(role) => writeln!(
+                self.out,
+                "warning: the {} were not granted, because role {} is not the owner; {AS_OWNER}",
+                step.title,
+                quote_ident(&role)
+            )?,
         }
         Ok(())
     }

@@ -45,7 +45,10 @@ fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
             (status["state"] == "stalled" && status["remedy"].as_str()?.contains(&format!("`walpost {setup}`")))
                 .then_some(())
         });
-        outbox.run(&setup);
+        let as_relay = outbox.walpost(&setup).env("WALPOST_DATABASE_URL", &url).output(seconds(60));
+        assert!(as_relay.code == 77 && as_relay.stderr.contains("WALPOST_DATABASE_URL"), "{as_relay:?}");
+        assert!(as_relay.stdout.contains("were not granted") && !as_relay.stdout.contains(": granted"), "{as_relay:?}");
+        assert!(outbox.run(&setup).stdout.contains("on public.billing: granted"));
         insert(&outbox, "billing", "streamed");
         outbox.wait_published(&format!("{steps} early waiting streamed"));
         relay.wait_streaming();
