@@ -13,6 +13,9 @@ use crate::sql::fill;
 
 /// The suffix of a stored fingerprint that must never match again.
 const CHANGED: &str = " changed";
+/// The suffix if the only change was that a publication of one table gained others. A relay that serves those tables
+/// can accept that change. Earlier releases see only [`CHANGED`].
+const GAINED: &str = " gained=tables changed";
 
 /// Returns the SQL expression that computes the fingerprint. `$1` is the publication, `$2` the table's schema and `$3`
 /// its name.
@@ -80,6 +83,28 @@ impl StoredFingerprint {
         format!("{}{}{CHANGED}", self.text, newer_than_slot.map_or("", ObjectNewerThanSlot::suffix)).into()
     }
 
+    /// Returns the fingerprint to store when the current one is `now`.
+    pub(crate) fn changed_to(&self, now: &str) -> StoredFingerprint {
+        if !self.has_changed && self.entry_before_others(now).is_some() {
+            return format!("{}{GAINED}", self.text).into();
+        }
+        self.changed(None)
+    }
+
+    /// Returns the version of the only recorded entry, if the publication has gained others and nothing else differs.
+    pub(super) fn entry_before_others(&self, now: &str) -> Option<&str> {
+        let (entry, entries) = (value(self, "tables")?, value(now, "tables")?);
+        let has_gained = entries.contains(',') && entries.split(',').any(|it| it == entry);
+        let is_otherwise_equal = agree(self, now, &["publication", "children", "schemas", "table"])
+            && (!self.has_changed || self.text.ends_with(GAINED));
+        (has_gained && is_otherwise_equal).then_some(entry)
+    }
+
+    /// Lets the fingerprint count as unchanged, but keeps its stored text.
+    pub(super) fn excuse_change(&mut self) {
+        self.has_changed = false;
+    }
+
     /// Returns whether a change was recorded, which remains true after the change is reverted.
     pub fn has_changed(&self) -> bool {
         self.has_changed
@@ -132,6 +157,8 @@ pub enum PublicationChange {
     NoTables,
     #[error("the publication's tables were changed, or the outbox was removed and added again")]
     Tables,
+    #[error("another table was added to the publication")]
+    TablesAdded,
     #[error("the publication contains a different number of tables")]
     TableCount,
     #[error("one of the tables was renamed or replaced")]
@@ -166,6 +193,9 @@ impl fmt::Display for FingerprintDifference {
 
 /// Determines how the publication or the table has changed between two fingerprints.
 pub fn difference(recorded: &StoredFingerprint, now: &str) -> FingerprintDifference {
+    if recorded.entry_before_others(now).is_some() {
+        return FingerprintDifference(vec![PublicationChange::TablesAdded]);
+    }
     let same_oid = |key| oid(recorded, key) == oid(now, key);
     let change = |key| match (key, value(recorded, key), value(now, key)) {
         (_, before, after) if before == after => None,

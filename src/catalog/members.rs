@@ -105,12 +105,22 @@ pub(crate) async fn compare(
     config: &Outbox,
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
-    let stored = if super::has_current_format(client).await? { statement!(table_list, stored_members) } else { "NULL" };
+    let stores_members = super::has_current_format(client).await?;
+    let stored = if stores_members { statement!(table_list, stored_members) } else { "NULL" };
     let statement = statement!(table_list, compare)
         .replace("{stored}", stored)
         .replace("{fingerprint}", &fingerprint::expression(version));
     let params: Params<'_> = &[&config.postgres.publication, &first.schema, &first.name, &config.postgres.slot];
-    query::checkpoint(client, "read").json(&statement, params).await
+    let mut change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
+    // A relay of a single table stores no members, but its fingerprint names the only one.
+    if let Some(change) = change.as_mut().filter(|_| stores_members && config.kind().tables_can_change())
+        && change.stored.is_none()
+        && let Some(entry) = change.recorded.entry_before_others(&change.current)
+    {
+        change.stored = Some(change.members.iter().filter(|member| member.version == entry).cloned().collect());
+        change.recorded.excuse_change();
+    }
+    Ok(change)
 }
 
 /// Returns the result of [`compare`], or `None` if rows may be missing from the stream.

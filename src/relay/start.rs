@@ -351,7 +351,8 @@ impl SessionStarter {
             // Undoing the change does not restore omitted rows, so it is recorded. The state is reported even if that
             // fails. If another relay holds the slot, it checks for itself, because this relay may be the misconfigured
             // one.
-            let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint, None).await;
+            let (recorded, now) = (&checkpoint.fingerprint, &inspection.fingerprint);
+            let _ = checkpoint::mark_changed_to(client, &checkpoint.slot_name, recorded, now).await;
         }
         let from = start_position(&verdict)?;
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to

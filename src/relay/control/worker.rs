@@ -408,7 +408,7 @@ impl ControlWorker {
                 {
                     return ControlConnectionEvent::Outdated(format!("the table was renamed to {name}"));
                 }
-                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
+                if let Err(error) = within(checkpoint::mark_changed_to(session, &self.slot, &recorded, &now)).await {
                     tracing::warn!(
                         error = error.text(),
                         "the change of the publication could not be recorded in the checkpoint"
