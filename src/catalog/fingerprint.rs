@@ -85,10 +85,12 @@ impl StoredFingerprint {
 
     /// Returns the fingerprint to store when the current one is `now`.
     pub(crate) fn changed_to(&self, now: &str) -> StoredFingerprint {
-        if !self.has_changed && self.entry_before_others(now).is_some() {
-            return format!("{}{GAINED}", self.text).into();
+        match (self.entry_before_others(now), self.text.strip_suffix(GAINED)) {
+            (Some(_), None) => format!("{}{GAINED}", self.text).into(),
+            // Another change has followed, which may have cost rows.
+            (None, Some(text)) => format!("{text}{CHANGED}").into(),
+            _ => self.changed(None),
         }
-        self.changed(None)
     }
 
     /// Returns the version of the only recorded entry, if the publication has gained others and nothing else differs.

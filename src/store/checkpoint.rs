@@ -238,7 +238,7 @@ pub(crate) async fn mark_changed_to(
 }
 
 async fn mark(client: &Client, slot: &str, recorded: &StoredFingerprint, changed: &str) -> Result<bool, QueryError> {
-    Ok(!recorded.has_changed()
+    Ok(**recorded != *changed
         && execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &changed]).await?)
 }
 

@@ -58,14 +58,14 @@ fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
 #[test]
 fn a_table_that_enters_the_publication_before_the_settings_needs_only_the_restart() {
     let postgres = Postgres::start_major(MAJOR);
-    for earlier_change in [false, true] {
+    for other_change in ["none", "earlier", "later"] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
         let (role, url) = outbox.role(&postgres);
         outbox.run(&format!("setup --grants {role}"));
         let old = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
         outbox.add("1");
         outbox.wait_horizon();
-        if earlier_change {
+        if other_change == "earlier" {
             outbox.sql.execute("update walpost.checkpoint set fingerprint = fingerprint || ' changed'");
         }
         outbox.sql.execute(&format!(
@@ -77,7 +77,13 @@ fn a_table_that_enters_the_publication_before_the_settings_needs_only_the_restar
         insert(&outbox, "billing", "kept");
         old.wait_state("publication_changed", seconds(30));
         outbox.add("2");
-        if earlier_change {
+        if other_change == "later" {
+            outbox.sql.execute("alter table outbox_messages rename to own; create table outbox_messages (like own)");
+            let is_recorded = "select fingerprint like '%/p changed' from walpost.checkpoint";
+            wait_for(seconds(60), "the second change to be recorded", || outbox.sql.is_true(is_recorded));
+            outbox.sql.execute("drop table outbox_messages; alter table own rename to outbox_messages");
+        }
+        if other_change != "none" {
             old.stop();
             outbox.configure("[tables.\"public.billing\"]\n").refuses("run --until-caught-up", 100);
             continue;
