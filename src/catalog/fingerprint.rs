@@ -13,9 +13,6 @@ use crate::sql::fill;
 
 /// The suffix of a stored fingerprint that must never match again.
 const CHANGED: &str = " changed";
-/// The suffix if the only change was that a publication of one table gained others. A relay that serves those tables
-/// can accept that change. Earlier releases see only [`CHANGED`].
-const GAINED: &str = " gained=tables changed";
 
 /// Returns the SQL expression that computes the fingerprint. `$1` is the publication, `$2` the table's schema and `$3`
 /// its name.
@@ -83,28 +80,12 @@ impl StoredFingerprint {
         format!("{}{}{CHANGED}", self.text, newer_than_slot.map_or("", ObjectNewerThanSlot::suffix)).into()
     }
 
-    /// Returns the fingerprint to store when the current one is `now`.
-    pub(crate) fn changed_to(&self, now: &str) -> StoredFingerprint {
-        match (self.entry_before_others(now), self.text.strip_suffix(GAINED)) {
-            (Some(_), None) => format!("{}{GAINED}", self.text).into(),
-            // Another change has followed, which may have cost rows.
-            (None, Some(text)) => format!("{text}{CHANGED}").into(),
-            _ => self.changed(None),
-        }
-    }
-
     /// Returns the version of the only recorded entry, if the publication has gained others and nothing else differs.
-    pub(super) fn entry_before_others(&self, now: &str) -> Option<&str> {
+    pub(crate) fn entry_before_others(&self, now: &str) -> Option<&str> {
         let (entry, entries) = (value(self, "tables")?, value(now, "tables")?);
-        let has_gained = entries.contains(',') && entries.split(',').any(|it| it == entry);
-        let is_otherwise_equal = agree(self, now, &["publication", "children", "schemas", "table"])
-            && (!self.has_changed || self.text.ends_with(GAINED));
-        (has_gained && is_otherwise_equal).then_some(entry)
-    }
-
-    /// Lets the fingerprint count as unchanged, but keeps its stored text.
-    pub(super) fn excuse_change(&mut self) {
-        self.has_changed = false;
+        // A long list is hashed, so the caller must look for the entry.
+        (!entry.contains(',') && entries != entry && value(now, "names").is_some() && only_entries_differ(self, now))
+            .then_some(entry)
     }
 
     /// Returns whether a change was recorded, which remains true after the change is reverted.
@@ -159,8 +140,6 @@ pub enum PublicationChange {
     NoTables,
     #[error("the publication's tables were changed, or the outbox was removed and added again")]
     Tables,
-    #[error("another table was added to the publication")]
-    TablesAdded,
     #[error("the publication contains a different number of tables")]
     TableCount,
     #[error("one of the tables was renamed or replaced")]
@@ -195,9 +174,6 @@ impl fmt::Display for FingerprintDifference {
 
 /// Determines how the publication or the table has changed between two fingerprints.
 pub fn difference(recorded: &StoredFingerprint, now: &str) -> FingerprintDifference {
-    if recorded.entry_before_others(now).is_some() {
-        return FingerprintDifference(vec![PublicationChange::TablesAdded]);
-    }
     let same_oid = |key| oid(recorded, key) == oid(now, key);
     let change = |key| match (key, value(recorded, key), value(now, key)) {
         (_, before, after) if before == after => None,
@@ -258,6 +234,11 @@ pub(super) fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
 pub(super) fn only_tables_differ(recorded: &StoredFingerprint, now: &str) -> bool {
     let is_unlogged = value(now, "table").is_some_and(|table| table.ends_with("/u"));
     agree(recorded, now, &["publication", "children", "schemas"]) && !recorded.has_changed && !is_unlogged
+}
+
+/// Like [`only_tables_differ`], but the first table must also be the same.
+pub(crate) fn only_entries_differ(recorded: &StoredFingerprint, now: &str) -> bool {
+    only_tables_differ(recorded, now) && agree(recorded, now, &["table"])
 }
 
 /// Returns whether the publication is unchanged, and only the table's name may lead elsewhere.

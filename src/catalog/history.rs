@@ -378,15 +378,10 @@ fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
 /// table's rows.
 pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
     use PublicationChange::{
-        Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, TablesAdded,
-        Undone,
+        Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, Undone,
     };
     let first = match changes {
         [OtherTable] => return format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
-        [TablesAdded] => {
-            "if it is an outbox, give it a section under [tables] and restart the relays, which then continue by \
-             themselves. Otherwise, drop it from the publication; then "
-        }
         [.., TableDropped] => return format!("once the table exists again, {RECOVER_ALL}"),
         _ if changes.contains(&TableReplaced) => return RECOVER_ALL.to_owned(),
         [PublicationDropped | NoTables, ..] => "first fix the publication with `walpost setup`, as its owner; then ",

@@ -78,7 +78,7 @@ impl Inspection {
         };
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) =
-            checkpoint.as_mut().filter(|it| config.outbox.kind().tables_can_change() && it.fingerprint != fingerprint)
+            checkpoint.as_mut().filter(|it| config.outbox.shares_slot() && it.fingerprint != fingerprint)
             && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);

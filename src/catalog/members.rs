@@ -113,12 +113,10 @@ pub(crate) async fn compare(
     let params: Params<'_> = &[&config.postgres.publication, &first.schema, &first.name, &config.postgres.slot];
     let mut change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
     // A relay of a single table stores no members, but its fingerprint names the only one.
-    if let Some(change) = change.as_mut().filter(|_| stores_members && config.kind().tables_can_change())
-        && change.stored.is_none()
+    if let Some(change) = change.as_mut().filter(|change| stores_members && change.stored.is_none())
         && let Some(entry) = change.recorded.entry_before_others(&change.current)
     {
-        change.stored = Some(change.members.iter().filter(|member| member.version == entry).cloned().collect());
-        change.recorded.excuse_change();
+        change.stored = change.members.iter().find(|member| member.version == entry).map(|own| vec![own.clone()]);
     }
     Ok(change)
 }
@@ -137,6 +135,11 @@ pub(crate) async fn harmless_change(
     let Some(mut change) = compare(client, version, config, first).await? else { return Ok(None) };
     if change.recorded == change.current {
         return Ok(Some(change));
+    }
+    if !config.kind().tables_can_change()
+        && (change.stored.is_none() || !fingerprint::only_entries_differ(&change.recorded, &change.current))
+    {
+        return Ok(None);
     }
     let Some(left) = change.tables_that_left(&config.list, first, joining) else { return Ok(None) };
     let existing = super::tables_with_oids(client, &left).await?;

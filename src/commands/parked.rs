@@ -17,6 +17,7 @@ use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
 use crate::store::shards::is_slot_of;
+use crate::store::{definition, strangers};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// `show` prints this much of each field.
@@ -100,8 +101,13 @@ impl ParkedCommand {
                 list(&entries, slots, &AdminCommands::new(config), *json, out)
             }
             ParkedCommand::Show { id, json } => show(find(&session, slots, *id).await?, *json, out),
-            ParkedCommand::Retry { which, json } => resolve(&session, slots, "retry", which, *json, out).await,
+            ParkedCommand::Retry { which, json } => {
+                require_all(&session, slots, which).await?;
+                resolve(&session, slots, "retry", which, *json, out).await
+            }
             ParkedCommand::Discard { which, yes, json } => {
+                require_all(&session, slots, which).await?;
+                let which = &with_queues_of_strangers(&session, config, which).await?;
                 if !yes {
                     let what = match which.all {
                         true => "all parked messages that need a decision".to_owned(),
@@ -133,6 +139,41 @@ async fn find(session: &SqlSession, slots: &[String], id: i64) -> Fallible<Parke
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
     let details = parked::show(session, slots, id).await.map_err(missing)?;
     details.ok_or(Failure::new(FailureKind::CheckFailed, reason, "see `walpost parked list`"))
+}
+
+async fn require_all(session: &SqlSession, slots: &[String], which: &ParkedSelection) -> Fallible {
+    for id in &which.ids {
+        find(session, slots, *id).await?;
+    }
+    Ok(())
+}
+
+/// Adds the rows behind the gap of a table that the relay does not serve, because it could publish none of them.
+async fn with_queues_of_strangers(
+    session: &SqlSession,
+    config: &Settings,
+    which: &ParkedSelection,
+) -> Fallible<ParkedSelection> {
+    let mut which = which.clone();
+    if which.all {
+        return Ok(which);
+    }
+    for stranger in strangers::list(session, &Outbox::declared(config)).await.map_err(missing)? {
+        if !which.ids.contains(&stranger.gap.id)
+            || !definition::apply(session, config).await?.list.held.contains_key(&stranger.oid())
+        {
+            continue;
+        }
+        if stranger.is_published {
+            let reason = format!("nothing was discarded, because {} is still in the publication", stranger.name());
+            let remedy = format!("first run {}", stranger.removal(&config.postgres.publication));
+            return Err(Failure::new(FailureKind::Configuration, reason, remedy));
+        }
+        which.ids.extend(stranger.queue(session, &config.postgres.slot, i64::MAX).await?);
+        which.ids.sort_unstable();
+        which.ids.dedup();
+    }
+    Ok(which)
 }
 
 /// Joins the names of the slots. A sharded outbox has more than one.
@@ -241,9 +282,6 @@ async fn resolve(
     as_json: bool,
     out: &mut dyn Write,
 ) -> Fallible {
-    for id in &which.ids {
-        find(session, slots, *id).await?;
-    }
     let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await.map_err(missing)?;
     if as_json {
         writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;

@@ -14,7 +14,7 @@ use crate::recovery::{
 };
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
-use crate::table::added_entries;
+use crate::table::added_entries::{self, Acceptor};
 
 mod gaps;
 mod replaced;
@@ -122,7 +122,8 @@ impl RecoveryCommand {
         let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
         let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
         if !self.dry_run {
-            added_entries::accept(&session, session.server_version(), config).await?;
+            added_entries::accept_unless_streaming(&session, session.server_version(), config, Acceptor::Command)
+                .await?;
         }
         if self.join_replacements(&session, config, console).await? {
             return Ok(());

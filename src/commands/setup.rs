@@ -21,7 +21,6 @@ use crate::store::shard_layout::{self, ShardState};
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::store::table_list::Watches;
 use crate::store::take_over::TakeOver;
-use crate::table::added_entries;
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
@@ -220,9 +219,7 @@ impl Setup<'_> {
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, config).await?;
         let config = &self.find_tables(config).await?;
-        if !self.args.print {
-            added_entries::accept(self.client, crate::catalog::server_version(self.client).await?, config).await?;
-        }
+        let config = &self.accept_added_tables(config).await?;
         self.print_stored_settings(config)?;
         self.warn_about_side_effects(config).await?;
         match self.args.shards {

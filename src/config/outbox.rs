@@ -20,7 +20,7 @@ pub enum OutboxKind {
 impl OutboxKind {
     /// Returns whether tables can join, leave and be renamed. They are then followed by their OIDs and their entries in
     /// the publication, and the checkpoint's fingerprint moves with them. A single table is found by its name, and any
-    /// change of its fingerprint is a gap.
+    /// change of it or of its entry is a gap.
     pub fn tables_can_change(self) -> bool {
         self == OutboxKind::List
     }
@@ -79,6 +79,11 @@ impl Outbox {
 
     pub fn kind(&self) -> OutboxKind {
         if self.sections.is_empty() && !self.list.is_pattern(0) { OutboxKind::Single } else { OutboxKind::List }
+    }
+
+    /// Returns whether the stream can contain the rows of several tables.
+    pub fn shares_slot(&self) -> bool {
+        self.kind() == OutboxKind::List || self.list.is_shared
     }
 
     pub fn settings(&self) -> Arc<Settings> {

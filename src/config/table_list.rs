@@ -68,6 +68,11 @@ pub struct TableList {
     by_name: Arc<BTreeMap<TableName, usize>>,
     /// The tables in the publication that belong to no entry.
     pub strangers: Arc<[TableName]>,
+    /// The tables by OID that belong to no entry, and whose rows are parked: see `store::strangers`.
+    pub held: Arc<BTreeMap<u32, TableName>>,
+    /// Whether the publication has had several tables. Every row then has the OID of its own table, and the checkpoint's
+    /// fingerprint follows the tables that come and go, even if the settings name only one.
+    pub is_shared: bool,
     /// Identifies the state of the catalog in which the tables were found.
     pub digest: String,
 }

@@ -43,7 +43,7 @@ pub(super) fn is_per_table(setting: &Setting) -> bool {
 }
 
 /// Returns the key of a table's section, with the name in quotes.
-pub(super) fn section(name: &str) -> String {
+pub(crate) fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 

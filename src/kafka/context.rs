@@ -136,7 +136,7 @@ impl ReportingContext {
 
 impl ClientContext for ReportingContext {
     fn log(&self, level: Level, facility: &str, text: &str) {
-        let text = without_secrets(text);
+        let text = without_secrets(&without_guess(text));
         // librdkafka bootstraps again when all brokers are down, and only warns if it then finds another cluster.
         if facility == "CLUSTERID" && matches!(level, Level::Warning) {
             self.has_changed_cluster.store(true, Relaxed);
@@ -262,5 +262,20 @@ impl ProducerContext for LastErrorContext {
 
 /// Removes secrets, and the duration and repeat count, which change while the error does not.
 fn sanitized(reason: &str) -> String {
-    without_secrets(reason.split_once(" (after ").map_or(reason, |(error, _)| error))
+    without_secrets(&without_guess(reason.split_once(" (after ").map_or(reason, |(error, _)| error)))
+}
+
+/// librdkafka blames the broker's version whenever the first request gets no answer, as when the broker hangs.
+fn without_guess(text: &str) -> String {
+    text.replace(": probably due to broker version < 0.10 (see api.version.request configuration)", "")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_broker_that_hangs_is_not_called_outdated() {
+        let reason = "b:9092/1: ApiVersionRequest failed: Local: Timed out: probably due to broker version < 0.10 (see \
+                      api.version.request configuration) (after 10009ms in state APIVERSION_QUERY)";
+        assert_eq!(super::sanitized(reason), "b:9092/1: ApiVersionRequest failed: Local: Timed out");
+    }
 }

@@ -47,7 +47,9 @@ impl Recovery<'_> {
         {
             return Ok(Vec::new());
         }
-        Ok(gaps::list(&self.control, &self.config.postgres.slot).await?)
+        let mut gaps = gaps::list(&self.control, &self.config.postgres.slot).await?;
+        gaps.retain(|gap| !self.config.list.held.contains_key(&gap.details.table_oid));
+        Ok(gaps)
     }
 
     /// Takes the lock if there are gaps, and tries to close each of them. The future may be dropped at any time.

@@ -26,9 +26,11 @@ use crate::units::Lsn;
 
 mod connector_watch;
 mod list_watch;
+mod publication_change;
 mod recovery_notes;
 mod shutdown_watch;
 mod status_writer;
+mod stranger_watch;
 mod table_watch;
 mod transactions;
 mod worker;

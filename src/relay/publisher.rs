@@ -261,7 +261,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
                     token = self.token_text(position),
                     "a row was skipped because of the settings"
                 );
-                self.receipts.discard(row);
+                self.receipts.issue_without_ticket(row, ReceiptOutcome::Discarded);
                 self.observer.skipped();
             }
             Err(poison) => self.on_poison(row, mapping, position, &poison, now),

@@ -165,7 +165,7 @@ impl ReceiptIssuer {
     pub fn new(config: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         policies.retain(|_| store.access == ReceiptAccess::Writable);
         let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
-        let has_one_table = !config.kind().separates_tables();
+        let has_one_table = !config.shares_slot();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
     }
 
@@ -270,12 +270,12 @@ impl ReceiptIssuer {
         }
     }
 
-    /// Issues a receipt for a row that the settings leave out on purpose.
-    pub(super) fn discard(&mut self, row: &Row) {
+    /// Issues a receipt for a row that is not sent.
+    pub(super) fn issue_without_ticket(&mut self, row: &Row, outcome: ReceiptOutcome) {
         if let Some(((receipt, outlives_mark), queue)) =
             self.read(row).receipt.map(|boxed| *boxed).zip(self.queue.as_ref())
         {
-            queue.push(receipt, ReceiptOutcome::Discarded, outlives_mark);
+            queue.push(receipt, outcome, outlives_mark);
         }
     }
 

@@ -47,7 +47,7 @@ use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
 use crate::store::{leader, owner};
-use crate::table::added_entries;
+use crate::table::added_entries::{self, Acceptor};
 use crate::table::polling_relay::skipped_backfill;
 use crate::units::Lsn;
 
@@ -238,7 +238,8 @@ impl SessionStarter {
         if reservation.is_some() {
             wait_until_released(&control, &self.config.postgres.slot).await?;
         }
-        let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
+        let StartPlan { inspection, from, tables, .. } =
+            self.plan(&control, kafka_cluster, reservation.is_some()).await?;
         let postgres = &self.config.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
             // The other relay performs the first run, including the topic checks.
@@ -292,7 +293,7 @@ impl SessionStarter {
         drop(tables);
         let taking_over = async {
             // This relay now holds the slot, but another relay may have held it since the inspection.
-            let plan = self.plan(&control, kafka_cluster).await?;
+            let plan = self.plan(&control, kafka_cluster, true).await?;
             if plan.from != from {
                 return Err(transient(ErrorKind::SlotInUse, "the slot was moved during the takeover", RETRIES));
             }
@@ -320,20 +321,19 @@ impl SessionStarter {
         Ok(())
     }
 
-    async fn plan(&mut self, client: &SqlSession, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
+    /// `holds_slot` says whether this relay has taken or reserved the slot.
+    async fn plan(
+        &mut self,
+        client: &SqlSession,
+        kafka_cluster: Option<&str>,
+        holds_slot: bool,
+    ) -> Result<StartPlan, StartBlocked> {
         self.config = Arc::new(definition::apply(client, &self.config).await?);
         let config = &self.config.clone();
         let layout = shard_layout::read(client, &self.outbox).await?;
         let closes_at = shard::closes_at(client, config, &self.outbox, &layout).await?;
-        let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
-        let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
-        let mut inspection = Inspection::read(client, &config.first(), &name).await?;
-        if inspection.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.fingerprint != inspection.fingerprint) {
-            owner::follow(client, inspection.version, config).await?;
-            added_entries::accept(client, inspection.version, config).await?;
-            // Another relay may also have followed the change since the inspection.
-            inspection = Inspection::read(client, &config.first(), &name).await?;
-        }
+        let mut inspection = self.inspect(client, holds_slot).await?;
+        let config = &self.config.clone();
         self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         if let Some(problem) = inspection.misnamed_publication(client, config).await? {
@@ -351,8 +351,7 @@ impl SessionStarter {
             // Undoing the change does not restore omitted rows, so it is recorded. The state is reported even if that
             // fails. If another relay holds the slot, it checks for itself, because this relay may be the misconfigured
             // one.
-            let (recorded, now) = (&checkpoint.fingerprint, &inspection.fingerprint);
-            let _ = checkpoint::mark_changed_to(client, &checkpoint.slot_name, recorded, now).await;
+            let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint, None).await;
         }
         let from = start_position(&verdict)?;
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
@@ -371,6 +370,32 @@ impl SessionStarter {
             );
         }
         Ok(StartPlan { inspection, verdict, from, tables, closes_at, take_over })
+    }
+
+    /// Inspects the database, after following the changes of the publication that have cost no rows.
+    async fn inspect(&mut self, client: &SqlSession, holds_slot: bool) -> Result<Inspection, StartBlocked> {
+        let mut followed = None;
+        loop {
+            let config = &self.config.clone();
+            let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
+            let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
+            let inspection = Inspection::read(client, &config.first(), &name).await?;
+            // A migration may change the publication again in the meantime.
+            if inspection.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.fingerprint == inspection.fingerprint)
+                || followed.as_ref() == Some(&inspection.fingerprint)
+            {
+                return Ok(inspection);
+            }
+            let version = inspection.version;
+            owner::follow(client, version, config).await?;
+            if holds_slot {
+                added_entries::accept(client, version, config, Acceptor::Relay).await?;
+            } else {
+                added_entries::accept_unless_streaming(client, version, config, Acceptor::Relay).await?;
+            }
+            followed = Some(inspection.fingerprint);
+            self.config = Arc::new(definition::apply(client, config).await?);
+        }
     }
 
     /// Records in the checkpoint that the slot is older than its publication, if the catalogs or the stream have shown

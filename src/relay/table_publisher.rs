@@ -98,6 +98,8 @@ pub(crate) struct TablePublisher<'a> {
     parking: ParkingBuffer,
     /// The rows that are omitted because they are parked.
     pub parked_rows: ParkedRows,
+    /// The omitted rows of a gap whose messages have no receipt, each with its number and the name of its message.
+    missing_receipts: VecDeque<(u64, String)>,
     /// The number of rows that were read, and the queues that block their keys from a later row on.
     rows_read: u64,
     coming_queues: VecDeque<(u64, OrderingScope)>,
@@ -121,6 +123,7 @@ impl<'a> TablePublisher<'a> {
             receipts: None,
             parking: ParkingBuffer::default(),
             parked_rows: ParkedRows::default(),
+            missing_receipts: VecDeque::new(),
             rows_read: 0,
             coming_queues: VecDeque::new(),
             last_wanted: u64::MAX,
@@ -336,7 +339,13 @@ impl<'a> TablePublisher<'a> {
             TableRowRouting::WaitsWithTable { message_id } => {
                 publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
             }
-            TableRowRouting::LeftOut => {}
+            TableRowRouting::LeftOut => {
+                if self.missing_receipts.front().is_some_and(|(row, _)| *row == self.rows_read)
+                    && let Some((_, parked_as)) = self.missing_receipts.pop_front()
+                {
+                    publisher.issue_parked_receipt(&read.row, parked_as);
+                }
+            }
         }
     }
 

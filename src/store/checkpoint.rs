@@ -224,22 +224,9 @@ pub async fn mark_changed(
     recorded: &StoredFingerprint,
     newer_than_slot: Option<ObjectNewerThanSlot>,
 ) -> Result<bool, QueryError> {
-    mark(client, slot, recorded, &recorded.changed(newer_than_slot)).await
-}
-
-/// Does what [`mark_changed`] does, given the current fingerprint.
-pub(crate) async fn mark_changed_to(
-    client: &Client,
-    slot: &str,
-    recorded: &StoredFingerprint,
-    now: &str,
-) -> Result<bool, QueryError> {
-    mark(client, slot, recorded, &recorded.changed_to(now)).await
-}
-
-async fn mark(client: &Client, slot: &str, recorded: &StoredFingerprint, changed: &str) -> Result<bool, QueryError> {
-    Ok(**recorded != *changed
-        && execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &changed]).await?)
+    let changed = recorded.changed(newer_than_slot);
+    Ok(!recorded.has_changed()
+        && execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &&*changed]).await?)
 }
 
 /// Sets the start of an unused slot to `lsn`. Returns false if a relay has already streamed from the slot.

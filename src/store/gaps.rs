@@ -41,6 +41,9 @@ pub(crate) struct GapDetails {
     pub interval: Option<SuspendedInterval>,
     /// The reason and the remedy of the last failure to read the rows.
     obstacle: Option<(String, String)>,
+    /// The table's schema and name, if the settings did not select it when the gap was opened.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stranger: Option<(String, String)>,
 }
 
 impl GapDetails {
@@ -50,6 +53,9 @@ impl GapDetails {
     }
 
     fn error(&self) -> String {
+        if self.stranger.is_some() && self.obstacle.is_none() {
+            return format!("the rows of {} wait until the settings name it; see `walpost status`", self.table_name);
+        }
         let why = self.obstacle.as_ref().map(|(reason, remedy)| format!(": {}", Diagnosis::new(reason, remedy)));
         format!("earlier rows of {} must be read from the table first{}", self.table_name, why.unwrap_or_default())
     }
@@ -58,7 +64,7 @@ impl GapDetails {
 /// An open gap.
 #[derive(Clone, Debug)]
 pub(crate) struct Gap {
-    id: i64,
+    pub id: i64,
     pub system_identifier: String,
     /// The stream has all of the table's rows that commit at or after this position.
     pub ends_at: Lsn,
@@ -103,8 +109,32 @@ pub(crate) async fn open(
         rows,
         interval: interval::suspend(client, config.postgres.outbox(), table.oid).await?,
         obstacle: obstacle.map(|why| (why.reason, why.remedy)),
+        stranger: None,
     };
-    let OrderingScope { topic, key } = OrderingScope::table(table.oid);
+    insert(client, config, &details, ends_at).await
+}
+
+/// Does what [`open`] does for a table that the settings do not select.
+pub(crate) async fn open_for_stranger(
+    client: &Client,
+    config: &Settings,
+    table: &TableFacts,
+    rows: ExistingRows,
+    ends_at: Lsn,
+) -> Result<(), QueryError> {
+    let details = GapDetails {
+        table_oid: table.oid,
+        table_name: some_of(&[table.sql()]),
+        rows: MissedRows::Existing(rows),
+        interval: None,
+        obstacle: None,
+        stranger: Some((table.schema.clone(), table.name.clone())),
+    };
+    insert(client, config, &details, ends_at).await
+}
+
+async fn insert(client: &Client, config: &Settings, details: &GapDetails, ends_at: Lsn) -> Result<(), QueryError> {
+    let OrderingScope { topic, key } = OrderingScope::table(details.table_oid);
     let position = Lsn(ends_at.0.saturating_sub(1));
     let params: Params<'_> =
         &[&config.postgres.slot, &position, &&*topic, &&*key, &details.to_json(), &details.error()];

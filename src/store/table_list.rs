@@ -185,7 +185,7 @@ pub(crate) async fn follow(
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    while config.kind().tables_can_change()
+    while (config.shares_slot() || !joining.is_empty())
         && let Some(change) = members::harmless_change(client, version, config, first, joining).await?
     {
         let stores_members = change.stored.is_some() || has_current_format(client).await?;

@@ -10,4 +10,5 @@ mod refused;
 mod resets;
 mod several;
 mod shards;
+mod strangers;
 mod values;

@@ -197,6 +197,10 @@ impl Setup<'_> {
                 can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");
         }
+        if let Some(name) = config.list.held.values().next() {
+            let reason = format!("the slot cannot be sharded while it holds the rows of {name}");
+            return refuse(reason, "run `walpost status`, and follow its remedy");
+        }
         let mut database = inspect(self.client, config).await?;
         if database.version < COLUMN_LISTS {
             let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);

@@ -15,7 +15,8 @@ use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, ExistingRows, Watches};
-use crate::store::{checkpoint, interval};
+use crate::store::{checkpoint, interval, strangers};
+use crate::table::added_entries::{self, Acceptor};
 use crate::table::joining::{self, Joined};
 use crate::units::counted;
 
@@ -86,6 +87,17 @@ impl Setup<'_> {
             self.ensure_table(&table, &mut database).await?;
         }
         Ok(definition::apply(self.client, given).await?)
+    }
+
+    /// Accepts the tables that a user has added to the publication, and returns the settings with the result.
+    pub(super) async fn accept_added_tables(&self, config: &Outbox) -> Fallible<Outbox> {
+        if self.args.print {
+            return Ok(config.clone());
+        }
+        let version = catalog::server_version(self.client).await?;
+        let acceptor = if self.args.at_start { Acceptor::Relay } else { Acceptor::Command };
+        added_entries::accept_unless_streaming(self.client, version, config, acceptor).await?;
+        Ok(strangers::apply(self.client, config.clone()).await?)
     }
 
     /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.

@@ -79,6 +79,9 @@ impl Previewer {
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
+        if config.list.held.contains_key(&relation.oid) {
+            return Ok(None);
+        }
         let is_of_main_table = relation.oid != MESSAGES_OID
             && config.of_table(&relation.schema, &relation.name).own.name == config.first().own.name;
         let preview =

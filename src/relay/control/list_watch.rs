@@ -15,7 +15,7 @@ use crate::status::State;
 use crate::store::definition;
 use crate::store::gaps::{self, Gap};
 use crate::store::table_list::{self, Watches};
-use crate::table::added_entries;
+use crate::table::added_entries::{self, Acceptor};
 use crate::units::Lsn;
 
 /// The stored time of the last look must be accurate to well within a day.
@@ -83,10 +83,10 @@ impl ListWatch {
     /// See [`table_list::follow`] and [`added_entries::accept`].
     pub(super) async fn follow(&self, session: &SqlSession) -> Result<bool, QueryError> {
         let version = session.server_version();
-        Ok(added_entries::accept(session, version, &self.config).await?
+        Ok(added_entries::accept(session, version, &self.config, Acceptor::Relay).await?
             || table_list::follow(session, version, &self.config, &self.first, &[]).await?
             // A table may have been added between these two steps.
-            || added_entries::accept(session, version, &self.config).await?)
+            || added_entries::accept(session, version, &self.config, Acceptor::Relay).await?)
     }
 
     /// A table is inspected while it is still waiting, because its rows can arrive before its joining is visible.

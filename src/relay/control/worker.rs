@@ -8,22 +8,23 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use super::publication_change::{harmless_reason, publication_changed};
 use super::shutdown_watch::ShutdownWatch;
+use super::stranger_watch::StrangerWatch;
 use super::{
     APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
     OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
-use crate::catalog::fingerprint::{StoredFingerprint, difference, only_name_differs};
-use crate::catalog::{self, DatabaseIdentity, history, renaming, slot, synchronous};
+use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Outbox;
-use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore, RequestWatch};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore, SettledRows};
-use crate::store::{gaps, leader, owner, shard_layout};
+use crate::store::{gaps, leader, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -50,6 +51,7 @@ pub(super) struct ControlWorker {
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
     list: Option<ListWatch>,
+    strangers: StrangerWatch,
     connectors: ConnectorWatch,
     shutdown: ShutdownWatch,
     status: StatusWriter,
@@ -120,6 +122,7 @@ impl ControlWorker {
             notes,
             requests,
             events,
+            strangers: StrangerWatch::default(),
             shutdown: ShutdownWatch::new(),
             wanted: None,
             todo: VecDeque::new(),
@@ -347,11 +350,18 @@ impl ControlWorker {
     async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         let checked_to =
             if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
-        let event = match self.changed(session).await? {
-            None => within(self.tables.replaced_key(session)).await?.map(ControlConnectionEvent::Outdated),
-            event => event,
+        if let Some(event) = self.changed(session).await? {
+            return Ok(Some(event));
+        }
+        let strangers = within(self.strangers.poll(session, &self.config, self.recorded)).await?;
+        if let Some(reason) = within(self.tables.replaced_key(session)).await?.or(strangers) {
+            return Ok(Some(ControlConnectionEvent::Outdated(reason)));
+        }
+        let problem = self.strangers.problem.clone();
+        let Some(list) = &mut self.list else {
+            self.emit(ControlConnectionEvent::Tables(TableNews { checked_to, change: None, problem }));
+            return Ok(None);
         };
-        let Some(list) = self.list.as_mut().filter(|_| event.is_none()) else { return Ok(event) };
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.config, &tables, &change.policies);
             self.notes.update(&change.config, &tables);
@@ -367,7 +377,7 @@ impl ControlWorker {
         if let Some(reason) = reason {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
-        let news = TableNews { checked_to, change, problem: list.problem() };
+        let news = TableNews { checked_to, change, problem: list.problem().or(problem) };
         self.emit(ControlConnectionEvent::Tables(news));
         Ok(None)
     }
@@ -395,20 +405,10 @@ impl ControlWorker {
         match answer {
             CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
-                if within(owner::has_changed(session, &self.config)).await.unwrap_or(false) {
-                    // The next session accepts the owner, and decides again which rows need receipts.
-                    return ControlConnectionEvent::Outdated("the publication has a new owner".to_owned());
+                if let Some(reason) = harmless_reason(session, &self.config, self.table_oid, &recorded, &now).await {
+                    return ControlConnectionEvent::Outdated(reason);
                 }
-                let new_name = async {
-                    let named = catalog::recorded_table(session, &self.config).await?;
-                    renaming::new_name(session, &self.config, &named, self.table_oid).await
-                };
-                if only_name_differs(&recorded, &now)
-                    && let Ok(Some(name)) = within(new_name).await
-                {
-                    return ControlConnectionEvent::Outdated(format!("the table was renamed to {name}"));
-                }
-                if let Err(error) = within(checkpoint::mark_changed_to(session, &self.slot, &recorded, &now)).await {
+                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
                     tracing::warn!(
                         error = error.text(),
                         "the change of the publication could not be recorded in the checkpoint"
@@ -472,12 +472,4 @@ impl ControlWorker {
 fn reconnect_delays() -> ExponentialBackoff {
     let builder = ExponentialBuilder::default().with_min_delay(RECONNECT_DELAY_MIN).with_max_delay(RECONNECT_DELAY_MAX);
     builder.without_max_times().build()
-}
-
-fn publication_changed(recorded: &StoredFingerprint, now: &str) -> ControlConnectionEvent {
-    let changes = difference(recorded, now);
-    ControlConnectionEvent::PublicationChanged(Diagnosis {
-        reason: format!("the publication was changed while rows were being read: {changes}"),
-        remedy: history::remedy_for(&changes.0),
-    })
 }

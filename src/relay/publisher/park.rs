@@ -102,7 +102,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> ParkedRow {
-        let to_json = if self.config.kind().separates_tables() { row_of_table_to_json } else { row_to_json };
+        let to_json = if self.config.shares_slot() { row_of_table_to_json } else { row_to_json };
         ParkedRow::Columns(to_json(row, locator))
     }
 
@@ -148,6 +148,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
         let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
         self.park_row((row, None), position, message_id, (Some(topic), Some(key)), state, &description);
+    }
+
+    /// Issues the receipt of a row whose message is already parked under the name `parked_as`.
+    pub(crate) fn issue_parked_receipt(&mut self, row: &Row, parked_as: String) {
+        self.receipts.issue_without_ticket(row, ReceiptOutcome::Parked(parked_as));
     }
 
     /// Parks a rejected record and the later ones with its topic and key. Returns false if not all of them fit. The

@@ -29,9 +29,11 @@ struct KnownTable {
 /// The tables whose rows the stream may contain.
 #[derive(Clone, Debug, Default)]
 pub struct KnownTables {
-    /// The settings with the current list of tables. Without a list, rows under any name belong to the only table. They
-    /// come from its partitions, or from before it was renamed.
+    /// The settings with the current list of tables, unless they name only one.
     listed: Option<Arc<Outbox>>,
+    /// If this is false, rows under any name belong to the only table. They come from its partitions, or from before it
+    /// was renamed.
+    shares_slot: bool,
     by_oid: BTreeMap<u32, KnownTable>,
     /// The tables whose earlier rows were published before a takeover had finished, each with the position at which the
     /// relay's rows begin. The latest position comes first.
@@ -42,6 +44,7 @@ impl KnownTables {
     pub fn of<'a>(config: &Outbox, tables: impl IntoIterator<Item = &'a TableFacts>) -> KnownTables {
         let mut known = KnownTables {
             listed: config.kind().tables_can_change().then(|| Arc::new(config.clone())),
+            shares_slot: config.shares_slot(),
             ..KnownTables::default()
         };
         tables.into_iter().for_each(|table| known.add(table));
@@ -93,10 +96,10 @@ impl KnownTables {
     }
 
     fn oid_of(&self, relation: &Relation) -> Option<u32> {
-        if self.listed.is_some() { Some(relation.oid) } else { self.by_oid.keys().next().copied() }
+        if self.shares_slot { Some(relation.oid) } else { self.by_oid.keys().next().copied() }
     }
 
     fn contains(&self, relation: &Relation) -> bool {
-        relation.oid == MESSAGES_OID || self.listed.is_none() || self.called(relation).is_some()
+        relation.oid == MESSAGES_OID || !self.shares_slot || self.called(relation).is_some()
     }
 }

@@ -22,7 +22,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, gaps, owner};
+use crate::store::{development, gaps, owner, strangers};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -69,6 +69,7 @@ impl SessionStarter {
             if plan.inspection.checkpoint.is_none() {
                 table_list::follow(&control, version, &self.config, &recorded, &[]).await?;
             }
+            strangers::release_successor(&control, &self.config).await?;
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;

@@ -27,6 +27,8 @@ struct Candidate {
     content: Option<Vec<u8>>,
     /// The queue that begins with this message.
     head_of: Option<Box<OrderingScope>>,
+    /// The name for its receipt, if it was parked behind a gap before the relay knew its table.
+    needs_receipt: Option<String>,
 }
 
 /// The identity of a row, and the digests of the forms in which it could have been parked.
@@ -68,9 +70,9 @@ impl ParkedRows {
     ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
         let messages = super::read(client).all(statement!(parked, contents), &[&slots, &topic, &from]).await?;
-        for (id, content, Json(identity), topic, key) in messages {
+        for (id, content, Json(identity), topic, key, needs_receipt) in messages {
             let head_of = Option::zip(topic, key).map(super::scope).map(Box::new);
-            rows.0.entry(id).or_default().push(Candidate { identity, content, head_of });
+            rows.0.entry(id).or_default().push(Candidate { identity, content, head_of, needs_receipt });
         }
         Ok(rows)
     }
@@ -93,9 +95,18 @@ impl ParkedRows {
 
     /// Returns whether a row is parked. A parked message without an identity stands for only one row.
     pub(crate) fn take(&mut self, message_id: &[u8], describe: impl FnOnce() -> RowDescription) -> bool {
-        let Some(candidates) = str::from_utf8(message_id).ok().and_then(|id| self.0.get_mut(id)) else { return false };
+        self.take_for_receipt(message_id, describe).is_some()
+    }
+
+    /// Like [`ParkedRows::take`], but a parked row comes with the name for the receipt that it lacks, if it lacks one.
+    pub(crate) fn take_for_receipt(
+        &mut self,
+        message_id: &[u8],
+        describe: impl FnOnce() -> RowDescription,
+    ) -> Option<Option<String>> {
+        let candidates = self.0.get_mut(str::from_utf8(message_id).ok()?)?;
         let row = describe();
         // Rows are read in roughly the order in which they were parked, and the oldest candidate is last.
-        candidates.iter().rposition(|parked| parked.matches(&row)).map(|index| candidates.remove(index)).is_some()
+        candidates.iter().rposition(|parked| parked.matches(&row)).map(|index| candidates.remove(index).needs_receipt)
     }
 }

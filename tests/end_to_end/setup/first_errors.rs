@@ -111,9 +111,8 @@ fn a_database_without_setup_points_to_setup() {
     assert_says(fixture.walpost("run"), &["walpost setup"]);
 }
 
-/// Rows of another table must never be published as events, and only the publication keeps them out of the stream.
 #[test]
-fn a_publication_with_another_table_is_refused() {
+fn a_publication_with_another_table_is_reported() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.sql().execute("create table billing (like outbox_messages including all)");
@@ -123,8 +122,8 @@ fn a_publication_with_another_table_is_refused() {
     assert!(setup.stderr.contains("billing"), "{}", setup.stderr);
     let doctor = fixture.walpost("doctor").output(seconds(60));
     assert_eq!(doctor.code, 1, "{}", doctor.stdout);
-    let relay = assert_says(fixture.walpost("run"), &["publi"]);
-    assert_eq!(relay.state(), "publication_changed");
+    let relay = assert_says(fixture.walpost("run"), &["billing", "not in the settings"]);
+    assert_eq!(relay.state(), "stalled");
 }
 
 #[test]

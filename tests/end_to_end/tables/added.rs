@@ -56,58 +56,6 @@ fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
 }
 
 #[test]
-fn a_table_that_enters_the_publication_before_the_settings_needs_only_the_restart() {
-    let postgres = Postgres::start_major(MAJOR);
-    for other_change in ["none", "earlier", "later"] {
-        let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
-        let (role, url) = outbox.role(&postgres);
-        outbox.run(&format!("setup --grants {role}"));
-        let old = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
-        outbox.add("1");
-        outbox.wait_horizon();
-        if other_change == "earlier" {
-            outbox.sql.execute("update walpost.checkpoint set fingerprint = fingerprint || ' changed'");
-        }
-        outbox.sql.execute(&format!(
-            "{}; alter publication walpost add table billing; grant select on billing to {role}",
-            create("billing")
-        ));
-        insert(&outbox, "billing", "deleted");
-        outbox.sql.execute("delete from billing");
-        insert(&outbox, "billing", "kept");
-        old.wait_state("publication_changed", seconds(30));
-        outbox.add("2");
-        if other_change == "later" {
-            outbox.sql.execute("alter table outbox_messages rename to own; create table outbox_messages (like own)");
-            let is_recorded = "select fingerprint like '%/p changed' from walpost.checkpoint";
-            wait_for(seconds(60), "the second change to be recorded", || outbox.sql.is_true(is_recorded));
-            outbox.sql.execute("drop table outbox_messages; alter table own rename to outbox_messages");
-        }
-        if other_change != "none" {
-            old.stop();
-            outbox.configure("[tables.\"public.billing\"]\n").refuses("run --until-caught-up", 100);
-            continue;
-        }
-        old.wait_log("give it a section under [tables]", seconds(30));
-        // The former relay keeps running, and must not take the rows of the new table for its own.
-        let topic = format!("{}.b", outbox.name);
-        Kafka::shared().create_topic(&topic, 1, &[]);
-        let new =
-            outbox.configure(&format!("[tables.\"public.billing\"]\nroute.topic = {topic:?}\n")).walpost("run").spawn();
-        outbox.wait_published("1 2");
-        insert(&outbox, "billing", "last");
-        wait_for(seconds(60), "the rows of the new table", || {
-            let records = Kafka::shared().read(&[&topic]);
-            let values = Vec::from_iter(records.into_iter().map(|it| String::from_utf8(it.value.unwrap()).unwrap()));
-            ["deleted", "kept", "last"].iter().all(|value| values.iter().any(|it| it == value))
-        });
-        new.stop();
-        insert(&outbox, "billing", "waiting");
-        hold(seconds(8), "the former relay to publish nothing", || outbox.published() == "1 2");
-    }
-}
-
-#[test]
 fn the_history_of_an_added_table_waits_for_a_backfill() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);

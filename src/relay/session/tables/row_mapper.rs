@@ -45,7 +45,10 @@ impl RowMapper {
         if publisher.parking().queues.has_tables() {
             let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
             if publisher.parking().queues.holds(&topic, Some(&key), position) {
-                return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkingCause::Waiting);
+                // The integer id of a stranger's row could be taken for that of an event.
+                let is_stranger = config.list.held.contains_key(&row.relation.oid);
+                let id = id_of(row, config).filter(|id| !is_stranger || !id.iter().all(u8::is_ascii_digit));
+                return publisher.park_with_table(row, position, id.as_deref(), ParkingCause::Waiting);
             }
         }
         let mapping = match self.mappings.of(row, position.commit_lsn, config, publisher.router_mut()) {
