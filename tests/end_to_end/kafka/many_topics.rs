@@ -50,7 +50,7 @@ fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_a_backlog() {
     let end = sql.value("select pg_current_wal_flush_lsn()");
     let run = fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", "2000");
     let relay = run.spawn();
-    wait_for(seconds(90), "the first records", || relay.metric("walpost_messages_published_total", "") > Some(0.0));
+    relay.wait_published(1, seconds(90));
     relay.kill9();
     let relay = run.spawn();
     let confirmed = format!("select bool_and(confirmed_flush_lsn >= '{end}') from pg_replication_slots");
