@@ -140,6 +140,10 @@ SELECT pg_try_advisory_lock(hashtextextended('walpost sweep ' || $1::text, 0))
 SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDATE')
     ELSE has_table_privilege($1::oid, $2::text) END IS TRUE
 
+-- name: readable
+-- Returns the name of one of these tables that the role may read. $1 their oids.
+SELECT id::regclass::text FROM unnest($1::oid[]) id WHERE has_table_privilege(id, 'SELECT') LIMIT 1
+
 -- name: member_like
 -- An expression for the last field of the JSON object `parent` whose normalized name is one of `names`.
 (SELECT value FROM json_each_text(CASE json_typeof(parent) WHEN 'object' THEN parent END) WITH ORDINALITY

@@ -231,8 +231,7 @@ WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8
 -- Lists the parked messages, newest first, each with its message id, the digest of its record or of its columns, and its
 -- identity. A large value that stayed in the outbox has no digest. $1 slots. If the table lacks the column
 -- row_identity, the name refers to the NULL on the left. The first message of each queue also has its topic and key.
--- Unless $2 is null, only the messages with that topic are listed, from the position $3 on, and those without an
--- identity have the name by which a receipt can refer to them.
+-- Unless $2 is null, only the messages with that topic are listed, from the position $3 on.
 WITH heads AS (
     SELECT DISTINCT ON (slot_name, topic, key) id FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[])
     ORDER BY slot_name, topic, key, system_identifier = (SELECT system_identifier::text FROM pg_control_system()),
@@ -246,8 +245,12 @@ SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
            END,
            coalesce(row_identity::text, 'null'),
            CASE WHEN id IN (TABLE heads) THEN topic END, CASE WHEN id IN (TABLE heads) THEN key END,
-           CASE WHEN $2::text IS NOT NULL AND row_identity IS NULL
-                THEN concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) END
-    FROM walpost.parked_messages
+           missing_receipt
+    FROM walpost.parked_messages m
     WHERE slot_name = ANY ($1::text[]) AND ($2::text IS NULL OR topic = $2::text AND commit_lsn >= $3::text::pg_lsn)
     ORDER BY id DESC) parked
+
+-- name: missing_receipt
+-- An expression for the name by which a receipt refers to the message m. It is null if the message has a receipt.
+(SELECT name FROM concat_ws(' ', m.slot_name, m.commit_lsn, m.ordinal, m.message_id) name
+ WHERE NOT EXISTS (SELECT FROM walpost.receipts WHERE stage = 'parked' AND parked_as = name OFFSET 0))

@@ -10,10 +10,12 @@ SELECT l.fingerprint = c.fingerprint FROM walpost.table_lists l JOIN walpost.che
 WHERE l.outbox = $1::text AND l.members IS NOT NULL
 
 -- name: current
--- Returns the schema and the name of a table, and whether the publication lists it. $1 publication, $2 the table's oid.
+-- Returns the schema and the name of a table, whether the publication lists it, and whether the role may read it. $1
+-- publication, $2 the table's oid.
 SELECT n.nspname::text, c.relname::text, EXISTS (
     SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-    WHERE p.pubname = $1::text AND r.prrelid = c.oid)
+    WHERE p.pubname = $1::text AND r.prrelid = c.oid),
+    (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) IS TRUE
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $2::oid
 
 -- name: is_separate

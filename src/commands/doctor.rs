@@ -304,7 +304,7 @@ async fn unpublished(session: &SqlSession, config: &Table, table: Option<&catalo
             "slot.parked",
             format!("parked messages: {messages}"),
             "these messages are not in Kafka, and later messages with the same keys are queued behind them",
-            "run `walpost parked list` to see the causes, and then `walpost parked retry` or `walpost parked discard`",
+            "run `walpost parked list` to see the causes and what to do",
         ));
     }
     let former = parked::left_behind::all(session).await.unwrap_or_default();

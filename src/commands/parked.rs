@@ -303,7 +303,7 @@ async fn print_outcome(session: &SqlSession, resolution: &str, ids: &[i64], out:
     }
     if let done @ 1.. = ids.len() - left.len() {
         let verb = if resolution == "retry" { "retried successfully" } else { "discarded" };
-        writeln!(out, "{} {verb}; any messages that were queued behind follow", counted(done as u64, "message"))?;
+        writeln!(out, "{} {verb}; any other messages that were queued behind follow", counted(done as u64, "message"))?;
     }
     let (failed, open): (Vec<_>, Vec<_>) = left.iter().partition(|message| message.state == "parked");
     if let Some(first) = failed.first() {

@@ -99,7 +99,11 @@ impl TailArgs {
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
         let tables = catalog::inspect_tables(&control, control.server_version(), config.tables()).await?;
-        let tables = KnownTables::of(config, tables.iter().map(|table| &table.facts));
+        // A table can be added to the publication while this command runs.
+        let mut list = config.list.clone();
+        list.is_shared =
+            tables.iter().all(|it| it.publication.as_ref().is_some_and(|p| p.sharing_problem(&it.facts).is_none()));
+        let tables = KnownTables::of(&config.with_list(list), tables.iter().map(|table| &table.facts));
         let for_kafka = config.clone();
         let has_brokers = config.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {

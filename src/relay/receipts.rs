@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures_util::future::try_join_all;
 
 use crate::catalog::{InspectedTable, TableFacts, columns};
-use crate::config::{AfterPublish, Outbox, Table};
+use crate::config::{AfterPublish, Outbox, Table, TableState};
 use crate::kafka::Ticket;
 use crate::message::identity::{IdentityColumns, IdentityReader, RowIdentity, RowKey};
 use crate::message::outbox::column_bytes;
@@ -35,6 +35,8 @@ pub struct ReceiptPolicy {
     /// a session.
     is_only_evidence: AtomicBool,
     early_rows: Option<RowsOutsideHorizon>,
+    /// Whether the table is served, but gets no receipts because the role may not read it.
+    pub(super) lacks_select: bool,
 }
 
 /// The streamed rows of a plain table whose ids are below its first row, so that the horizon does not cover them. They
@@ -68,6 +70,7 @@ impl ReceiptPolicy {
             is_for_after_publish: config.own.after_publish != AfterPublish::Keep,
             is_only_evidence: AtomicBool::new(false),
             early_rows: None,
+            lacks_select: false,
         };
         let (Ok(mapping), Ok(mapped)) = (columns::mapping(config, table), columns::mapped_columns(config, table))
         else {
@@ -76,9 +79,10 @@ impl ReceiptPolicy {
         // Without SELECT, the role could never remove the receipts of rows that the application deletes. A record that
         // differs from the relay's is no evidence.
         let privileges = query::read(client, "the table's privileges");
-        if !privileges.one::<bool>(statement!(cleanup, right), &[&table.oid, &"SELECT"]).await?
-            || !config.differences_from_relay().is_empty()
-        {
+        if !privileges.one::<bool>(statement!(cleanup, right), &[&table.oid, &"SELECT"]).await? {
+            return Ok(ReceiptPolicy { lacks_select: config.listed.state == TableState::Served, ..without_receipts });
+        }
+        if !config.differences_from_relay().is_empty() {
             return Ok(without_receipts);
         }
         let HorizonScope { not_plain, first_id, .. } =

@@ -160,7 +160,7 @@ impl<'a, S: Transport> Session<'a, S> {
             let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
             let sign_off = publisher.sink().nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
-        } else if matches!(end, SessionEnd::SwitchesProtocol(_)) {
+        } else if matches!(end, SessionEnd::SwitchesProtocol(_) | SessionEnd::Failed(SessionError::Outdated(_))) {
             reservation = control.reserve_slot().await;
             drop(stream);
         } else {

@@ -20,6 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
 
+use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
@@ -380,8 +381,11 @@ impl SessionStarter {
             let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
             let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
             let inspection = Inspection::read(client, &config.first(), &name).await?;
+            // Another relay may have accepted a table since the settings were applied.
+            let has_others = inspection.publication.as_ref().is_some_and(|it| !it.other_tables.is_empty());
+            let is_current = |checkpoint: &Checkpoint| checkpoint.fingerprint == inspection.fingerprint && !has_others;
             // A migration may change the publication again in the meantime.
-            if inspection.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.fingerprint == inspection.fingerprint)
+            if inspection.checkpoint.as_ref().is_none_or(is_current)
                 || followed.as_ref() == Some(&inspection.fingerprint)
             {
                 return Ok(inspection);

@@ -54,11 +54,16 @@ impl GapDetails {
 
     fn error(&self) -> String {
         if self.stranger.is_some() && self.obstacle.is_none() {
-            return format!("the rows of {} wait until the settings name it; see `walpost status`", self.table_name);
+            return not_selected(&self.table_name);
         }
         let why = self.obstacle.as_ref().map(|(reason, remedy)| format!(": {}", Diagnosis::new(reason, remedy)));
         format!("earlier rows of {} must be read from the table first{}", self.table_name, why.unwrap_or_default())
     }
+}
+
+/// Returns the error of the gap of a table that the settings do not select.
+pub(crate) fn not_selected(table: &str) -> String {
+    format!("the rows of {table} are parked, because it is not in the settings; `walpost status` shows what to do")
 }
 
 /// An open gap.

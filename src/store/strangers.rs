@@ -11,7 +11,7 @@ use crate::config::{Outbox, TableList, table_section};
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, quote_ident};
 use crate::postgres::query::{self, Params};
-use crate::postgres::{Client, QueryError};
+use crate::postgres::{Client, QueryError, grants_command};
 
 const WHAT: &str = "walpost.parked_messages";
 
@@ -22,6 +22,7 @@ pub(crate) struct Stranger {
     /// The current name, or the one at the time of its entry if it was dropped.
     name: TableName,
     pub is_published: bool,
+    is_readable: bool,
     /// Whether these settings select the table.
     pub is_selected: bool,
 }
@@ -34,10 +35,16 @@ pub(crate) async fn list(client: &Client, config: &Outbox) -> Result<Vec<Strange
         let oid = gap.details.table_oid;
         let params: Params<'_> = &[&config.postgres.publication, &oid];
         let current = query::read(client, "the table").first(statement!(strangers, current), params).await?;
-        let (schema, name, is_published) = current.unwrap_or((first_name.0, first_name.1, false));
+        let (schema, name, is_published, is_readable) = current.unwrap_or((first_name.0, first_name.1, false, true));
         let is_selected =
             config.list.entry_of(&schema, &name).is_some() || catalog::recorded_table(client, config).await?.oid == oid;
-        strangers.push(Stranger { gap, name: TableName::qualified(&schema, &name), is_published, is_selected });
+        strangers.push(Stranger {
+            gap,
+            name: TableName::qualified(&schema, &name),
+            is_published,
+            is_readable,
+            is_selected,
+        });
     }
     Ok(strangers)
 }
@@ -96,14 +103,17 @@ impl Stranger {
 
     pub(crate) fn problem(&self, publication: &str) -> Diagnosis {
         let name = self.name();
-        let add = format!("if it is an outbox, add the section [{}] and restart the relays", table_section(&name));
+        let grant =
+            if self.is_readable { String::new() } else { format!(", run `{}` as the owner,", grants_command()) };
+        let add =
+            format!("if it is an outbox, add the section [{}]{grant} and restart the relays", table_section(&name));
         let (what, otherwise) = if self.is_published {
             ("is in the publication, but not in the settings", self.removal(publication))
         } else {
             ("has left the publication", format!("`walpost parked discard {}`", self.gap.id))
         };
         Diagnosis::new(
-            format!("the table {name} {what}. Its rows are parked, and the other tables continue"),
+            format!("the table {name} {what}. Its rows are parked in {WHAT}, and the other tables continue"),
             format!("{add}. Otherwise, run {otherwise}"),
         )
     }

@@ -209,7 +209,7 @@ impl Findings {
             let why = match state.as_str() {
                 "waiting" => Diagnosis::new(
                     "it waits behind an earlier parked message",
-                    "retry or discard that message; see `walpost parked list`",
+                    "`walpost parked list` shows that message and its cause",
                 ),
                 "parked" => Diagnosis::new(
                     error,

@@ -1,6 +1,6 @@
 //! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use crate::config::{OnPoison, Outbox};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, PoisonError, PoisonReason, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
+use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
 use crate::relay::session::{KnownTables, StreamMappings};
@@ -60,6 +61,8 @@ pub(super) struct Previewer {
     mappings: StreamMappings,
     /// The number of partitions of each existing topic.
     partitions: HashMap<String, u32>,
+    /// The tables that are not in the settings, and of which a warning was logged.
+    strangers: HashSet<u32>,
 }
 
 impl Previewer {
@@ -69,7 +72,13 @@ impl Previewer {
         partitions: HashMap<String, u32>,
     ) -> Result<Previewer, TemplateError> {
         let router = Router::new(config)?;
-        Ok(Previewer { config: config.clone(), router, mappings: StreamMappings::new(tables), partitions })
+        Ok(Previewer {
+            config: config.clone(),
+            router,
+            mappings: StreamMappings::new(tables),
+            partitions,
+            strangers: HashSet::new(),
+        })
     }
 
     /// Returns the preview of a row, or `None` if the row is not an event. It fails if the row's table would stop the
@@ -79,7 +88,11 @@ impl Previewer {
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
-        if config.list.held.contains_key(&relation.oid) {
+        if !self.mappings.known.contains(relation) {
+            if self.strangers.insert(relation.oid) {
+                let name = TableName::qualified(&relation.schema, &relation.name);
+                tracing::warn!("the rows of {name} are not shown, because that table is not in the settings");
+            }
             return Ok(None);
         }
         let is_of_main_table = relation.oid != MESSAGES_OID

@@ -66,9 +66,21 @@ impl TableWatch {
         }));
     }
 
-    /// Describes a column of a table's key that was dropped or renamed, as when a shadow column takes its place. The
-    /// session's decisions about receipts then no longer hold.
-    pub(super) async fn replaced_key(&self, client: &Client) -> Result<Option<String>, QueryError> {
+    /// Returns the reason why the session's decisions about receipts no longer hold, if there is one.
+    pub(super) async fn outdated_receipts(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        let unreadable = self.tables.iter().filter(|table| table.policy.as_ref().is_some_and(|it| it.lacks_select));
+        let oids = Vec::from_iter(unreadable.map(|table| table.oid));
+        if !oids.is_empty()
+            && let Some::<String>(table) =
+                query::read(client, "the table's privileges").first(statement!(cleanup, readable), &[&oids]).await?
+        {
+            return Ok(Some(format!("the role may now read {table}")));
+        }
+        self.replaced_key(client).await
+    }
+
+    /// Describes a column of a table's key that was dropped or renamed, as when a shadow column takes its place.
+    async fn replaced_key(&self, client: &Client) -> Result<Option<String>, QueryError> {
         let columns =
             self.tables.iter().flat_map(|table| table.key.iter().map(|(number, name)| (table.oid, *number, &**name)));
         let (oids, numbers, names): (Vec<u32>, Vec<i16>, Vec<&str>) = columns.collect();

@@ -354,7 +354,7 @@ impl ControlWorker {
             return Ok(Some(event));
         }
         let strangers = within(self.strangers.poll(session, &self.config, self.recorded)).await?;
-        if let Some(reason) = within(self.tables.replaced_key(session)).await?.or(strangers) {
+        if let Some(reason) = within(self.tables.outdated_receipts(session)).await?.or(strangers) {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
         let problem = self.strangers.problem.clone();

@@ -175,7 +175,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             } else if message.is_gap(gaps::OPEN) && message.resolution == ParkedAction::Publish {
                 let error = "earlier rows must be read from the table first; run `walpost recover` with the settings that \
                              name several tables";
-                self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error.to_owned()));
+                let held = self.config.list.held.iter().find(|(oid, _)| queue == Some(OrderingScope::table(**oid)));
+                let error = held.map_or(error.to_owned(), |(_, name)| gaps::not_selected(&name.to_string()));
+                self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error));
                 blocked.extend(queue);
             } else if message.resolution == ParkedAction::Discard {
                 tracing::warn!(id, message_id = message.message_id, "a parked message was discarded, as requested");

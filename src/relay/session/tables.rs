@@ -99,7 +99,8 @@ impl KnownTables {
         if self.shares_slot { Some(relation.oid) } else { self.by_oid.keys().next().copied() }
     }
 
-    fn contains(&self, relation: &Relation) -> bool {
+    /// Returns whether the rows of a relation are events.
+    pub fn contains(&self, relation: &Relation) -> bool {
         relation.oid == MESSAGES_OID || !self.shares_slot || self.called(relation).is_some()
     }
 }

@@ -27,7 +27,7 @@ struct Candidate {
     content: Option<Vec<u8>>,
     /// The queue that begins with this message.
     head_of: Option<Box<OrderingScope>>,
-    /// The name for its receipt, if it was parked behind a gap before the relay knew its table.
+    /// The name for its receipt, if it was parked behind a gap while the relay did not know or could not read its table.
     needs_receipt: Option<String>,
 }
 
@@ -69,7 +69,9 @@ impl ParkedRows {
         from: Lsn,
     ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        let messages = super::read(client).all(statement!(parked, contents), &[&slots, &topic, &from]).await?;
+        let receipt = if topic.is_some() { statement!(parked, missing_receipt) } else { "NULL::text" };
+        let statement = statement!(parked, contents).replace("missing_receipt", receipt);
+        let messages = super::read(client).all(&statement, &[&slots, &topic, &from]).await?;
         for (id, content, Json(identity), topic, key, needs_receipt) in messages {
             let head_of = Option::zip(topic, key).map(super::scope).map(Box::new);
             rows.0.entry(id).or_default().push(Candidate { identity, content, head_of, needs_receipt });

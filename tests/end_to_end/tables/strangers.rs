@@ -34,7 +34,9 @@ fn wait_parked(outbox: &ShortPayloadOutbox, count: i64) {
 #[test]
 fn the_others_continue_and_the_rows_are_published_in_order_once_the_settings_name_the_table() {
     let postgres = Postgres::start_major(MAJOR);
-    for (others, is_live) in [("", true), ("", false), ("[tables.\"public.other\"]\n", true)] {
+    for (others, is_live, grants_first) in
+        [("", true, true), ("", false, false), ("[tables.\"public.other\"]\n", true, false)]
+    {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
         outbox.sql.execute(&create("other"));
         let (role, url) = outbox.role(&postgres);
@@ -45,7 +47,8 @@ fn the_others_continue_and_the_rows_are_published_in_order_once_the_settings_nam
         outbox.sql.execute(&format!("{}; {}; {ADD}; {}", create("billing"), insert("before"), insert("after")));
         outbox.add("1");
         let old = old.unwrap_or_else(|| start(&outbox));
-        assert!(wait_remedy(&old, "public.billing is in the publication").contains(SECTION.trim()));
+        let remedy = wait_remedy(&old, "public.billing is in the publication");
+        assert!(remedy.contains(SECTION.trim()) && remedy.contains(&setup), "{remedy}");
         outbox.sql.execute(&format!("{}; delete from billing where payload = 'deleted'", insert("deleted")));
         outbox.sql.execute(&insert("kept"));
         outbox.add("2");
@@ -57,15 +60,25 @@ fn the_others_continue_and_the_rows_are_published_in_order_once_the_settings_nam
         let old = start(&outbox);
         outbox.add("3");
         outbox.wait_published("1 2 3");
-        outbox.configure(&format!("{others}{SECTION}")).run(&setup);
+        outbox.configure(&format!("{others}{SECTION}"));
+        if grants_first {
+            outbox.run(&setup);
+        }
         let new = start(&outbox);
         new.wait_state("standby", seconds(30));
         outbox.add("4");
         outbox.wait_published("1 2 3 4");
         old.stop();
-        outbox.sql.execute(&insert("last"));
-        outbox.wait_published("1 2 3 4 before after deleted kept last");
+        outbox.sql.execute(&insert("late"));
+        if !grants_first {
+            wait_remedy(&new, "may not read");
+            wait_parked(&outbox, 5);
+            outbox.run(&setup);
+        }
+        outbox.wait_first_arrivals("1 2 3 4 before after deleted kept late");
         new.wait_streaming();
+        outbox.sql.execute(&insert("last"));
+        outbox.wait_first_arrivals("1 2 3 4 before after deleted kept late last");
         wait_for(seconds(60), "the rows to be deleted", || outbox.sql.number("select count(*) from billing") == 0);
     }
 }
@@ -106,6 +119,10 @@ fn a_table_that_was_added_by_mistake_is_removed_with_the_printed_commands() {
         outbox.configure(others).run("setup");
         let relay = outbox.walpost("run").spawn();
         relay.wait_streaming();
+        let standby = outbox.walpost("run").spawn();
+        standby.wait_state("standby", seconds(30));
+        let tail = outbox.walpost("tail").spawn();
+        tail.wait_log("listening", seconds(30));
         outbox.sql.execute("alter publication walpost add table empty");
         wait_remedy(&relay, "public.empty is in the publication");
         outbox.sql.execute("drop table empty");
@@ -115,6 +132,7 @@ fn a_table_that_was_added_by_mistake_is_removed_with_the_printed_commands() {
         outbox.add("1");
         wait_parked(&outbox, 3);
         let gap = outbox.sql.number("select id from walpost.parked_messages where reason = 'gap'");
+        tail.wait_log("the rows of public.billing are not shown", seconds(30));
         let remedy = wait_remedy(&relay, "public.billing is in the publication");
         let removal = remedy.split_once("Otherwise, run ").unwrap().1;
         assert!(outbox.refuses(&format!("parked discard --yes {gap}"), 78).contains(removal));
@@ -125,6 +143,8 @@ fn a_table_that_was_added_by_mistake_is_removed_with_the_printed_commands() {
         relay.wait_streaming();
         outbox.add("2");
         outbox.wait_published("1 2");
+        assert_eq!(standby.state(), "standby");
+        standby.stop();
         relay.stop();
         outbox.run("setup");
     }
