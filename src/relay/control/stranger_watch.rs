@@ -1,4 +1,4 @@
-//! Reports the [strangers](crate::store::strangers) whose rows a session parks, and notices when one needs that no longer.
+//! Reports the [strangers] whose rows a session parks, and notices when their gaps can end.
 
 use std::collections::BTreeMap;
 

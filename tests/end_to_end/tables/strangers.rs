@@ -151,6 +151,38 @@ fn a_table_that_was_added_by_mistake_is_removed_with_the_printed_commands() {
 }
 
 #[test]
+fn a_held_table_that_fills_parking_is_named_with_its_remedy() {
+    let postgres = Postgres::start_major(MAJOR);
+    for is_outbox in [true, false] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+        outbox.set("PARKED_MAX_ROWS", "3").run("setup");
+        let relay = outbox.walpost("run").spawn();
+        let wait_stopped = |advice: &str| {
+            relay.wait_status(seconds(60), advice, |status| {
+                let remedy = status["remedy"].as_str()?;
+                (status["state"] == "stopped" && remedy.contains(advice)).then(|| remedy.to_owned())
+            })
+        };
+        outbox.sql.execute(&format!("{}; {ADD}; {}", create("billing"), ["a", "b", "c", "d"].map(insert).join(";")));
+        outbox.add("1");
+        let remedy = wait_stopped(SECTION.trim());
+        if is_outbox {
+            relay.stop();
+            let _relay = outbox.configure(SECTION).walpost("run").spawn();
+            outbox.wait_first_arrivals("a b c d 1");
+            continue;
+        }
+        outbox.sql.execute(remedy.split_once("Otherwise, run ").unwrap().1);
+        let remedy = wait_stopped("parked discard");
+        outbox.run(&format!("{} --yes", remedy.split('`').nth(1).unwrap().strip_prefix("walpost ").unwrap()));
+        wait_stopped("WALPOST_ON_POISON=skip walpost run --until-caught-up");
+        relay.stop();
+        outbox.set("ON_POISON", "skip").catch_up();
+        outbox.wait_published("1");
+    }
+}
+
+#[test]
 fn a_lost_slot_is_recovered_while_a_table_is_held() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);

@@ -209,11 +209,11 @@ impl StreamMappings {
         let name = format!("{}.{}", relation.schema, relation.name);
         if !self.known.contains(relation) {
             return Err(Diagnosis {
-                reason: format!("rows of {name} are in the publication, but that table is not configured"),
+                reason: format!("the stream contains rows of {name}, but that table is not configured"),
                 remedy: format!(
-                    "if it is an outbox, name it in the settings ([tables.\"{name}\"]) and restart walpost; if it was \
-                     dropped, stop walpost, skip its rows with WALPOST_ON_POISON=skip walpost run --until-caught-up, \
-                     and start it again as before"
+                    "if it is an outbox, name it in the settings ([tables.\"{name}\"]) and restart walpost. \
+                     Otherwise, stop walpost, skip its rows with WALPOST_ON_POISON=skip walpost run \
+                     --until-caught-up, and start it again as before"
                 ),
             });
         }
