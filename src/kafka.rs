@@ -2,14 +2,17 @@
 //! [`Delivery`] comes back for each. Deliveries of different partitions can arrive in any order.
 //!
 //! ```text
-//!  sink         ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
-//!  producer     one librdkafka producer, with its `topic_handles`, `delivery_poller` and `flusher`
-//!  worker       a thread for blocking requests: `metadata_worker` (which uses `admin_client`) and `read_back`
+//!  sink/        ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
+//!  librdkafka/  the default producer
+//!  reading/     the read-back, and the consumers of commands
+//!  admin/       requests about the cluster and its topics
+//!
 //!  cluster      the cluster that every client of a sink must reach
-//!  refusal      the meaning of each error code, and its remedy (with `admin_commands`)
+//!  refusal      the meaning of each error code, and its remedy
 //!  properties   librdkafka's settings
 //!  credentials  creation of all clients, and renewal of their credentials; `login` explains a rejected login
-//!  reader       consumers for commands; `mock_broker` serves the demo and `--to-stdout`
+//!  worker       a thread for blocking requests
+//!  mock_broker  the broker of the demo and of `--to-stdout`
 //! ```
 
 use std::sync::Arc;
@@ -19,32 +22,23 @@ use tokio::time::Instant;
 use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 
-pub(crate) mod admin_client;
-pub(crate) mod admin_commands;
+pub(crate) mod admin;
 pub mod client;
 mod cluster;
 mod contact;
 mod context;
-mod creation;
 pub(crate) mod credentials;
-mod delivery_poller;
-mod flusher;
 mod ffi;
+mod librdkafka;
 mod login;
 pub mod mailbox;
 pub mod metadata;
-mod metadata_worker;
-mod producer;
+pub(crate) mod mock_broker;
 pub mod properties;
-pub(crate) mod reader;
+pub mod reading;
 pub mod refusal;
 mod repeats;
-pub(crate) mod rights;
-pub(crate) mod sample;
 pub(crate) mod sink;
-pub(crate) mod mock_broker;
-pub mod read_back;
-mod topic_handles;
 mod worker;
 
 pub use properties::InvalidKafkaSettings;

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::config::{self, SecretSource};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::reader::{ConsumedRecord, ReadError, TopicReader};
+use crate::kafka::reading::consumer::{ConsumedRecord, ReadError, TopicReader};
 use crate::operations::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::Console;
 use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
 use crate::operations::{connect, shards};
 use crate::postgres::{QueryError, SqlSession};

@@ -11,7 +11,7 @@ use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::sample;
+use crate::kafka::reading::sample;
 use crate::names::TablePattern;
 use crate::operations::connect;
 use crate::pgoutput::SourceEvent;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::Settings;
+use crate::kafka::admin::metadata_worker;
 use crate::kafka::cluster::KnownCluster;
+use crate::kafka::librdkafka::Producer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
-use crate::kafka::metadata_worker;
-use crate::kafka::producer::Producer;
 use crate::kafka::properties::ProducerFailureMode;
-use crate::kafka::read_back::{TailReader, TailRequest};
+use crate::kafka::reading::read_back::{TailReader, TailRequest};
 use crate::kafka::worker::WorkerHandle;
 use crate::message::router::Record;
 

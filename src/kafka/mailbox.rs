@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::diagnosis::Diagnosis;
 use crate::kafka::metadata::MetadataWorkerReply;
-use crate::kafka::read_back::TailResponse;
+use crate::kafka::reading::read_back::TailResponse;
 use crate::message::router::Record;
 
 /// Reports that arrive within this time get the same timestamp, so that the metrics can count them together.

@@ -4,7 +4,7 @@
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::cluster::OTHER_CLUSTER_REMEDY;
 
 pub const TOO_LARGE: &str = "too_large";

@@ -28,21 +28,13 @@ use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
 mod broker_watch;
-mod burst;
-mod connection_load;
 mod decisions;
 mod deduplication;
 mod failures;
-mod flushing;
-mod gathering;
 mod held;
 mod losses;
-mod pacing;
-mod partitions;
 mod pending;
 mod pool;
-mod pool_member;
-mod pool_sizer;
 mod producers;
 mod producing;
 mod proof;
@@ -57,11 +49,11 @@ mod scripted_tests;
 
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
-use gathering::Gathering;
 use held::HoldQueueId;
 use losses::{LossReport, LossWatch};
-use pacing::Pacing;
 use pending::PendingRecords;
+use pool::gathering::Gathering;
+use pool::rate::RecordRate;
 use producers::Producers;
 use topics::Topics;
 
@@ -73,7 +65,7 @@ pub struct KafkaSink {
     inbox: MailboxContents,
     mode: SinkPhase,
     pending: PendingRecords,
-    pacing: Pacing,
+    rate: RecordRate,
     gathering: Gathering,
     /// See [`KafkaSink::set_lag`].
     lag: Duration,
@@ -135,7 +127,7 @@ impl KafkaSink {
             inbox: MailboxContents::default(),
             mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
-            pacing: Pacing::default(),
+            rate: RecordRate::default(),
             gathering: Gathering::new(config),
             lag: Duration::ZERO,
             #[cfg(feature = "simulation")]
@@ -256,11 +248,6 @@ impl KafkaSink {
     /// Notes how long after their commit Postgres has sent the next rows. Late records are sent in larger batches.
     pub fn set_lag(&mut self, lag: Duration) {
         self.lag = lag;
-    }
-
-    /// Returns how long the caller should let rows accumulate before it sends the next records.
-    pub fn batching_pause(&self, now: Instant) -> Option<Duration> {
-        self.pacing.pause(now).filter(|_| self.producers.has_default_linger())
     }
 
     pub fn nothing_in_flight(&self) -> bool {

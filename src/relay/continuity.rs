@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::catalog;
 use crate::config::{OnMovedKeys, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
+use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::Mapping;
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::{TableName, quote_ident};

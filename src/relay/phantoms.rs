@@ -15,7 +15,7 @@ use crate::catalog::DatabaseIdentity;
 use crate::catalog::checkpoint::Checkpoint;
 use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
-use crate::kafka::read_back::phantoms::{PhantomSearch, SearchProblem};
+use crate::kafka::reading::read_back::phantoms::{PhantomSearch, SearchProblem};
 use crate::postgres::query::within;
 use crate::postgres::{Client, Connector};
 use crate::status::{PhantomStatus, Telemetry};

@@ -16,8 +16,6 @@ const LARGE_READ: usize = 16 * 1024;
 const LARGE_TRANSACTION: usize = 64 * 1024;
 /// The lag above which the stream counts as a backlog, regardless of the rate at which frames arrive.
 const BEHIND: Duration = Duration::from_millis(20);
-/// The lag up to which the relay pauses at the sink's request.
-const BATCHING_LAG_MAX: Duration = Duration::from_millis(100);
 /// The pause during a backlog. The rows are late anyway, and larger batches help the relay to catch up.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause on a loopback connection. The pause grows with the lag, so that the receive buffer is full for
@@ -70,19 +68,14 @@ impl ReadCoalescer {
         self.reports_wait_until.take_if(|until| now >= *until);
     }
 
-    /// Decides on a pause after all buffered frames were decoded. `batching` is the pause that the sink asks for.
-    pub fn on_decoded(&mut self, frame: LastFrame, batching: Option<Duration>, now: Instant) {
+    /// Decides on a pause after all buffered frames were decoded.
+    pub fn on_decoded(&mut self, frame: LastFrame, now: Instant) {
         while let (since, bytes) = self.rate
             && now - since > RATE_PERIOD
         {
             self.rate = (since + (now - since) / 2, bytes / 2);
         }
-        // If the server is behind, that pause may be what blocks it. A Unix socket is the first to fill up.
-        let lag_max = if self.socket == SocketKind::Unix { BEHIND } else { BATCHING_LAG_MAX };
-        let batching = batching.filter(|_| frame.ends_transaction && frame.lag <= lag_max);
-        // An old frame may be followed by others that are waiting, and then the pause would limit the throughput.
-        let batching = batching.filter(|pause| frame.age < *pause);
-        self.paused_until = self.pause(frame, now).max(batching).map(|pause| now + pause);
+        self.paused_until = self.pause(frame, now).map(|pause| now + pause);
         self.reports_wait_until.get_or_insert(now + REPORTS_WITHIN);
         if self.paused_until.is_some() || frame.ends_transaction {
             self.bytes = 0;
@@ -121,7 +114,7 @@ mod tests {
         let mut coalescer = ReadCoalescer::new(socket, start);
         let now = start + Duration::from_millis(100);
         reads.iter().for_each(|bytes| coalescer.on_read(*bytes));
-        coalescer.on_decoded(frame, None, now);
+        coalescer.on_decoded(frame, now);
         coalescer.paused_until.map(|until| (until - now).as_millis())
     }
 
@@ -150,27 +143,11 @@ mod tests {
         for millis in 0..1_000 {
             coalescer.expire(at(millis));
             coalescer.on_read(400);
-            coalescer.on_decoded(FRESH, None, at(millis));
+            coalescer.on_decoded(FRESH, at(millis));
             assert_eq!((coalescer.paused_until, coalescer.reports_wait_until), (None, Some(at(millis / 10 * 10 + 10))));
         }
         coalescer.expire(at(1_000));
         assert_eq!(coalescer.reports_wait_until, None);
-    }
-
-    #[test]
-    fn the_sinks_pause_applies_between_transactions_while_the_relay_keeps_up() {
-        let (now, pause) = (Instant::now(), Duration::from_millis(8));
-        for (frame, applies) in [
-            (FRESH, true),
-            (LastFrame { ends_transaction: false, ..FRESH }, false),
-            (LastFrame { age: pause, ..FRESH }, false),
-            (LATE, false),
-        ] {
-            let mut coalescer = ReadCoalescer::new(SocketKind::Tcp, now);
-            coalescer.on_read(20_000);
-            coalescer.on_decoded(frame, Some(pause), now);
-            assert_eq!(coalescer.paused_until, applies.then_some(now + pause));
-        }
     }
 
     #[test]

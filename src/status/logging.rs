@@ -32,16 +32,20 @@ const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("ack", "relay::ack"),
     ("cli", "commands::cli"),
-    ("kafka::tail", "kafka::read_back"),
+    ("kafka::admin_client", "kafka::admin::client"),
+    ("kafka::producer", "kafka::librdkafka"),
+    ("kafka::read_back", "kafka::reading::read_back"),
+    ("kafka::sink::pool_sizer", "kafka::sink::pool::sizer"),
+    ("kafka::tail", "kafka::reading::read_back"),
     ("outbox", "message::outbox"),
     ("parking", "store::parked_queues"),
     ("postgres::control", "relay::control"),
     ("relay::republish", "relay::table_publisher"),
     ("router", "message::router"),
     ("sink::kafka::healing", "kafka::sink::failures"),
-    ("sink::desk", "kafka::admin_client"),
+    ("sink::desk", "kafka::admin::client"),
     ("sink::kafka", "kafka::sink"),
-    ("sink::tail", "kafka::read_back"),
+    ("sink::tail", "kafka::reading::read_back"),
     ("sink::topics", "kafka::sink::topics"),
     ("sink", "kafka"),
     ("source", "postgres::replication"),
@@ -364,7 +368,7 @@ mod tests {
             let subscriber = tracing_subscriber::registry().with(parse_filter(level).unwrap());
             tracing::subscriber::with_default(subscriber, || {
                 [
-                    tracing::enabled!(target: "walpost::kafka::producer", tracing::Level::DEBUG),
+                    tracing::enabled!(target: "walpost::kafka::librdkafka", tracing::Level::DEBUG),
                     tracing::enabled!(target: "walpost::postgres::replication::stream", tracing::Level::DEBUG),
                     tracing::enabled!(tracing::Level::DEBUG),
                 ]
@@ -379,8 +383,11 @@ mod tests {
     #[test]
     fn both_former_paths_of_the_read_back_select_it() {
         for former in ["walpost::kafka::tail", "walpost::sink::tail"] {
-            assert_eq!(with_current_path(&format!("{former}=debug")), "walpost::kafka::read_back=debug");
-            assert_eq!(with_current_path(&format!("{former}::backwards")), "walpost::kafka::read_back::backwards");
+            assert_eq!(with_current_path(&format!("{former}=debug")), "walpost::kafka::reading::read_back=debug");
+            assert_eq!(
+                with_current_path(&format!("{former}::backwards")),
+                "walpost::kafka::reading::read_back::backwards"
+            );
         }
     }
 

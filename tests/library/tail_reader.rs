@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ::walpost::config::{Secret, Settings};
 use ::walpost::kafka::mailbox::{Mailbox, MailboxContents};
-use ::walpost::kafka::read_back::{
+use ::walpost::kafka::reading::read_back::{
     IdentityHeaders, PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
 };
 use ::walpost::message::router::{self, PositionToken as StreamToken, Record};

@@ -71,7 +71,7 @@ fn driver_crates_are_used_only_in_their_own_modules() {
 #[test]
 fn kafka_clients_are_created_with_the_current_credentials() {
     // Their clients never log in, or are created on behalf of `Credentials`.
-    const EXEMPT: [&str; 3] = ["src/kafka/context.rs", "src/kafka/properties.rs", "src/kafka/reader.rs"];
+    const EXEMPT: [&str; 3] = ["src/kafka/context.rs", "src/kafka/properties.rs", "src/kafka/reading/consumer.rs"];
     let bypasses = |file: &RepositoryFile| {
         let code = production_code(file);
         code.matches("create_with_context").count() + code.matches("LastErrorContext::create").count()

@@ -7,7 +7,7 @@ use crate::commands::setup::{Setup, SetupArgs};
 use crate::commands::teardown::TeardownArgs;
 use crate::config::{OnPoison, Outbox, Preset, Settings, TopicsCreate};
 use crate::failure::{Failure, Fallible};
-use crate::kafka::admin_client::AdminClient;
+use crate::kafka::admin::client::AdminClient;
 use crate::kafka::properties;
 use crate::names::quote_ident;
 use crate::operations::slot_admin::SlotInUseError;

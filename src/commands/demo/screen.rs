@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use crate::kafka::reader::ConsumedRecord;
+use crate::kafka::reading::consumer::ConsumedRecord;
 
 const PAYLOAD_WIDTH: usize = 40;
 

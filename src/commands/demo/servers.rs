@@ -15,7 +15,7 @@ use crate::config::Secret;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::kafka::mock_broker::MockBroker;
-use crate::kafka::reader;
+use crate::kafka::reading::consumer;
 
 use super::child::{self, Child, Signal};
 use super::failed;
@@ -159,7 +159,7 @@ impl Broker {
             let brokers = brokers.clone();
             // A client that connects before the port is open would back off, so the port is probed first.
             let answers = tokio::net::TcpStream::connect(&brokers).await.is_ok()
-                && tokio::task::spawn_blocking(move || reader::answers(&brokers)).await.unwrap_or(false);
+                && tokio::task::spawn_blocking(move || consumer::answers(&brokers)).await.unwrap_or(false);
             (!answers).then(|| "still starting".to_owned())
         };
         child.wait_ready(screen, not_ready).await?;

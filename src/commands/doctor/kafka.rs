@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, ServerCheckResults};
 use crate::config::{Settings, TopicsCreate};
-use crate::kafka::admin_client::AdminClient;
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::client::AdminClient;
+use crate::kafka::admin::commands::AdminCommands;
+use crate::kafka::admin::rights::TopicAccess;
 use crate::kafka::metadata::TopicInfo;
+use crate::kafka::reading::sample::{SampleSize, TopicSample, TopicSampler};
 use crate::kafka::refusal::TopicProblem;
-use crate::kafka::rights::TopicAccess;
-use crate::kafka::sample::{SampleSize, TopicSample, TopicSampler};
 use crate::units::counted;
 
 mod access;

@@ -2,7 +2,7 @@
 
 use super::CheckResult;
 use crate::config::{OnMovedKeys, Settings};
-use crate::kafka::sample::TopicSample;
+use crate::kafka::reading::sample::TopicSample;
 use crate::operations::connect;
 use crate::relay::continuity::{self, MismatchSeverity, TopicFinding, compare};
 use crate::store::definition;

@@ -5,7 +5,7 @@ use openssl::sha::sha256;
 
 use super::event::{Event, Place};
 use crate::config::Settings;
-use crate::kafka::reader::ConsumedRecord;
+use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::router::{PositionToken, Record, TableReadingCommand, plain_id};
 
 /// A shorter message id may be a number that recurs after a reset, or in another outbox.

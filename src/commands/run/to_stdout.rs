@@ -13,7 +13,7 @@ use crate::catalog::slot;
 use crate::config::{Settings, TopicsCreate};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
-use crate::kafka::reader::{self, ConsumedRecord};
+use crate::kafka::reading::consumer::{self, ConsumedRecord};
 use crate::operations::connect;
 use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
@@ -44,7 +44,7 @@ pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Wri
     }
     // The slot may have advanced even if the run fails, so the records are printed in any case.
     let outcome = super::run(config.clone(), args.options(config), Events::default()).await;
-    let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
+    let read = tokio::task::spawn_blocking(move || consumer::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")
         .map_err(|error| Failure::caused_by(FailureKind::Bug, error).context("cannot read the records back"))?;

@@ -12,7 +12,7 @@ use super::compare::GRACE_PERIOD;
 use super::view::RowPreview;
 use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::sample::{SampleError, SampleSize, TopicSampler};
+use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
 use crate::relay::continuity::compare::is_own;

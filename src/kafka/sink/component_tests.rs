@@ -12,7 +12,7 @@ use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
-use crate::kafka::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
+use crate::kafka::reading::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
 use crate::message::router::{Header, PositionToken};
 

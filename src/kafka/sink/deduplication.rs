@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use crate::config::Settings;
 use crate::kafka::TopicIndex;
 use crate::kafka::client::Client;
-use crate::kafka::read_back::{
+use crate::kafka::reading::read_back::{
     CommitTime, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse, TailTruncation,
 };
 use crate::message::router::Record;

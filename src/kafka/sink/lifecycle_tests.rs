@@ -12,7 +12,7 @@ use crate::config::Secret;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
-use crate::kafka::read_back::TailRequest;
+use crate::kafka::reading::read_back::TailRequest;
 
 const PARTITIONS: u32 = 24;
 const STEP: Duration = Duration::from_millis(20);
@@ -250,15 +250,13 @@ async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_users_linger_replaces_the_pause_and_the_producers_of_a_backlog() {
+async fn the_users_linger_replaces_the_producers_of_a_backlog() {
     let mut config = Settings::default();
     config.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
     for (config, is_tuned) in [(Settings::default(), true), (config, false)] {
         let mut fixture = Fixture::with(config);
         fixture.sink.set_lag(Duration::from_secs(60));
         fixture.run(4, 200, 100).await;
-        assert!(std::mem::take(&mut fixture.sink.pacing.has_replicated_topic));
-        assert_eq!(fixture.sink.batching_pause(Instant::now()).is_some(), is_tuned);
         assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);
     }
 }

@@ -10,18 +10,28 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::burst::LingerAndBatchSize;
-use super::connection_load::{ConnectionPartitions, PartitionId};
-use super::flushing::FlushLimiter;
-use super::partitions::{PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
-use super::pool_member::{MemberSettings, MemberState, PoolMember, choose_member};
 use super::proof::{FailedProof, RequiredCluster};
 use crate::kafka::TopicIndex;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::PoolRole;
 use crate::message::router::Record;
+
+mod burst;
+pub(super) mod connection_load;
+pub(super) mod flushing;
+pub(super) mod gathering;
+pub(super) mod member;
+pub(super) mod partitions;
+pub(super) mod rate;
+pub(super) mod sizer;
+
+use burst::LingerAndBatchSize;
+use connection_load::{ConnectionPartitions, PartitionId};
+use flushing::FlushLimiter;
+use member::{MemberSettings, MemberState, PoolMember, choose_member};
+use partitions::{PartitionStates, ProducerAssignment};
 
 /// A new producer requests its id after half a second, and a record would have to wait for that.
 const WARM_UP: Duration = Duration::from_millis(750);

@@ -16,13 +16,13 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
 use super::backoff;
-use super::connection_load::PartitionId;
-use super::flushing::FlushLimiter;
 use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
+use super::pool::connection_load::PartitionId;
+use super::pool::flushing::FlushLimiter;
+use super::pool::member::MemberSettings;
+use super::pool::sizer::PoolSizer;
 use super::pool::{Destination, NotSent, ProducerPool};
-use super::pool_member::MemberSettings;
-use super::pool_sizer::PoolSizer;
 use super::proof::FailedProof;
 use crate::config::Settings;
 use crate::kafka::client::{Client, RecordProducer};
@@ -168,7 +168,7 @@ impl Producers {
     }
 
     /// Whether the user has left `linger.ms` to walpost.
-    pub(crate) fn has_default_linger(&self) -> bool {
+    fn has_default_linger(&self) -> bool {
         self.flushes.is_some()
     }
 

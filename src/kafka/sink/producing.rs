@@ -33,9 +33,9 @@ impl KafkaSink {
         }
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
-        self.pacing.on_record(now);
+        self.rate.on_record(now);
         // At a low rate, waiting would hardly enlarge a batch. A record without a commit time is not from the stream.
-        let lag = if committed.is_some() && self.pacing.is_rate_high(now) { self.lag } else { Duration::ZERO };
+        let lag = if committed.is_some() && self.rate.is_high(now) { self.lag } else { Duration::ZERO };
         #[cfg(feature = "simulation")]
         let lag = self.scripted_lag.as_ref().map_or(lag, |scripted| scripted(now));
         self.gathering.on_record(ticket.0, bytes, lag, now);
@@ -100,7 +100,6 @@ impl KafkaSink {
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
                 let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
-                self.pacing.has_replicated_topic |= destination.is_replicated;
                 if self.waits_for_larger_batch(ticket, destination, now) {
                     return SendResult::Wait(queue);
                 }

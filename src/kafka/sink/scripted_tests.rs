@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::config::Secret;
 use crate::kafka::mock_broker::MockBroker;
-use crate::kafka::reader::TopicReader;
+use crate::kafka::reading::consumer::TopicReader;
 
 const TOPIC: &str = "orders";
 const WITHIN: Duration = Duration::from_secs(20);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::Settings;
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata::{MetadataRequest, TopicInfo, UNCLEAN_ELECTION};
 use crate::kafka::refusal::{FailureCause, TopicProblem, classify};

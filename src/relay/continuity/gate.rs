@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{APPLICATION_NAME, TOPICS_MAX, check_topic, decide};
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::sample::TopicSampler;
+use crate::kafka::reading::sample::TopicSampler;
 use crate::message::router::Record;
 use crate::postgres::Connector;
 use crate::store::definition::{self, ProgressWhenCheckFailed};

@@ -8,7 +8,7 @@ use regex_lite::Regex;
 use crate::catalog::history::timelines;
 use crate::catalog::{self, checkpoint};
 use crate::config::{OnPoison, Outbox, Table, TableState};
-use crate::kafka::read_back::phantoms::PhantomQuery;
+use crate::kafka::reading::read_back::phantoms::PhantomQuery;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
 use crate::postgres::{Client, ConnectError, Connector, QueryError};

@@ -8,7 +8,7 @@ use super::{PublishObserver, Publisher, RowSource};
 use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
 use crate::message::outbox::REPLACE_ROW;
 use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, row_json};
 use crate::message::router::Record;

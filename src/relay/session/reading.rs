@@ -49,7 +49,7 @@ impl<S: Transport> Session<'_, S> {
             match self.stream.next() {
                 Ok(None) => {
                     if let Some(frame) = self.server.take_last_frame(self.read_state.next_row.is_none(), now) {
-                        self.coalescer.on_decoded(frame, self.publisher.sink().batching_pause(now), now);
+                        self.coalescer.on_decoded(frame, now);
                         if frame.lag >= CAUGHT_UP_WITHIN {
                             self.late_at = Some(now);
                         }

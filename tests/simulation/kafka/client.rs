@@ -12,7 +12,7 @@ use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
 use walpost::kafka::properties::ProducerFailureMode;
-use walpost::kafka::read_back::{FoundRecord, IdentityHeaders, TailRequest};
+use walpost::kafka::reading::read_back::{FoundRecord, IdentityHeaders, TailRequest};
 use walpost::kafka::refusal::TopicProblem;
 use walpost::message::router::{PositionToken, Record};
 

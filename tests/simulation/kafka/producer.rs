@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use walpost::diagnosis::Diagnosis;
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::properties::ProducerFailureMode;
-use walpost::kafka::read_back::FoundRecord;
+use walpost::kafka::reading::read_back::FoundRecord;
 use walpost::message::router::Record;
 
 use super::KafkaEvent;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::read_back::{PartitionTailHashes, TailError, TailRequest, TailResponse, TailTruncation};
+use walpost::kafka::reading::read_back::{PartitionTailHashes, TailError, TailRequest, TailResponse, TailTruncation};
 use walpost::units::Lsn;
 
 use super::KafkaEvent;

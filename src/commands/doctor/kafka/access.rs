@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, CheckSeverity};
 use crate::config::{Settings, TopicsCreate};
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
+use crate::kafka::admin::rights::{TopicAccess, TopicPermissions};
 use crate::kafka::refusal::{TopicProblem, is_denied};
-use crate::kafka::rights::{TopicAccess, TopicPermissions};
 
 const NAME: &str = "kafka.rights";
 /// The name that stands for a future topic in requests. This topic is never created.

@@ -2,7 +2,7 @@
 
 use crate::commands::doctor::CheckResult;
 use crate::config::{Settings, TopicsCreate};
-use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::metadata::{TopicInfo, UNCLEAN_ELECTION};
 
 const NAME: &str = "kafka.leader_election";

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ExpectedRecord;
-use crate::kafka::reader::ConsumedRecord;
+use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::relay::continuity::compare::is_of_debezium;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::ExpectedRecord;
-use crate::kafka::reader::ConsumedRecord;
+use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::router::plain_key;
 
 /// An id of at least this length identifies a message wherever it appears. A shorter id could be any number.

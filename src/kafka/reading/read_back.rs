@@ -17,7 +17,7 @@ use crate::kafka::cluster::KnownCluster;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
-use crate::kafka::reader::{Consumer, connecting_consumer};
+use crate::kafka::reading::consumer::{Consumer, connecting_consumer};
 use crate::kafka::worker::{self, RequestReceiver, WorkerHandle};
 use crate::units::Lsn;
 

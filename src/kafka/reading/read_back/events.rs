@@ -12,7 +12,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use super::{FoundRecord, IdentityHeaders};
 use crate::kafka::ffi::{self, OwnedPointer};
-use crate::kafka::reader::Consumer;
+use crate::kafka::reading::consumer::Consumer;
 
 /// A record or an error that a consumer has received.
 pub(crate) enum ConsumerEvent<'e> {

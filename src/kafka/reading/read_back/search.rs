@@ -13,10 +13,10 @@ use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
-use crate::kafka::read_back::range_reader::RangeReader;
-use crate::kafka::reader::{ConsumedRecord, Consumer};
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
+use crate::kafka::reading::read_back::range_reader::RangeReader;
+use crate::kafka::reading::sample::SampleError;
 use crate::kafka::refusal::is_missing;
-use crate::kafka::sample::SampleError;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::{Settings, TopicsCreate};
-use crate::kafka::admin_client::AdminClient;
+use crate::kafka::admin::client::AdminClient;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataWorkerReply as Response, TopicInfo};

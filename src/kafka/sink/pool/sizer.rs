@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::backoff;
-use super::pool::Placement;
+use super::Placement;
+use crate::kafka::sink::backoff;
 
 /// The length of a sample.
 const PERIOD: Duration = Duration::from_millis(200);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use super::SearchProblem;
-use crate::kafka::read_back::range_reader::{Partition, RangeError, RangeReader};
-use crate::kafka::reader::{ConsumedRecord, Consumer};
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
+use crate::kafka::reading::read_back::range_reader::{Partition, RangeError, RangeReader};
 use crate::kafka::refusal::is_missing;
 
 pub(super) const BYTES_MAX: u64 = 4 << 30;

@@ -12,7 +12,7 @@ use rdkafka::metadata::MetadataTopic;
 
 use super::TailRequest;
 use crate::kafka::metadata::topics_by_name;
-use crate::kafka::reader::{Consumer, positions};
+use crate::kafka::reading::consumer::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
 /// The maximum number of partitions in one offset request, because librdkafka searches the whole list for each of them.

@@ -8,7 +8,7 @@
 //! Reading also ends with a chunk that has only records of other producers, if everything before it is older than the
 //! rows. A wrong clock therefore matters only in a partition that other producers still write to.
 
-use crate::kafka::read_back::{FoundRecord, PartitionTailHashes, TailTruncation};
+use crate::kafka::reading::read_back::{FoundRecord, PartitionTailHashes, TailTruncation};
 use crate::units::Lsn;
 
 /// The length of the first chunk if there are few partitions. Most tails are short, and the first response shows how
@@ -163,7 +163,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::kafka::read_back::RecordIdentity;
+    use crate::kafka::reading::read_back::RecordIdentity;
 
     const ALL: u64 = u64::MAX;
 

@@ -12,7 +12,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
 
 use crate::kafka::ffi::{AsNativeClient, OwnedPointer};
-use crate::kafka::flusher::Flusher;
+use crate::kafka::librdkafka::flusher::Flusher;
 use crate::kafka::worker;
 
 /// The longest time that the thread sleeps, which bounds the delay if a wake-up is ever lost.

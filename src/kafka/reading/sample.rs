@@ -12,8 +12,8 @@ use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
-use crate::kafka::read_back::range_reader::RangeReader;
-use crate::kafka::reader::{ConsumedRecord, Consumer, connecting_consumer, positions};
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer, positions};
+use crate::kafka::reading::read_back::range_reader::RangeReader;
 use crate::kafka::refusal::{code_of, is_denied, is_missing};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use super::events::{ConsumerEvent, EventQueue};
 use super::{
     IdentityHeaders, PartitionTailHashes, TailError, TailLimits, TailRequest, TailResult, TailTruncation, offsets,
 };
-use crate::kafka::reader::{Consumer, positions};
+use crate::kafka::reading::consumer::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
 /// Each record counts for at least this many bytes, which is librdkafka's overhead.

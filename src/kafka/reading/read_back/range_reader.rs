@@ -9,7 +9,7 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
 use super::events::{ConsumerEvent, EventQueue};
-use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, positions};
 use crate::kafka::refusal::is_unreachable;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);

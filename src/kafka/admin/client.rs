@@ -14,6 +14,8 @@ use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
 use crate::config::{Settings, TopicsCreate};
 use crate::diagnosis::Diagnosis;
+use crate::kafka::admin::creation;
+use crate::kafka::admin::rights::{self, TopicAccess};
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
@@ -21,8 +23,7 @@ use crate::kafka::metadata::{
     ClusterIdentity, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr, topics_by_name,
 };
 use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, is_missing};
-use crate::kafka::rights::{self, TopicAccess};
-use crate::kafka::{InvalidKafkaSettings, contact, creation, properties, worker};
+use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
 
 /// The timeout of a request to the cluster. It is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

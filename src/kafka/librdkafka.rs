@@ -17,13 +17,18 @@ use crate::kafka::client::RecordProducer;
 use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::delivery_poller::PolledProducer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
 use crate::kafka::refusal::OTHER_CLUSTER;
-use crate::kafka::topic_handles::TopicHandles;
 use crate::kafka::worker;
 use crate::message::router::Record;
+
+mod delivery_poller;
+mod flusher;
+mod topic_handles;
+
+use delivery_poller::PolledProducer;
+use topic_handles::TopicHandles;
 
 /// The timeout of each step in the wait for a broker. A producer that is closed meanwhile ends after that step.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,7 @@
+//! Describes, creates and checks topics and privileges through librdkafka, whichever producer publishes the records.
+
+pub(crate) mod client;
+pub(crate) mod commands;
+mod creation;
+pub(super) mod metadata_worker;
+pub(crate) mod rights;

@@ -1,0 +1,5 @@
+//! Reads topics through librdkafka's consumers, whichever producer publishes the records. No consumer joins a group.
+
+pub(crate) mod consumer;
+pub mod read_back;
+pub(crate) mod sample;
