@@ -148,6 +148,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.receipts.update(config, policies);
     }
 
+    /// Notes that a column of a streamed row does not hold the id of the row's transaction.
+    pub(crate) fn note_other_id(&self, relation: u32, column: &str) {
+        self.receipts.note_other_id(relation, column);
+    }
+
     pub(crate) fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
         Publisher { topic_gate, ..self }
     }

@@ -301,6 +301,12 @@ impl ReceiptIssuer {
         }
     }
 
+    pub(super) fn note_other_id(&self, relation: u32, column: &str) {
+        if let Some(queue) = &self.queue {
+            queue.push_other_id(relation, column);
+        }
+    }
+
     /// Returns how many receipts were dropped since the last call.
     pub(super) fn take_dropped(&self) -> u64 {
         self.queue.as_ref().map_or(0, ReceiptQueue::take_dropped)

@@ -3,8 +3,7 @@
 //! The publisher adds to a [`ReceiptQueue`], and an SQL session writes the queue before each checkpoint. The queue
 //! outlives a replication session, because the next session skips the rows that this one has delivered.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -138,6 +137,8 @@ struct QueuedReceipts {
     unsent: Vec<UnsentMessage>,
     /// For each table, the newest row that is settled together with all earlier rows.
     last_rows: BTreeMap<u32, RowKey>,
+    /// The relations and the names of the columns that did not hold the id of their row's transaction.
+    other_ids: BTreeSet<(u32, String)>,
     is_failing: bool,
 }
 
@@ -212,6 +213,10 @@ impl ReceiptQueue {
         }
     }
 
+    pub(crate) fn push_other_id(&self, relation: u32, column: &str) {
+        self.lock().other_ids.insert((relation, column.to_owned()));
+    }
+
     pub fn set_last_row(&self, key: RowKey) {
         self.lock().last_rows.insert(key.columns().table_oid, key);
     }
@@ -256,6 +261,7 @@ impl ReceiptStore {
     /// Like [`ReceiptStore::flush`], but leaves the receipts that were queued after `settled`.
     pub(crate) async fn write(&self, client: &Client, settled: SettledRows) -> Result<(), QueryError> {
         self.flush_unsent(client).await?;
+        self.flush_other_ids(client).await?;
         let batches = settled.batches;
         if batches.is_empty() {
             return Ok(());
@@ -321,6 +327,31 @@ impl ReceiptStore {
             tracing::warn!("{}; {consequence}. Run `{}` as the owner", error.text(), grants_command());
         }
         self.queue.lock().unsent.drain(..unsent.len());
+        Ok(())
+    }
+
+    /// Stores which tables have shown a false value in their column for the inserting transaction.
+    async fn flush_other_ids(&self, client: &Client) -> Result<(), QueryError> {
+        let seen = self.queue.lock().other_ids.clone();
+        if seen.is_empty() || self.access != ReceiptAccess::Writable {
+            return Ok(());
+        }
+        let (relations, columns): (Vec<u32>, Vec<&str>) = seen.iter().map(|(oid, name)| (*oid, &**name)).unzip();
+        let words = [("is_transaction_id", statement!(inserted_by, is_transaction_id))];
+        let statement = fill(statement!(inserted_by, note_false_values), &words);
+        let store = async {
+            let params: Params<'_> = &[&self.outbox, &relations, &columns];
+            for column in query::write(client, "walpost.definitions").all::<String>(&statement, params).await? {
+                tracing::warn!(
+                    "a row was inserted with a value of its own in {column}, so a recovery will read that whole table \
+                     (docs/recovery.md#recovering-a-large-table)"
+                );
+            }
+            Ok(())
+        };
+        if in_transaction(client, store).await?.is_none() {
+            self.queue.lock().other_ids.retain(|column| !seen.contains(column));
+        }
         Ok(())
     }
 

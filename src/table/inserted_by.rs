@@ -26,6 +26,7 @@ use crate::units::human_bytes;
 #[derive(Debug, Deserialize)]
 pub(crate) struct InsertedBy {
     name: String,
+    number: i16,
     default_set_by: u32,
     /// Whether the default and the table's entry in the publication are older than the horizon.
     is_reliable: bool,
@@ -46,7 +47,8 @@ impl InsertedBy {
         {
             return Ok(None);
         }
-        let statement = fill(statement!(inserted_by, column), &[("is_new", is_new)]);
+        let words = [("is_new", is_new), ("is_transaction_id", statement!(inserted_by, is_transaction_id))];
+        let statement = fill(statement!(inserted_by, column), &words);
         query::read(client, "the table's columns").json(&statement, &[&table.oid, &config.postgres.publication]).await
     }
 
@@ -59,10 +61,21 @@ impl InsertedBy {
     ) -> Result<Option<InsertedBy>, QueryError> {
         match InsertedBy::read(client, config, table, &written_since(horizon)).await? {
             Some(column) if column.is_reliable && receipts::access(client).await? == ReceiptAccess::Writable => {
-                Ok(Some(column))
+                Ok((!column.has_false_values(client, config, table).await?).then_some(column))
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns whether the stream has carried a row whose value was not the id of its transaction.
+    async fn has_false_values(
+        &self,
+        client: &Client,
+        config: &Settings,
+        table: &TableFacts,
+    ) -> Result<bool, QueryError> {
+        let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &self.number];
+        query::read(client, "walpost.definitions").one(statement!(inserted_by, has_false_values), params).await
     }
 
     /// Returns the condition for a row that was written after the default was set, but claims to be older than that.

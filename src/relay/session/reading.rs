@@ -126,7 +126,7 @@ impl<S: Transport> Session<'_, S> {
 
     fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {
         match event {
-            SourceEvent::Begin { final_lsn, commit_time, .. } => {
+            SourceEvent::Begin { final_lsn, commit_time, xid } => {
                 if let Some(end) = self.read_state.goal.ends_before.filter(|end| final_lsn >= *end) {
                     // Transactions arrive in commit order, so everything before the end has been read.
                     self.read_state.advance(end);
@@ -134,6 +134,7 @@ impl<S: Transport> Session<'_, S> {
                     return Ok(());
                 }
                 self.publisher.begin(final_lsn, commit_time);
+                self.mapper.begin(xid);
                 self.server.commit_time = Some(commit_time);
                 self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }

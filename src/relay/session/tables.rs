@@ -13,6 +13,7 @@ use crate::units::Lsn;
 
 mod mappings;
 pub(super) mod row_mapper;
+mod transaction_ids;
 
 pub use mappings::StreamMappings;
 

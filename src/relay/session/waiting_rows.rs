@@ -88,9 +88,10 @@ impl WaitingRowsPublisher<'_> {
                 && let Some(event) = events.pop_front()
             {
                 match event {
-                    SourceEvent::Begin { final_lsn, commit_time, .. } => {
+                    SourceEvent::Begin { final_lsn, commit_time, xid } => {
                         debug_assert!((section.from..section.to).contains(&final_lsn), "a commit is in the section");
                         publisher.begin(final_lsn, commit_time);
+                        mapper.begin(xid);
                         next_row = StreamPosition { commit_lsn: final_lsn, ordinal: 0 };
                     }
                     SourceEvent::Row(row) => {

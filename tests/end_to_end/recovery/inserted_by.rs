@@ -70,3 +70,24 @@ fn a_column_that_the_application_sets_is_not_trusted() {
     outbox.run("recover --yes");
     outbox.wait_first_arrivals("1 2");
 }
+
+#[test]
+fn a_false_value_in_the_stream_ends_the_shortcut() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = large_outbox(&postgres);
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    follow_doctor(&outbox);
+    outbox.sql.execute("begin; savepoint s; insert into outbox_messages (payload) values (2); commit");
+    outbox.wait_horizon();
+    assert!(!relay.log().contains("a value of its own"));
+    outbox.sql.execute("insert into outbox_messages (id, payload, inserted_by) values (-2, 'copied', 5)");
+    outbox.add("3");
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("setup");
+    outbox.lose_slots();
+    outbox.sql.execute("insert into outbox_messages (id, aggregate_id, payload, inserted_by, created_at) values (-1, 'other', 'missed', 5, now() + '1 min')");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 2 copied 3 missed");
+}

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::transaction_ids::TransactionIdCheck;
 use super::{KnownTables, StreamMappings};
 use crate::config::{OnPoison, Outbox};
 use crate::diagnosis::Diagnosis;
@@ -24,11 +25,17 @@ pub(in crate::relay::session) struct RowMapper {
     pub mappings: StreamMappings,
     epoch: u64,
     early_warned_at: Option<Instant>,
+    transaction_ids: TransactionIdCheck,
 }
 
 impl RowMapper {
     pub(crate) fn new(known: KnownTables, epoch: u64) -> RowMapper {
-        RowMapper { mappings: StreamMappings::new(known), epoch, early_warned_at: None }
+        let transaction_ids = TransactionIdCheck::default();
+        RowMapper { mappings: StreamMappings::new(known), epoch, early_warned_at: None, transaction_ids }
+    }
+
+    pub(crate) fn begin(&mut self, xid: u32) {
+        self.transaction_ids.xid = xid;
     }
 
     pub(crate) fn publish(
@@ -40,11 +47,16 @@ impl RowMapper {
     ) {
         let config = publisher.config();
         let metrics = publisher.observer().metrics;
+        let streamed = row;
+        let mut verify = |publisher: &StreamPublisher| {
+            self.transaction_ids.compare(streamed, |column| publisher.note_other_id(streamed.relation.oid, column));
+        };
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         if publisher.parking().queues.has_tables() {
             let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
             if publisher.parking().queues.holds(&topic, Some(&key), position) {
+                verify(publisher);
                 // The integer id of a stranger's row could be taken for that of an event.
                 let is_stranger = config.list.held.contains_key(&row.relation.oid);
                 let id = id_of(row, config).filter(|id| !is_stranger || !id.iter().all(u8::is_ascii_digit));
@@ -62,6 +74,7 @@ impl RowMapper {
             }
             Err(problem) => return self.on_bad_table(row, position, problem, publisher),
         };
+        verify(publisher);
         let routed = match mapping.message(row) {
             Ok(ref message) => {
                 if message.available_at.as_deref().is_some_and(|at| is_ahead(at, SystemTime::now())) {
