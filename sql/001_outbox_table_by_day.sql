@@ -3,7 +3,9 @@
 -- drops them.
 CREATE TABLE outbox_messages (
     id             bigserial,
-    message_id     uuid NOT NULL DEFAULT gen_random_uuid(),         -- header "id"; no unique index spans partitions
+    message_id     uuid NOT NULL                                    -- header "id"; no unique index spans partitions
+                   DEFAULT (lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0')
+                            || '7' || substr(gen_random_uuid()::text, 16))::uuid,
     aggregate_type text NOT NULL,
     aggregate_id   text NOT NULL,
     event_type     text NOT NULL,

@@ -48,7 +48,11 @@ BEGIN
     IF traceparent OPERATOR(pg_catalog.<>) '' THEN
         headers := pg_catalog.jsonb_set(headers, '{traceparent}', pg_catalog.to_jsonb(traceparent));
     END IF;
-    message_id := COALESCE(message_id, pg_catalog.gen_random_uuid());
+    -- This is a time-ordered UUID, like the column's default.
+    message_id := COALESCE(message_id, pg_catalog.concat(
+        pg_catalog.lpad(pg_catalog.to_hex(
+            (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000)::bigint), 12, '0'),
+        '7', pg_catalog.substr(pg_catalog.gen_random_uuid()::pg_catalog.text, 16))::pg_catalog.uuid);
     INSERT INTO outbox_messages (message_id, aggregate_type, aggregate_id, event_type, topic, payload, headers)
     VALUES (message_id, aggregate_type, aggregate_id, event_type, topic, payload, headers);
     RETURN message_id;

@@ -12,6 +12,7 @@ pub mod fingerprint;
 pub mod history;
 mod inspection;
 pub(crate) mod members;
+pub(crate) mod message_ids;
 pub(crate) mod neighbors;
 mod served;
 pub(crate) mod provider;

@@ -425,7 +425,8 @@ fn table_file(preset: Preset) -> &'static str {
 pub fn preset_table(preset: Preset) -> TableFacts {
     let statement = without_comments(table_file(preset));
     let definitions = statement.lines().filter_map(|line| line.strip_prefix("    "));
-    let names = definitions.filter_map(|line| line.split_whitespace().next());
+    // A line with more indentation continues a definition.
+    let names = definitions.filter_map(|line| line.split(' ').next()).filter(|name| !name.is_empty());
     let columns = names.map(|name| ColumnFacts { name: name.to_owned(), ..Default::default() }).collect();
     let name = "outbox_messages".to_owned();
     let replica_identity = "d".to_owned();

@@ -30,6 +30,7 @@ mod neighbors;
 mod placement;
 mod promotion;
 mod publication;
+mod random_ids;
 mod rights;
 mod server;
 mod slot;
@@ -195,6 +196,7 @@ async fn inspect(
     }
     if let Some(table) = table {
         checks.extend(table::schedule(config, table));
+        checks.extend(random_ids::checks(session, config, table).await?);
         checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
     }
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();

@@ -6,6 +6,7 @@ mod doctor;
 mod failover;
 mod database;
 mod json;
+mod message_ids;
 mod parked;
 mod checkpoint;
 mod recovery;

@@ -3,6 +3,7 @@
 declare(strict_types=1);
 
 use Illuminate\Database\ConnectionInterface;
+use Illuminate\Support\Str;
 
 /**
  * Writes events to the outbox, in the transaction of the change that they tell of, and returns their message ids.
@@ -34,7 +35,8 @@ final class Outbox
         }
 
         return $this->connection->table($this->table)->insertGetId($more + [
-            'message_id' => $this->connection->raw('gen_random_uuid()'),
+            // An index on random UUIDs would multiply the WAL.
+            'message_id' => (string) Str::orderedUuid(),
             'aggregate_type' => $aggregateType,
             'aggregate_id' => $aggregateId,
             'payload' => json_encode($payload, JSON_THROW_ON_ERROR),

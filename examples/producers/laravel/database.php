@@ -8,6 +8,7 @@ use Illuminate\Database\DatabaseTransactionsManager;
 
 // Debian's packages; with Composer it is vendor/autoload.php.
 require_once 'Illuminate/Database/autoload.php';
+require_once 'Ramsey/Uuid/autoload.php';
 
 // What an application has as DB::connection().
 $manager = new Manager();
