@@ -86,7 +86,7 @@ pub struct BlockedTopic {
     pub retry_suffices: bool,
     pub since: Instant,
     /// The time since which the cluster has rejected the topic's records. This is `None` if the brokers are unreachable
-    /// or a partition has no leader.
+    /// or its partitions have no leader.
     pub refused_since: Option<Instant>,
 }
 
@@ -110,6 +110,8 @@ pub struct OldestPendingRecord {
     pub ticket: Ticket,
     pub topic: Arc<str>,
     pub partition: u32,
+    /// Whether the partition is known to have no leader.
+    pub lacks_leader: bool,
 }
 
 /// The metric labels of producer restarts. `linger` stays at zero: its series is part of the released interface.

@@ -68,13 +68,13 @@ impl TopicInfo {
         self.replication != 1
     }
 
-    /// Fails unless every partition has a leader. Metadata does not include the settings.
+    /// Fails unless some partition has a leader. Metadata does not include the settings.
     pub(super) fn of(topic: &MetadataTopic) -> Result<TopicInfo, TopicProblem> {
         if let Some(error) = topic.error() {
             return Err(Code::from(error).into());
         }
-        if topic.partitions().is_empty() || topic.partitions().iter().any(|partition| partition.leader() < 0) {
-            return Err(TopicProblem::new(Code::LeaderNotAvailable, "a partition has no leader"));
+        if without_leader(topic).count() == topic.partitions().len() {
+            return Err(TopicProblem::new(Code::LeaderNotAvailable, "its partitions have no leader"));
         }
         Ok(TopicInfo {
             partitions: u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX),
@@ -95,6 +95,8 @@ pub struct TopicHealthReport {
     pub healthy: bool,
     pub missing: Option<Arc<str>>,
     pub under_min_isr: Option<UnderMinIsr>,
+    /// The topics and numbers of the partitions that have no leader.
+    pub without_leader: Vec<(Arc<str>, u32)>,
 }
 
 /// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them
@@ -125,6 +127,11 @@ impl UnderMinIsr {
     pub fn is_certain(&self) -> bool {
         self.in_sync < self.wanted.min(self.replicas)
     }
+}
+
+/// Returns the numbers of the partitions that have no leader.
+pub(super) fn without_leader(topic: &MetadataTopic) -> impl Iterator<Item = u32> {
+    topic.partitions().iter().filter(|partition| partition.leader() < 0).map(|partition| partition.id().cast_unsigned())
 }
 
 pub(super) fn topics_by_name(metadata: &Metadata) -> HashMap<&str, &MetadataTopic> {

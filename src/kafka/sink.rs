@@ -216,11 +216,14 @@ impl KafkaSink {
 
     pub fn oldest(&self) -> Option<OldestPendingRecord> {
         let (ticket, entry) = self.pending.iter().next()?;
-        Some(OldestPendingRecord {
-            ticket: Ticket(ticket),
-            topic: self.topic_name(entry.topic),
-            partition: entry.partition,
-        })
+        let topic = self.topic_name(entry.topic);
+        let partition = match self.pending.held.queue_of(ticket) {
+            Some(HoldQueueId::Partition(_, partition)) => partition,
+            _ => entry.partition,
+        };
+        let lacks_leader = self.deduplication.lacks_leader(entry.topic, partition)
+            || self.brokers.without_leader.contains(&(topic.clone(), partition));
+        Some(OldestPendingRecord { ticket: Ticket(ticket), topic, partition, lacks_leader })
     }
 
     /// Returns a partition that was below `min.insync.replicas` at the last probe.
@@ -260,7 +263,10 @@ impl KafkaSink {
     pub fn run_iteration(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
         let mut inbox = std::mem::take(&mut self.inbox);
         self.mailbox.take(&mut inbox);
-        self.brokers.on_errors(inbox.error.take(), inbox.all_brokers_down, now);
+        self.brokers.on_error(inbox.error.take(), now);
+        if inbox.all_brokers_down {
+            self.brokers.on_all_connections_lost(self.pending.iter().next().is_none(), now);
+        }
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
         }

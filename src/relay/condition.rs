@@ -141,7 +141,12 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let error = facts.kafka_error.as_ref().map(|error| error.reason.as_str());
     let explained = facts.kafka_error.as_ref().filter(|error| !error.remedy.is_empty());
     let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
+    let oldest = facts.oldest.as_ref().map(|oldest| &oldest.record);
     let Diagnosis { reason, remedy } = match (&facts.under_min_isr, error) {
+        _ if oldest.is_some_and(|oldest| oldest.lacks_leader) => Diagnosis::new(
+            format!("a partition has no leader{last_error}"),
+            "start a broker that hosts an in-sync replica of the partition",
+        ),
         (Some(under_min_isr @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _)
             if under_min_isr.is_certain() =>
         {
@@ -247,7 +252,8 @@ mod tests {
 
     #[test]
     fn an_under_replicated_partition_is_reported_with_the_time_and_a_remedy() {
-        let oldest = OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3 };
+        let oldest =
+            OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3, lacks_leader: false };
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let under_min_isr =
             || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });

@@ -29,7 +29,11 @@ pub struct Kafka {
 impl Kafka {
     /// Returns the broker that all tests of a run share. Tests must not disrupt it, and must use unique topic names.
     pub fn shared() -> &'static Kafka {
-        static SHARED: LazyLock<Kafka> = LazyLock::new(|| Kafka::builder().heap("1g").start_shared("kafka"));
+        static SHARED: LazyLock<Kafka> = LazyLock::new(|| {
+            let compaction =
+                "log.cleaner.enable=true\nlog.cleaner.backoff.ms=500\nlog.cleaner.dedupe.buffer.size=2097152";
+            Kafka::builder().heap("1g").property(compaction).start_shared("kafka")
+        });
         &SHARED
     }
 
@@ -140,7 +144,13 @@ impl Kafka {
     /// Creates a topic with a replica of each partition on each of `brokers`, some of which may be stopped.
     #[track_caller]
     pub fn create_topic_on(&self, name: &str, partitions: usize, brokers: &[i32]) {
-        self.create(name, partitions as i32, TopicReplication::Variable(&vec![brokers; partitions]), &[]);
+        self.create_topic_with_replicas(name, &vec![brokers; partitions]);
+    }
+
+    /// Creates a topic with one partition for each list of brokers.
+    #[track_caller]
+    pub fn create_topic_with_replicas(&self, name: &str, partitions: &[&[i32]]) {
+        self.create(name, partitions.len() as i32, TopicReplication::Variable(partitions), &[]);
     }
 
     #[track_caller]

@@ -20,7 +20,7 @@ use crate::kafka::cluster::KnownCluster;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::metadata::{
-    ClusterIdentity, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr, topics_by_name,
+    ClusterIdentity, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr, topics_by_name, without_leader,
 };
 use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, is_missing};
 use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
@@ -121,10 +121,20 @@ impl AdminClient {
         })
     }
 
-    /// With `topics.create = "broker"`, this makes the broker create a missing topic.
+    /// Describes a topic all of whose partitions have a leader. With `topics.create = "broker"`, this makes the broker
+    /// create a missing topic.
     pub(crate) fn describe(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let metadata = self.metadata(Some(name))?;
-        let info = TopicInfo::of(topics_by_name(&metadata).get(name).ok_or(Code::UnknownTopic)?)?;
+        match metadata.topics().iter().flat_map(without_leader).next() {
+            Some(number) => {
+                Err(TopicProblem::new(Code::LeaderNotAvailable, format!("partition {number} has no leader")))
+            }
+            None => self.info(name, &metadata),
+        }
+    }
+
+    fn info(&self, name: &str, metadata: &Metadata) -> Result<TopicInfo, TopicProblem> {
+        let info = TopicInfo::of(topics_by_name(metadata).get(name).ok_or(Code::UnknownTopic)?)?;
         let mut topics = BTreeMap::from([(name.into(), info)]);
         self.add_settings(&mut topics);
         Ok(topics[name])
@@ -134,7 +144,7 @@ impl AdminClient {
         rights::describe(self.client.inner(), topic, REQUEST_TIMEOUT).unwrap_or(TopicAccess::Unknown)
     }
 
-    /// Returns the topics that exist and have all their leaders. It sends one request, and does not read the settings.
+    /// Returns the topics that exist and have a leader. It sends one request, and does not read the settings.
     pub(super) fn available_topics(&self, names: &[Arc<str>]) -> Result<BTreeMap<Arc<str>, TopicInfo>, TopicProblem> {
         let metadata = self.metadata(None)?;
         let topics = topics_by_name(&metadata);
@@ -193,7 +203,8 @@ impl AdminClient {
     pub(super) fn ensure_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let create = self.config.topics.create;
         let may_appear = |code| code == Code::LeaderNotAvailable || is_missing(code) && create != TopicsCreate::Never;
-        let mut info = self.describe(name);
+        let describe = || self.info(name, &self.metadata(Some(name))?);
+        let mut info = describe();
         if matches!(create, TopicsCreate::Create { .. })
             && info.as_ref().is_err_and(|problem| may_appear(problem.code))
             && let Err(TopicProblem { code, text, .. }) = self.create(&[name.into()], create, false)
@@ -205,7 +216,7 @@ impl AdminClient {
         let until = Instant::now() + CREATION_TIMEOUT;
         while info.as_ref().is_err_and(|problem| may_appear(problem.code)) && Instant::now() < until {
             thread::sleep(RETRY_EVERY);
-            info = self.describe(name);
+            info = describe();
         }
         info.map_err(|problem| self.explain(name, problem))
     }
@@ -278,9 +289,14 @@ impl AdminClient {
         let under_min_isr = found
             .iter()
             .filter_map(|topic| UnderMinIsr::find(topic, setting(settings.get(topic.name())?, MIN_INSYNC_REPLICAS)?));
+        let without_leader = Vec::from_iter(
+            found.iter().flat_map(|topic| without_leader(topic).map(|number| (Arc::from(topic.name()), number))),
+        );
+        let all_exist = found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok());
         TopicHealthReport {
             reachable: true,
-            healthy: found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok()),
+            healthy: all_exist && without_leader.is_empty(),
+            without_leader,
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),
             under_min_isr: under_min_isr.max_by_key(UnderMinIsr::is_certain),
         }

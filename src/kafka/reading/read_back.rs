@@ -24,7 +24,7 @@ use crate::units::Lsn;
 mod backwards;
 mod events;
 mod identity;
-mod offsets;
+pub(super) mod offsets;
 pub(crate) mod phantoms;
 pub(super) mod range_reader;
 mod scan;

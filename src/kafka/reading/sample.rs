@@ -1,6 +1,7 @@
 //! Reads the most recent records of a topic, to compare them with what walpost would write. Every function blocks.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,8 @@ use crate::config::Settings;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
-use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer, positions};
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer};
+use crate::kafka::reading::read_back::offsets;
 use crate::kafka::reading::read_back::range_reader::RangeReader;
 use crate::kafka::refusal::{code_of, is_denied, is_missing};
 
@@ -85,35 +87,56 @@ pub(crate) fn partition_counts(config: &Settings, timeout: Duration) -> Result<H
     Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
 }
 
-/// Checks all partitions in two round trips. Returns false if any leader does not respond.
-fn are_all_empty(client: &Consumer, topic: &str, partitions: &HashSet<i32>) -> bool {
-    let offsets = |end: Offset| {
-        let request = positions(partitions.iter().map(|partition| (topic, *partition, end))).ok()?;
-        let response = client.offsets_for_times(request, OFFSETS_TIMEOUT).ok()?;
-        let offsets = response.elements().into_iter().map(|entry| match (entry.error(), entry.offset()) {
-            (Ok(()), Offset::Offset(offset)) => Some(offset),
-            _ => None,
-        });
-        offsets.collect::<Option<Vec<i64>>>()
+/// Returns the offsets of the partitions that have records, normally in two round trips. A partition whose leader does
+/// not answer is skipped.
+fn filled_partitions(client: &Consumer, partitions: &[(&str, i32)], within: Duration) -> Vec<(i32, Range<i64>)> {
+    let fetch = |which| offsets::fetch(client, partitions, which, Instant::now() + OFFSETS_TIMEOUT);
+    let (starts, ends) = (fetch(Offset::Beginning), fetch(Offset::End));
+    let until = Instant::now() + within;
+    let range = |partition @ &(topic, number): &(&str, i32)| {
+        let (start, end) = match (&starts[partition], &ends[partition]) {
+            (Ok(start), Ok(end)) => (*start, *end),
+            // One silent leader fails the request for all partitions.
+            _ => {
+                let timeout = until.saturating_duration_since(Instant::now()).min(OFFSETS_TIMEOUT);
+                client.fetch_watermarks(topic, number, timeout).ok()?
+            }
+        };
+        (start < end).then_some((number, start..end))
     };
-    offsets(Offset::Beginning).is_some_and(|first| offsets(Offset::End) == Some(first))
+    partitions.iter().filter_map(range).collect()
 }
 
-/// Samples topics one after another over the same connections. Dropping it blocks while they are closed.
+/// Samples topics one after another over the same connections, because opening and closing a consumer takes far longer
+/// than a sample. Dropping it blocks while they are closed.
 #[derive(Default)]
-pub(crate) struct TopicSampler(Mutex<Option<AuthenticatedClient<Consumer>>>);
+pub(crate) struct TopicSampler(Mutex<Option<SamplerClients>>);
+
+struct SamplerClients {
+    metadata: AuthenticatedClient<Consumer>,
+    /// This is opened for the first topic that has records.
+    records: Option<AuthenticatedClient<Consumer>>,
+}
 
 impl TopicSampler {
     pub(crate) fn read(&self, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let client = kept.take().filter(|client| !client.is_outdated()).map_or_else(|| metadata_client(config), Ok)?;
-        // A client is not used again after an error, because it may hang.
-        read(&client, config, topic, size).inspect(|_| *kept = Some(client))
+        let mut clients = match kept.take().filter(|clients| !clients.metadata.is_outdated()) {
+            Some(clients) => clients,
+            None => SamplerClients { metadata: metadata_client(config)?, records: None },
+        };
+        // The clients are not used again after an error, because they may hang.
+        read(&mut clients, config, topic, size).inspect(|_| *kept = Some(clients))
     }
 }
 
-fn read(client: &Consumer, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
-    let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+fn read(
+    clients: &mut SamplerClients,
+    config: &Settings,
+    topic: &str,
+    size: SampleSize,
+) -> Result<TopicSample, SampleError> {
+    let metadata = clients.metadata.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let Some(found) = metadata.topics().first() else { return Ok(TopicSample::default()) };
     match found.error().map(Code::from) {
         // A topic without a leader is being created. One that cannot be described cannot be written to either.
@@ -126,23 +149,29 @@ fn read(client: &Consumer, config: &Settings, topic: &str, size: SampleSize) -> 
         None => {}
     }
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
-    let mut sample = TopicSample { partitions, records: Vec::new() };
-    let open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
-    if are_all_empty(client, topic, &open) {
-        return Ok(sample);
+    let sampled = found.partitions().iter().filter(|it| it.id().cast_unsigned() < size.partitions && it.leader() >= 0);
+    let sampled = Vec::from_iter(sampled.map(|partition| (topic, partition.id())));
+    let filled = filled_partitions(&clients.metadata, &sampled, size.time);
+    if filled.is_empty() {
+        return Ok(TopicSample { partitions, records: Vec::new() });
     }
-    let until = Instant::now() + size.time;
-    // A partition whose leader does not answer is skipped.
-    let has_records = |partition: &i32| {
-        let timeout = until.saturating_duration_since(Instant::now()).min(OFFSETS_TIMEOUT);
-        client.fetch_watermarks(topic, *partition, timeout).is_ok_and(|(first, end)| first < end)
+    let consumer = match &mut clients.records {
+        Some(consumer) => consumer,
+        none => none.insert(Credentials::of(config)?.open(properties::tail(config), connecting_consumer)?),
     };
-    if !open.iter().any(has_records) {
-        return Ok(sample);
-    }
-    let consumer = Credentials::of(config)?.open(properties::tail(config), connecting_consumer)?;
-    let tails = open.iter().map(|partition| (topic.to_owned(), *partition));
-    let mut reader = RangeReader::of_tails(&consumer, tails, size.records_per_partition)?;
+    // A consumer that is assigned a partition without knowing its leader looks for it only after a delay.
+    consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+    let tails = filled.into_iter().map(|(number, Range { start, end })| {
+        ((topic.to_owned(), number), start.max(end.saturating_sub(size.records_per_partition))..end)
+    });
+    let records = read_records(RangeReader::new(consumer, tails.collect())?, size)?;
+    // This stops the fetching.
+    consumer.unassign()?;
+    Ok(TopicSample { partitions, records })
+}
+
+fn read_records(mut reader: RangeReader<'_>, size: SampleSize) -> Result<Vec<ConsumedRecord>, SampleError> {
+    let mut records = Vec::new();
     let mut bytes = 0;
     let until = Instant::now() + size.time;
     while reader.unfinished().is_some() && bytes < size.total_bytes && Instant::now() < until {
@@ -154,10 +183,10 @@ fn read(client: &Consumer, config: &Settings, topic: &str, size: SampleSize) -> 
         let headers = record.headers.iter().map(|(_, value)| value);
         bytes += [&record.key, &record.value].into_iter().chain(headers).flatten().map(Vec::len).sum::<usize>();
         bytes += size_of::<ConsumedRecord>();
-        sample.records.push(record);
+        records.push(record);
     }
-    if sample.records.is_empty() && reader.unfinished().is_some() {
+    if records.is_empty() && reader.unfinished().is_some() {
         return Err(SampleError::Failed(Code::OperationTimedOut));
     }
-    Ok(sample)
+    Ok(records)
 }

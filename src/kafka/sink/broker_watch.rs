@@ -1,6 +1,7 @@
 //! Tracks whether the brokers respond, and decides when missing delivery reports mean that a producer hangs. This
 //! module does no I/O.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -41,6 +42,8 @@ pub(crate) struct BrokerWatch {
     throttled_until: Option<Instant>,
     throttle_warned_at: Option<Instant>,
     pub under_min_isr: Option<UnderMinIsr>,
+    /// The partitions that had no leader at the last probe.
+    pub without_leader: Vec<(Arc<str>, u32)>,
     /// The time of the last report, or of the first record after an idle period.
     pub silent_since: Instant,
     connected: bool,
@@ -62,6 +65,7 @@ impl BrokerWatch {
             throttled_until: None,
             throttle_warned_at: None,
             under_min_isr: None,
+            without_leader: Vec::new(),
             silent_since: now,
             connected: false,
             stall_timeout: STALL_TIMEOUT,
@@ -123,13 +127,21 @@ impl BrokerWatch {
         }
     }
 
-    pub(crate) fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool, now: Instant) {
+    pub(crate) fn on_error(&mut self, error: Option<Diagnosis>, now: Instant) {
         if let Some(error) = error
             && (self.recent_errors.admit(&error.reason, now) || self.error.is_none() || !error.remedy.is_empty())
         {
             self.error = Some(error);
         }
-        self.connected &= !all_brokers_down;
+    }
+
+    /// Brokers close idle connections routinely, so an idle sink lets a heartbeat decide whether they are gone.
+    pub(crate) fn on_all_connections_lost(&mut self, idle: bool, now: Instant) {
+        if idle && self.error.is_none() {
+            self.next_heartbeat = self.next_heartbeat.map(|_| now);
+        } else {
+            self.connected = false;
+        }
     }
 
     pub(crate) fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>, now: Instant) {
@@ -163,8 +175,15 @@ impl BrokerWatch {
         now > oldest_sent_at + PROBE_AFTER && self.next_probe.take_if(|at| now >= *at).is_some()
     }
 
-    pub(crate) fn finish_probe(&mut self, under_min_isr: Option<UnderMinIsr>, now: Instant) {
-        (self.under_min_isr, self.next_probe) = (under_min_isr, Some(now + PROBE_EVERY));
+    pub(crate) fn finish_probe(
+        &mut self,
+        under_min_isr: Option<UnderMinIsr>,
+        without_leader: Vec<(Arc<str>, u32)>,
+        now: Instant,
+    ) {
+        self.under_min_isr = under_min_isr;
+        self.without_leader = without_leader;
+        self.next_probe = Some(now + PROBE_EVERY);
     }
 
     /// Returns how long a producer has been silent, if that justifies a restart. `pool_silent_since` belongs to the

@@ -209,13 +209,28 @@ fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
     let mut watch = BrokerWatch::new(start);
     let at = |seconds: u32| start + seconds * SECOND;
     assert_eq!([2, 4, 20].map(|now| watch.start_probe(start, at(now))), [false, true, false]);
-    watch.finish_probe(None, at(20));
+    watch.finish_probe(None, Vec::new(), at(20));
     assert_eq!([24, 25].map(|now| watch.start_probe(start, at(now))), [false, true]);
     assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(None, at(now)).is_some()), [false, true, false, true]);
     watch.on_delivery(at(30));
     assert!(watch.is_connected(false, at(35)));
-    watch.on_errors(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), false, at(35));
+    watch.on_error(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), at(35));
     assert!(!watch.is_connected(false, at(35)) && watch.is_connected(true, at(35)));
+}
+
+#[test]
+fn after_a_broker_has_closed_an_idle_connection_a_heartbeat_decides_whether_it_is_gone() {
+    let now = Instant::now();
+    let mut watch = BrokerWatch::new(now);
+    let cluster = ClusterIdentity { id: CLUSTER.to_owned(), brokers: 1 };
+    watch.on_cluster(Ok(cluster.clone()), now);
+    for answer in [Ok(cluster), Err("no answer".to_owned())] {
+        assert!(!watch.start_heartbeat(now));
+        watch.on_all_connections_lost(true, now);
+        assert!(watch.is_connected(true, now) && watch.start_heartbeat(now));
+        watch.on_cluster(answer.clone(), now);
+        assert_eq!(watch.is_connected(true, now), answer.is_ok());
+    }
 }
 
 #[test]

@@ -9,7 +9,9 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
 
 use crate::config::Settings;
 use crate::kafka::TopicIndex;
@@ -19,6 +21,9 @@ use crate::kafka::reading::read_back::{
 };
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
+
+/// A partition without a leader is read again at this interval, while a record waits for it.
+const LEADER_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The records that the read-back has found at the end of each partition.
 pub(crate) struct Deduplication {
@@ -36,6 +41,10 @@ pub(crate) struct Deduplication {
 enum TailState {
     /// The request's id is kept, because a response may belong to an earlier session.
     Requested(u64),
+    /// The partition had no leader, and is requested again at this time.
+    NoLeader(Instant),
+    /// That second or later request, for which the topic's other partitions do not wait.
+    RequestedAgain(u64),
     Loaded(PartitionTailHashes),
 }
 
@@ -45,6 +54,8 @@ pub(crate) enum DuplicateLookup {
     New,
     /// The partition's tail is being read.
     Loading,
+    /// The tail cannot be read until the partition has a leader. It could not store the record either.
+    NoLeader,
     Duplicate,
 }
 
@@ -94,6 +105,12 @@ impl Deduplication {
         let tail = match partitions.get_mut(&partition) {
             None => return DuplicateLookup::New,
             Some(TailState::Requested(_)) => return DuplicateLookup::Loading,
+            Some(TailState::NoLeader(retry_at)) if Instant::now() >= *retry_at => {
+                self.request_tails(topic, &record.topic, vec![partition], None, client);
+                self.topics.entry(topic).or_default().insert(partition, TailState::RequestedAgain(self.last_request));
+                return DuplicateLookup::NoLeader;
+            }
+            Some(TailState::NoLeader(_) | TailState::RequestedAgain(_)) => return DuplicateLookup::NoLeader,
             Some(TailState::Loaded(tail)) => tail,
         };
         // A republished row is outside the commit order, so it does not end skipping.
@@ -106,6 +123,12 @@ impl Deduplication {
         }
         partitions.remove(&partition);
         DuplicateLookup::New
+    }
+
+    /// Returns whether the partition had no leader when it was last read.
+    pub(crate) fn lacks_leader(&self, topic: TopicIndex, partition: u32) -> bool {
+        let state = self.topics.get(&topic).and_then(|partitions| partitions.get(&partition));
+        matches!(state, Some(TailState::NoLeader(_) | TailState::RequestedAgain(_)))
     }
 
     /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
@@ -153,12 +176,15 @@ impl Deduplication {
                  contains may be published again"
             );
         }
-        let awaited = |state: &TailState| matches!(state, TailState::Requested(id) if *id == response.id);
+        let awaited = |state: &TailState| matches!(state, TailState::Requested(id) | TailState::RequestedAgain(id) if *id == response.id);
         let mut records = 0;
         for (partition, tail) in response.tails.unwrap_or_default() {
-            if !tail.is_empty() && partitions.get(&partition).is_some_and(awaited) {
+            let Some(state) = partitions.get_mut(&partition).filter(|state| awaited(state)) else { continue };
+            if tail.truncation() == Some(TailTruncation::NoLeader) {
+                *state = TailState::NoLeader(Instant::now() + LEADER_CHECK_EVERY);
+            } else if !tail.is_empty() {
                 records += tail.len();
-                partitions.insert(partition, TailState::Loaded(tail));
+                *state = TailState::Loaded(tail);
             }
         }
         partitions.retain(|_, state| !awaited(state));

@@ -310,7 +310,7 @@ impl KafkaSink {
     }
 
     pub(super) fn on_probe(&mut self, result: TopicHealthReport, now: Instant) {
-        self.brokers.finish_probe(result.under_min_isr, now);
+        self.brokers.finish_probe(result.under_min_isr, result.without_leader, now);
         if self.pending.is_idle() {
             return;
         }

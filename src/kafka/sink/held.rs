@@ -25,7 +25,7 @@ const DETACHED_BYTES_MAX: usize = 128 * 1024;
 pub(crate) enum HoldQueueId {
     /// The record has failed, or the producer cannot accept it. All later records wait.
     Main,
-    /// The record waits until its partition is opened, has moved to another producer, has gathered a batch, or has its
+    /// The record waits until its partition has a leader, is opened, has moved to another producer, has gathered a batch, or has its
     /// turn on the connection.
     Partition(TopicIndex, u32),
     /// The record waits for its topic: for metadata, for a retry, for the read-back or for a larger batch.
@@ -60,6 +60,10 @@ impl HeldRecords {
 
     pub(crate) fn get(&self, ticket: usize) -> Option<&Record> {
         self.records.get(ticket).map(|held| &held.record)
+    }
+
+    pub(crate) fn queue_of(&self, ticket: usize) -> Option<HoldQueueId> {
+        self.records.get(ticket).map(|held| held.queue)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {

@@ -97,6 +97,7 @@ impl KafkaSink {
         }
         match self.deduplication.lookup(topic, partition, info.partitions, record, committed, &*self.client) {
             DuplicateLookup::Loading => SendResult::Wait(HoldQueueId::Topic(topic)),
+            DuplicateLookup::NoLeader => SendResult::Wait(queue),
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
                 let destination = Destination { topic, partition, is_replicated: info.is_replicated() };

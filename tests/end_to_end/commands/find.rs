@@ -42,6 +42,23 @@ fn each_event_has_its_fate_also_after_cleanup() {
 }
 
 #[test]
+fn compaction_is_named_if_it_has_removed_the_first_records_of_the_period() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let compaction = [("cleanup.policy", "compact"), ("segment.ms", "1"), ("min.cleanable.dirty.ratio", "0")];
+    Kafka::shared().alter_topic(&outbox.name, &compaction);
+    outbox.run("setup");
+    // Each run begins a segment, and the last segment is never compacted.
+    for payload in ["1", "2", "3"] {
+        outbox.add(payload);
+        outbox.catch_up();
+    }
+    wait_for(seconds(60), "compaction", || outbox.published() == "2 3");
+    let found = outbox.walpost("find --id 1").output(seconds(60));
+    assert!(found.stdout.contains("may be compacted"), "{found:?}");
+}
+
+#[test]
 fn retention_and_the_limit_are_named_and_a_recurring_id_is_not_mistaken() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");

@@ -110,6 +110,46 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
     }
 }
 
+#[test]
+fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after_a_restart() {
+    let mut kafka = Kafka::builder().brokers(3).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    let topic = fixture.name.as_str();
+    kafka.create_topic_with_replicas(topic, &[&[1], &[3]]);
+    let keys = [0, 1].map(|wanted| (0..).find(|key: &u32| partition(key.to_string().as_bytes(), 2) == wanted).unwrap());
+    let insert = |number: u32| {
+        fixture.sql().execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload)
+             select 'a', key, 'e', '{topic}', '{number}' from unnest(array{keys:?}) key"
+        ));
+    };
+    let wait_named = |relay: &Walpost| {
+        relay.wait_status(seconds(60), "the partition and the cause", |status| {
+            let reason = status["reason"].as_str()?;
+            (reason.contains("has no leader") && reason.contains("for partition 1 of the topic")).then_some(())
+        });
+    };
+    let relay = fixture.walpost("run").spawn();
+    insert(1);
+    relay.wait_published(2, seconds(40));
+    kafka.broker(2).stop();
+    insert(2);
+    wait_named(&relay);
+    relay.kill9();
+
+    let relay = fixture.walpost("run").spawn();
+    insert(3);
+    relay.wait_published(1, seconds(40));
+    wait_named(&relay);
+    kafka.broker(2).start_without_waiting();
+    kafka.wait_ready();
+    relay.wait_published(3, seconds(60));
+    relay.stop();
+    let values = kafka.read(&[topic]).into_iter().flat_map(|record| record.value.expect("a value"));
+    assert_eq!(String::from_utf8(values.collect()).unwrap(), "123123");
+}
+
 /// `WALPOST_TEST_ROWS=5000000` runs the test with five million rows.
 #[test]
 #[ignore = "slow: starts several brokers"]

@@ -263,6 +263,7 @@ impl WorldState {
                     healthy: is_healthy && missing.is_none(),
                     missing,
                     under_min_isr: None,
+                    without_leader: Vec::new(),
                 })
             }
             MetadataRequest::Topic(name) => {

@@ -68,6 +68,11 @@ impl WorldState {
             Some(number) if self.brokers_answer(now) && !self.happens(fails) => {
                 let mut tails = Vec::new();
                 for partition in partitions {
+                    let stored = self.kafka.topics[number].partitions.get(partition as usize);
+                    if stored.and_then(|stored| stored.no_leader_until).is_some_and(|until| now < until) {
+                        tails.push((partition, PartitionTailHashes::new(Vec::new(), Some(TailTruncation::NoLeader))));
+                        continue;
+                    }
                     let cut = self.happens(cuts);
                     tails.push((partition, self.tail(process, (number, partition as usize), from, asked, cut)));
                 }

@@ -18,11 +18,14 @@ use crate::kafka::refusal::{TopicProblem, is_missing};
 /// The maximum number of partitions in one offset request, because librdkafka searches the whole list for each of them.
 const PARTITIONS_PER_REQUEST: usize = 500;
 
-/// The offset range of each requested partition of a topic that exists.
-pub(crate) type OffsetRanges = Result<Vec<(i32, Range<i64>)>, TopicProblem>;
+/// The offset range of each requested partition of a topic that exists, or `None` if the partition has no leader.
+pub(crate) type OffsetRanges = Result<Vec<(i32, Option<Range<i64>>)>, TopicProblem>;
+
+/// A topic and the number of a partition.
+type Partition<'a> = (&'a str, i32);
 
 /// One offset, or the reason why it is unavailable, for each topic and partition.
-type PartitionOffsets<'a> = HashMap<(&'a str, i32), Result<i64, TopicProblem>>;
+type PartitionOffsets<'a> = HashMap<Partition<'a>, Result<i64, TopicProblem>>;
 
 /// Returns one result for each request.
 pub(crate) fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> Vec<OffsetRanges> {
@@ -38,21 +41,22 @@ pub(crate) fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Insta
         // The list of all topics also omits those that the principal may not see.
         None => Err(Code::UnknownTopic.into()),
     }));
-    let mut partitions = Vec::from_iter(existing.iter().flatten().flatten().copied());
+    let with_leader = existing.iter().flatten().flatten().filter(|(_, has_leader)| *has_leader);
+    let mut partitions = Vec::from_iter(with_leader.map(|(partition, _)| *partition));
     let ends = fetch(consumer, &partitions, Offset::End, until);
     partitions.retain(|partition| ends[partition] != Ok(0));
     let starts = fetch(consumer, &partitions, Offset::Beginning, until);
-    let range = |partition @ (_, number)| {
-        let end = ends[&partition].clone()?;
-        Ok((number, starts.get(&partition).cloned().unwrap_or(Ok(0))?..end))
+    let range = |(partition @ (_, number), _)| {
+        let Some(end) = ends.get(&partition).cloned().transpose()? else { return Ok((number, None)) };
+        Ok((number, Some(starts.get(&partition).cloned().unwrap_or(Ok(0))?..end)))
     };
     existing.into_iter().map(|partitions| partitions?.into_iter().map(range).collect()).collect()
 }
 
 /// Returns an entry for each of the partitions. If `which` is a time after the last record, the offset is `i64::MAX`.
-pub(super) fn fetch<'a>(
+pub(crate) fn fetch<'a>(
     consumer: &Consumer,
-    partitions: &[(&'a str, i32)],
+    partitions: &[Partition<'a>],
     which: Offset,
     until: Instant,
 ) -> PartitionOffsets<'a> {
@@ -73,15 +77,14 @@ pub(super) fn fetch<'a>(
     offsets
 }
 
-/// Fails if one of them has no leader.
-fn existing_partitions<'a>(topic: &'a MetadataTopic, requested: &[u32]) -> Result<Vec<(&'a str, i32)>, TopicProblem> {
+/// Also returns whether each of them has a leader.
+fn existing_partitions<'a>(
+    topic: &'a MetadataTopic,
+    requested: &[u32],
+) -> Result<Vec<(Partition<'a>, bool)>, TopicProblem> {
     if let Some(code) = topic.error().map(Code::from) {
         return if is_missing(code) { Ok(Vec::new()) } else { Err(code.into()) };
     }
     let existing = topic.partitions().iter().filter(|partition| requested.contains(&partition.id().cast_unsigned()));
-    let checked = existing.map(|partition| match partition.leader() {
-        0.. => Ok((topic.name(), partition.id())),
-        _ => Err(TopicProblem::new(Code::LeaderNotAvailable, format!("partition {} has no leader", partition.id()))),
-    });
-    checked.collect()
+    Ok(existing.map(|partition| ((topic.name(), partition.id()), partition.leader() >= 0)).collect())
 }

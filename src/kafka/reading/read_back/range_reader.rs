@@ -34,27 +34,10 @@ pub(crate) struct RangeReader<'c> {
 
 impl<'c> RangeReader<'c> {
     /// Replaces the consumer's assignment with these ranges.
-    pub(crate) fn new(consumer: &'c Consumer, ranges: HashMap<Partition, Range<i64>>) -> KafkaResult<RangeReader<'c>> {
-        RangeReader::assign(consumer, ranges, Offset::Offset)
-    }
-
-    /// Replaces the consumer's assignment with the last `records` offsets of each partition.
-    pub(crate) fn of_tails(
-        consumer: &'c Consumer,
-        partitions: impl Iterator<Item = Partition>,
-        records: i64,
-    ) -> KafkaResult<RangeReader<'c>> {
-        let ranges = partitions.map(|partition| (partition, 0..i64::MAX)).collect();
-        RangeReader::assign(consumer, ranges, |_| Offset::OffsetTail(records))
-    }
-
-    fn assign(
-        consumer: &'c Consumer,
-        unread: HashMap<Partition, Range<i64>>,
-        start: impl Fn(i64) -> Offset,
-    ) -> KafkaResult<RangeReader<'c>> {
+    pub(crate) fn new(consumer: &'c Consumer, unread: HashMap<Partition, Range<i64>>) -> KafkaResult<RangeReader<'c>> {
         let events = EventQueue::of(consumer).ok_or(KafkaError::Global(Code::State))?;
-        let starts = unread.iter().map(|((topic, number), range)| (topic.as_str(), *number, start(range.start)));
+        let starts =
+            unread.iter().map(|((topic, number), range)| (topic.as_str(), *number, Offset::Offset(range.start)));
         consumer.assign(&positions(starts)?)?;
         Ok(RangeReader { events, unread, progress_at: Instant::now(), bytes: 0 })
     }

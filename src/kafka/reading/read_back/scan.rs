@@ -52,6 +52,7 @@ struct TailScan<'a> {
     partitions: BTreeMap<PartitionKey, BackwardScan>,
     /// The partitions whose current chunk is incomplete.
     open: HashSet<PartitionKey>,
+    without_leader: HashSet<PartitionKey>,
     problems: HashMap<usize, TopicProblem>,
 }
 
@@ -79,6 +80,7 @@ pub(super) fn read_tails(
         indexes: requests.iter().enumerate().map(|(index, request)| (request.topic.as_bytes(), index)).collect(),
         partitions: BTreeMap::new(),
         open: HashSet::new(),
+        without_leader: HashSet::new(),
         problems: HashMap::new(),
     };
     if scan.plan() > 0 {
@@ -103,15 +105,18 @@ impl TailScan<'_> {
             thread::sleep(RETRY_EVERY);
             ranges = offsets::ranges(self.consumer, self.requests, self.until);
         }
-        let filled = ranges.iter().flatten().flatten().filter(|(_, range)| !range.is_empty()).count();
+        let known = ranges.iter().flatten().flatten().filter_map(|(_, range)| range.as_ref());
+        let filled = known.filter(|range| !range.is_empty()).count();
         for (index, ranges) in ranges.into_iter().enumerate() {
             let records = self.limits.records;
             let confirmed = self.requests[index].confirmed;
-            match ranges {
-                Ok(ranges) => self.partitions.extend(ranges.into_iter().map(|(partition, range)| {
-                    ((index, partition), BackwardScan::new(range.start, range.end, filled, records, confirmed))
-                })),
-                Err(problem) => _ = self.problems.insert(index, problem),
+            let ranges = ranges.map_err(|problem| self.problems.insert(index, problem));
+            for (partition, range) in ranges.unwrap_or_default() {
+                let key = (index, partition);
+                match range.map(|range| BackwardScan::new(range.start, range.end, filled, records, confirmed)) {
+                    Some(scan) => _ = self.partitions.insert(key, scan),
+                    None => _ = self.without_leader.insert(key),
+                }
             }
         }
         self.find_old_records();
@@ -255,7 +260,11 @@ impl TailScan<'_> {
             });
         }
         let tails = Vec::from_iter(request.partitions.iter().map(|&number| {
-            let scan = self.partitions.remove(&(index, number.cast_signed()));
+            let key = (index, number.cast_signed());
+            if self.without_leader.contains(&key) {
+                return (number, PartitionTailHashes::new(Vec::new(), Some(TailTruncation::NoLeader)));
+            }
+            let scan = self.partitions.remove(&key);
             (number, scan.map_or_else(PartitionTailHashes::default, BackwardScan::into_tail))
         }));
         // The topics of a batch share these two limits.

@@ -14,7 +14,7 @@ use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
 use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
-use crate::kafka::reading::read_back::range_reader::RangeReader;
+use crate::kafka::reading::read_back::range_reader::{Partition, RangeReader};
 use crate::kafka::reading::sample::SampleError;
 use crate::kafka::refusal::is_missing;
 
@@ -39,7 +39,7 @@ pub(crate) struct Coverage {
     pub is_limited: bool,
     /// If Kafka has deleted records of the period, this is the time from which it has all of them.
     pub retained_from: Option<i64>,
-    /// Whether some offsets of the range have no visible record, as after compaction.
+    /// Whether some offsets of the range, or the one before it, have no visible record, as after compaction.
     pub has_holes: bool,
     /// The lowest timestamp that was read.
     pub oldest_ms: Option<i64>,
@@ -106,7 +106,11 @@ impl TopicSearch {
         let share = (range.max_records as f64 / total.max(1) as f64).min(1.0);
         let mut coverage = Coverage { is_limited: total.unsigned_abs() > range.max_records, ..Coverage::default() };
         let (mut open, mut trimmed) = (HashMap::new(), HashMap::new());
+        let mut preceding = HashMap::new();
         for ((number, Range { start, end }), first) in range.partitions.iter().zip(wanted).zip(firsts) {
+            if start > first {
+                preceding.insert((range.topic.to_owned(), *number), start - 1..start);
+            }
             if first > 0 && start <= first {
                 trimmed.insert(*number, i64::MAX);
             }
@@ -128,6 +132,7 @@ impl TopicSearch {
                     coverage.records += 1;
                     coverage.oldest_ms = coverage.oldest_ms.into_iter().chain(record.timestamp).min();
                     if !visit(record) {
+                        preceding.clear();
                         break;
                     }
                 }
@@ -135,7 +140,24 @@ impl TopicSearch {
                 None => {}
             }
         }
-        coverage.has_holes = reader.unfinished().is_none() && coverage.records < offsets;
+        // The period begins at its first remaining record, so the range omits the offsets of removed ones before that.
+        coverage.has_holes =
+            reader.unfinished().is_none() && (coverage.records < offsets || self.lacks_a_record(preceding)?);
         Ok(Coverage { retained_from: trimmed.into_values().max(), ..coverage })
+    }
+
+    /// Returns whether one of these ranges, which have one offset each, has no record.
+    fn lacks_a_record(&self, ranges: HashMap<Partition, Range<i64>>) -> Result<bool, SampleError> {
+        let mut missing = ranges.len();
+        let mut reader = RangeReader::new(&self.consumer, ranges)?;
+        while reader.unfinished().is_some() {
+            match reader.poll().map_err(|error| error.code)? {
+                Some(_) => missing -= 1,
+                None if reader.silence() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
+                None => {}
+            }
+        }
+        self.consumer.unassign()?;
+        Ok(missing > 0)
     }
 }

@@ -44,6 +44,8 @@ pub enum TailTruncation {
     Time,
     /// The partition was truncated or replaced during the read. Such a tail is empty.
     Replaced,
+    /// The partition has no leader, and must be read again later. Such a tail is empty.
+    NoLeader,
 }
 
 /// When a row committed.
