@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::units::Lsn;
+use crate::units::{Lsn, human_bytes};
 
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 const IDLE_CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
 /// The amount of WAL without rows that counts as activity. A threshold is needed because each checkpoint also writes
 /// WAL.
 const IDLE_CHECKPOINT_BYTES: u64 = 1 << 20;
-/// The time after which positions are confirmed without a checkpoint, so that a blocked write does not retain WAL.
+/// The time after which a pending checkpoint is overdue.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
+/// The amount of WAL that an overdue checkpoint may retain, which is the default of `max_wal_size`. Beyond it, positions
+/// are confirmed without a checkpoint. That protects the server's disk, but a restart then finds a gap.
+const RETAINED_BYTES_MAX: u64 = 1 << 30;
 /// The number of checkpoints that follow settled rows. The first covers the rows, and two more move the horizon past
 /// them.
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
@@ -30,7 +33,9 @@ pub(super) struct CheckpointTracker {
     unsaved: Lsn,
     writing: Option<Lsn>,
     requested_at: Instant,
-    overdue: bool,
+    /// The amount of WAL that an overdue checkpoint may retain in this slot.
+    retained_bytes_max: u64,
+    is_bypassed: bool,
     owed: u8,
 }
 
@@ -43,7 +48,8 @@ impl CheckpointTracker {
             unsaved: Lsn::INVALID,
             writing: None,
             requested_at: now.checked_sub(CHECKPOINT_EVERY).unwrap_or(now),
-            overdue: false,
+            retained_bytes_max: RETAINED_BYTES_MAX,
+            is_bypassed: false,
             owed: 0,
         }
     }
@@ -71,14 +77,31 @@ impl CheckpointTracker {
         true
     }
 
-    /// Confirms `confirmable` without a checkpoint if a write has been pending for longer than [`CHECKPOINT_WITHIN`].
+    /// Notes how much more WAL the slot can retain before Postgres may invalidate it, if there is a limit.
+    pub(super) fn on_safe_wal_size(&mut self, bytes: Option<i64>) {
+        let half = bytes.map_or(u64::MAX, |bytes| bytes.max(0).unsigned_abs() / 2);
+        self.retained_bytes_max = half.min(RETAINED_BYTES_MAX);
+    }
+
+    /// Returns whether a write has been pending for longer than [`CHECKPOINT_WITHIN`].
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        self.writing.is_some() && now - self.requested_at > CHECKPOINT_WITHIN
+    }
+
+    /// Confirms `confirmable` without a checkpoint if an overdue write retains too much WAL.
     pub(super) fn confirm_if_overdue(&mut self, confirmable: Lsn, now: Instant) {
-        let Some(writing) = self.writing.filter(|_| now - self.requested_at > CHECKPOINT_WITHIN) else { return };
-        if !std::mem::replace(&mut self.overdue, true) {
+        let Some(writing) = self.writing.filter(|_| self.is_overdue(now)) else { return };
+        if !self.is_bypassed {
+            let retained = confirmable.bytes_since(self.confirmed);
+            if retained < self.retained_bytes_max {
+                return;
+            }
+            self.is_bypassed = true;
             tracing::warn!(
-                "walpost.checkpoint could not be written for {} s: positions are confirmed without it, gap detection \
-                 is off, and a restart before the next checkpoint will report a gap",
-                CHECKPOINT_WITHIN.as_secs()
+                "walpost.checkpoint could not be written for {} s, which retains {} of WAL: positions are confirmed \
+                 without it, gap detection is off, and a restart before the next checkpoint will report a gap",
+                (now - self.requested_at).as_secs(),
+                human_bytes(retained)
             );
         }
         self.confirmed = self.confirmed.max(writing).max(confirmable);
@@ -86,7 +109,7 @@ impl CheckpointTracker {
     }
 
     pub(super) fn on_committed(&mut self, lsn: Lsn) {
-        if std::mem::take(&mut self.overdue) {
+        if std::mem::take(&mut self.is_bypassed) {
             tracing::info!("walpost.checkpoint is writable again, so gap detection is on");
         }
         self.writing = None;
@@ -145,13 +168,20 @@ mod tests {
     }
 
     #[test]
-    fn an_overdue_checkpoint_does_not_retain_wal() {
+    fn an_overdue_checkpoint_is_bypassed_only_when_it_retains_too_much_wal() {
         let now = Instant::now();
-        let mut checkpoint_tracker = CheckpointTracker::new(Lsn(10), now);
-        checkpoint_tracker.begin_if_due(Lsn(20), true, now);
-        checkpoint_tracker.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN);
-        assert_eq!(checkpoint_tracker.confirmed, Lsn(10));
-        checkpoint_tracker.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN * 2);
-        assert_eq!((checkpoint_tracker.confirmed, checkpoint_tracker.committed), (Lsn(30), Lsn::INVALID));
+        let late = now + CHECKPOINT_WITHIN * 100;
+        for (safe_wal_size, limit) in [(None, 1 << 30), (Some(50 << 30), 1 << 30), (Some(64 << 20), 32 << 20)] {
+            let mut tracker = CheckpointTracker::new(Lsn(10), now);
+            tracker.on_safe_wal_size(safe_wal_size);
+            tracker.begin_if_due(Lsn(20), true, now);
+            tracker.confirm_if_overdue(Lsn(10 + limit), now + CHECKPOINT_WITHIN);
+            assert_eq!(tracker.confirmed, Lsn(10), "the write is not overdue yet");
+            tracker.confirm_if_overdue(Lsn(9 + limit), late);
+            assert_eq!(tracker.confirmed, Lsn(10), "the retained WAL does no harm yet");
+            tracker.confirm_if_overdue(Lsn(10 + limit), late);
+            tracker.confirm_if_overdue(Lsn(11 + limit), late);
+            assert_eq!((tracker.confirmed, tracker.committed), (Lsn(11 + limit), Lsn::INVALID));
+        }
     }
 }

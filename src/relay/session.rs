@@ -350,6 +350,7 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlConnectionEvent::Slot(slot) => {
                 show_slot(self.telemetry, slot.as_deref());
+                self.checkpoint_tracker.on_safe_wal_size(slot.as_ref().and_then(|slot| slot.safe_wal_size));
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
                 self.resume_streaming_if_due(slot.as_deref(), now);
                 self.reporter.slot = slot;

@@ -206,6 +206,8 @@ impl ControlWorker {
                 if state.streaming.is_some() {
                     self.send_event(ControlConnectionEvent::Slot(Some(Box::new(SlotFacts {
                         active: true,
+                        // With so little space, an overdue checkpoint is soon bypassed.
+                        safe_wal_size: Some(2_000),
                         ..state.slot()
                     }))));
                 }

@@ -26,7 +26,9 @@ impl<S: Transport> Session<'_, S> {
         let confirmable = self.confirmable();
         let confirmed = self.checkpoint_tracker.confirmed;
         let goal = self.read_state.goal;
-        if goal.is_caught_up(confirmed) && !self.read_state.is_draining() {
+        // A checkpoint that cannot be written must not keep the process running forever.
+        let reached = if self.checkpoint_tracker.is_overdue(now) { confirmable } else { confirmed };
+        if goal.is_caught_up(reached) && !self.read_state.is_draining() {
             self.begin_draining(now, "caught up");
         }
         let publisher = &self.publisher;
