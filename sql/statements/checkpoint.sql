@@ -122,8 +122,8 @@ WHERE slot_name <> $1::text AND starts_with(fingerprint, 'publication=' || $2::o
 ORDER BY slot_name
 
 -- name: durable
--- Makes this session's commits wait for the local disk, if they would otherwise not wait at all.
-SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'
+-- Raises a default of synchronous_commit that waits for no standby to the level $1.
+SELECT set_config('synchronous_commit', $1::text, false) WHERE current_setting('synchronous_commit') IN ('off', 'local')
 
 -- name: sign_off
 -- $1 slot, $2 epoch, $3 the holder. A delayed statement must not sign off the relay that has since taken over.

@@ -68,7 +68,7 @@ impl TakeOverArgs {
             tables.push(inspect_table(client, config).await?.usable_table()?.clone());
         }
         let mut connectors = self.check(client, config, &database, &tables, out).await?;
-        checkpoint::make_durable(client).await?;
+        checkpoint::make_durable(client, config.postgres.wait_until_visible).await?;
         lock(client, own, "taken over or recovered").await?;
         if let Some(checkpoint) = &database.checkpoint {
             definition::forget_refused_run(client, config, checkpoint).await?;

@@ -254,7 +254,7 @@ impl Recovery<'_> {
     /// Commits the state `recovering`.
     async fn begin(&self, plan: &RecoveryPlan) -> Fallible {
         let control = &self.control;
-        checkpoint::make_durable(control).await?;
+        checkpoint::make_durable(control, self.config.postgres.wait_until_visible).await?;
         // A backend that waits for a lock must not write the checkpoint long after this process has exited. If the
         // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
         // with another recovery.

@@ -167,7 +167,7 @@ impl Recovery<'_> {
 
         // Receipts have their own transactions, and no effect until their messages are published.
         let session = self.connector.sql(RECOVER).await?;
-        checkpoint::make_durable(&session).await?;
+        checkpoint::make_durable(&session, self.config.postgres.wait_until_visible).await?;
         let system_identifier = gap.system_identifier.clone();
         let store = ParkedStore { slot: slot.clone(), system_identifier, epoch: checkpoint.epoch, holder: None };
         let mut publisher = TablePublisher::new(TableReadingCommand::Recover);

@@ -10,6 +10,7 @@ pub use crate::catalog::checkpoint::{
     Checkpoint, CheckpointHolder, HoldingCommand, LastHolderState, SCHEMA_VERSION, read, schema_version,
 };
 use crate::catalog::fingerprint::{self, ObjectNewerThanSlot, StoredFingerprint};
+use crate::config::WaitUntilVisible;
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
@@ -254,9 +255,11 @@ pub async fn sharing(client: &Client, slot: &str, publication_oid: u32) -> Resul
 }
 
 /// Makes this session's commits durable even if the role or the database sets `synchronous_commit = off`. A checkpoint
-/// that was lost in a crash would look like a gap.
-pub async fn make_durable(client: &Client) -> Result<(), QueryError> {
-    query::to(client, "set", "synchronous_commit").batch(statement!(checkpoint, durable)).await
+/// that was lost in a crash would look like a gap. Unless rows need not be visible, the commits also wait for the
+/// synchronous standbys, because only that proves that they have the earlier transactions.
+pub async fn make_durable(client: &Client, visibility: WaitUntilVisible) -> Result<(), QueryError> {
+    let level = if visibility == WaitUntilVisible::Never { "local" } else { "on" };
+    query::to(client, "set", "synchronous_commit").execute(statement!(checkpoint, durable), &[&level]).await.map(drop)
 }
 
 pub(crate) async fn execute(client: &Client, statement: &str, params: Params<'_>) -> Result<bool, QueryError> {

@@ -2,6 +2,7 @@
 
 use super::database::*;
 use std::time::Instant;
+use walpost::config::WaitUntilVisible;
 use walpost::postgres::QueryError;
 
 use walpost::catalog;
@@ -293,9 +294,15 @@ async fn a_slot_that_is_taken_over_late_gets_a_horizon_before_its_unsent_rows() 
 #[tokio::test]
 async fn a_session_that_writes_the_checkpoint_commits_synchronously() {
     let database = TestDatabase::new("durable").await;
-    for (before, after) in [("off", "local"), ("on", "on"), ("remote_apply", "remote_apply")] {
+    for (before, visibility, after) in [
+        ("off", WaitUntilVisible::Never, "local"),
+        ("off", WaitUntilVisible::Auto, "on"),
+        ("local", WaitUntilVisible::Always, "on"),
+        ("on", WaitUntilVisible::Never, "on"),
+        ("remote_apply", WaitUntilVisible::Auto, "remote_apply"),
+    ] {
         database.sql(&format!("SET synchronous_commit = {before}")).await;
-        checkpoint::make_durable(&database.client).await.unwrap();
+        checkpoint::make_durable(&database.client, visibility).await.unwrap();
         assert_eq!(database.one("SELECT current_setting('synchronous_commit')").await, after);
     }
 }

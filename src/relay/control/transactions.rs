@@ -9,11 +9,13 @@ use tokio::time::sleep;
 
 use super::ControlConnectionEvent;
 use crate::catalog::{self, DatabaseIdentity, subtransactions};
+use crate::config::WaitUntilVisible;
 use crate::diagnosis::ErrorChainText as _;
 use crate::pgoutput::decoder::Subtransactions;
 use crate::postgres::query::{self, ParsedText, within};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::visibility::Snapshot;
+use crate::store::checkpoint;
 
 const APPLICATION_NAME: &str = "walpost visibility";
 /// A timer cannot measure a shorter pause, and a round trip serves as one.
@@ -105,5 +107,7 @@ async fn connect(connector: &Connector, server: &DatabaseIdentity) -> Result<Sql
     if !found.same_database(server) || found.timeline != server.timeline {
         return Err("the connection string now leads to a different server".to_owned());
     }
+    // The session commits only while rows wait until they are visible.
+    within(checkpoint::make_durable(&session, WaitUntilVisible::Always)).await.map_err(|error| error.text())?;
     Ok(session)
 }

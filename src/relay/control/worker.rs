@@ -174,7 +174,7 @@ impl ControlWorker {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
-            within(checkpoint::make_durable(&session)).await?;
+            within(checkpoint::make_durable(&session, self.config.postgres.wait_until_visible)).await?;
         }
         self.enqueue(None);
         self.is_same_server(&session).await?;

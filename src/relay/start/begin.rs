@@ -59,7 +59,7 @@ impl SessionStarter {
             let found = plan.inspection.checkpoint.as_ref();
             self.phantoms.signed_on(&control, &self.config, &identity, found, epoch).await;
             // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
-            checkpoint::make_durable(&control).await?;
+            checkpoint::make_durable(&control, self.config.postgres.wait_until_visible).await?;
             if !writer.sign_on(&control, Some(&fingerprint)).await? {
                 return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
             }

@@ -4,23 +4,32 @@ use std::thread;
 
 use kit::*;
 
-/// Makes commits wait for a standby that does not exist. Those of walpost and of the test's own session do not wait.
-fn without_its_standby(major: u32, names: &str) -> Postgres {
-    let names = format!("synchronous_standby_names = '{names}'");
-    Postgres::builder(major).conf(&names).conf("synchronous_commit = local").start()
+const OF_RELAY: &str = "application_name in ('walpost control', 'walpost visibility')";
+
+/// Starts a server on which a commit waits for the synchronous standbys only if its session asks for that.
+fn with_local_commits(major: u32) -> Postgres {
+    Postgres::builder(major).conf("synchronous_commit = local").start()
 }
 
-/// Commits a row that stays invisible until [`release`] is called.
+fn require_standbys(outbox: &ShortPayloadOutbox, names: &str) {
+    outbox.sql.execute(&format!("alter system set synchronous_standby_names = '{names}'"));
+    outbox.sql.execute("select pg_reload_conf()");
+    // The checkpointer is the process that applies this setting.
+    outbox.sql.execute("checkpoint");
+}
+
+fn is_waiting(outbox: &ShortPayloadOutbox, condition: &str) -> bool {
+    outbox
+        .sql
+        .is_true(&format!("select count(*) > 0 from pg_stat_activity where wait_event = 'SyncRep' and {condition}"))
+}
+
+/// Commits a row that stays invisible while a required standby is missing.
 fn commit_invisibly(postgres: &Postgres, outbox: &ShortPayloadOutbox) {
     let url = postgres.url(&outbox.name);
     let insert = "begin; set local synchronous_commit = on; savepoint s; insert into outbox_messages (payload) values (2); commit";
     thread::spawn(move || Sql::connect(&url).try_execute(insert).is_ok());
-    let waits = "select count(*) = 1 from pg_stat_activity where wait_event = 'SyncRep'";
-    wait_for(seconds(30), "the commit to wait", || outbox.sql.is_true(waits));
-}
-
-fn release(outbox: &ShortPayloadOutbox) {
-    outbox.sql.execute("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'");
+    wait_for(seconds(30), "the commit to wait", || is_waiting(outbox, "query like '%savepoint s%'"));
 }
 
 fn wait_stalled(relay: &Walpost, text: &str) {
@@ -32,12 +41,18 @@ fn wait_stalled(relay: &Walpost, text: &str) {
 #[test]
 fn later_rows_wait_behind_an_invisible_one_on_every_version() {
     let start = |major| {
-        // The wildcard also makes walpost itself a candidate for a synchronous standby.
-        let postgres = without_its_standby(major, if major == 18 { "*" } else { "absent" });
+        let postgres = with_local_commits(major);
         let outbox = ShortPayloadOutbox::new(&postgres, "");
         outbox.run("setup");
         let relay = outbox.walpost("run").spawn();
         outbox.add("1");
+        outbox.wait_published("1");
+        // The wildcard also makes walpost itself a candidate for a synchronous standby.
+        require_standbys(&outbox, if major == 18 { "*" } else { "absent" });
+        wait_for(seconds(30), "the relay to notice the setting", || {
+            outbox.sql.grow_wal();
+            relay.log().contains("walpost opts out") || is_waiting(&outbox, "application_name = 'walpost control'")
+        });
         commit_invisibly(&postgres, &outbox);
         outbox.add("3");
         (relay, outbox, postgres)
@@ -45,25 +60,30 @@ fn later_rows_wait_behind_an_invisible_one_on_every_version() {
     for (relay, outbox, _) in &[14, 15, 16, 17, 18, 19].map(start) {
         wait_stalled(relay, "postgres.wait_until_visible");
         assert_eq!(outbox.published(), "1");
-        release(outbox);
+        require_standbys(outbox, "");
         outbox.wait_published("1 2 3");
     }
 }
 
 #[test]
 fn a_stop_during_the_wait_loses_nothing_and_false_does_not_wait() {
-    let postgres = without_its_standby(17, "absent");
+    let postgres = with_local_commits(17);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("READ_BACK", "false").run("setup");
+    let relay = outbox.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "true");
+    let relay = relay.env("WALPOST_SHUTDOWN_TIMEOUT", "5s").spawn();
     outbox.add("1");
+    outbox.wait_horizon();
+    require_standbys(&outbox, "absent");
     commit_invisibly(&postgres, &outbox);
-    let relay = outbox.walpost("run").spawn();
-    outbox.wait_published("1");
-    relay.stop();
+    wait_for(seconds(30), "the relay to wait", || is_waiting(&outbox, OF_RELAY));
+    relay.sigterm();
+    relay.wait_exit(seconds(40));
+    // The server does not notice that the client of a waiting commit has gone, and keeps the checkpoint locked.
+    outbox.sql.execute(&format!("select pg_terminate_backend(pid, 30000) from pg_stat_activity where {OF_RELAY}"));
     assert_eq!(outbox.published(), "1");
     outbox.configure("[postgres]\nwait_until_visible = false\n").catch_up();
     assert_eq!((outbox.published(), outbox.in_table("true")), ("1 2".to_owned(), "1".to_owned()));
-    release(&outbox);
 }
 
 #[test]
@@ -84,29 +104,27 @@ fn rows_wait_while_postgres_cannot_be_asked() {
 
 #[test]
 fn a_commit_whose_wait_was_cancelled_is_not_published_before_a_standby_has_it() {
-    let postgres = Postgres::start_major(17);
-    let outbox = ShortPayloadOutbox::new(&postgres, "");
-    outbox.run("setup");
-    let relay = outbox.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "true").spawn();
-    relay.wait_streaming();
-    let require = |names: &str| {
-        outbox.sql.execute(&format!("alter system set synchronous_standby_names = '{names}'"));
-        outbox.sql.execute("select pg_reload_conf()");
-        // The checkpointer is the process that applies this setting.
-        outbox.sql.execute("checkpoint");
+    let start = |default| {
+        let postgres = Postgres::builder(17).conf(&format!("synchronous_commit = {default}")).start();
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.run("setup");
+        let relay = outbox.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "true").spawn();
+        relay.wait_streaming();
+        require_standbys(&outbox, "absent");
+        commit_invisibly(&postgres, &outbox);
+        wait_for(seconds(30), "the cancelled commit", || {
+            outbox.sql.execute(
+                "select pg_cancel_backend(pid) from pg_stat_activity \
+                 where wait_event = 'SyncRep' and query like '%savepoint s%' and query_start < now() - interval '0.5 s'",
+            );
+            outbox.in_table("true") == "2"
+        });
+        (relay, outbox, postgres)
     };
-    require("absent");
-    let application = postgres.sql(&outbox.name);
-    let commit = thread::spawn(move || application.execute("insert into outbox_messages (payload) values (1)"));
-    wait_for(seconds(30), "the cancelled commit", || {
-        outbox.sql.execute(
-            "select pg_cancel_backend(pid) from pg_stat_activity \
-             where wait_event = 'SyncRep' and query like 'insert%' and query_start < now() - interval '0.5 s'",
-        );
-        commit.is_finished()
-    });
-    wait_stalled(&relay, "standby");
-    assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("", "1"));
-    require("");
-    outbox.wait_published("1");
+    for (relay, outbox, _) in &["on", "local"].map(start) {
+        wait_stalled(relay, "standby");
+        assert_eq!(outbox.published(), "");
+        require_standbys(outbox, "");
+        outbox.wait_published("2");
+    }
 }
