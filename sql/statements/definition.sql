@@ -78,7 +78,7 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
            'base_type', base.typname,
            'type_modifier', base.modifier,
            'not_null', a.attnotnull,
-           'default', CASE WHEN a.attgenerated = '' THEN pg_get_expr(d.adbin, d.adrelid) END,
+           'default', CASE WHEN a.attgenerated = '' THEN pg_get_expr(d.adbin, 0) END,
            'labels', (SELECT jsonb_agg(e.enumlabel ORDER BY e.enumsortorder) FROM pg_enum e
                WHERE e.enumtypid = base.oid))
            ORDER BY a.attnum), '[]')::text

@@ -47,6 +47,23 @@ SELECT jsonb_build_object(
     to_jsonb(p) ->> 'pubgencols' IS NOT DISTINCT FROM 's'
 FROM pg_publication p WHERE p.pubname = $1::text
 
+-- name: entry_filter
+-- An expression for the row filter of the entry r. pg_get_expr() locks the relation from which it takes the names of
+-- the columns, and would wait for a migration. The filter is therefore printed for a wide system view, whose names are
+-- then replaced outside the literals. A filter contains only built-in objects, none of which has one of those names.
+CASE WHEN r.prqual IS NOT NULL THEN coalesce((
+    SELECT string_agg(coalesce(quote_ident(own.attname), token[1]), '' ORDER BY place)
+    FROM (SELECT oid FROM pg_class
+          WHERE relname = 'routines' AND relnamespace = to_regnamespace('information_schema')
+            AND relnatts >= (SELECT relnatts FROM pg_class WHERE oid = r.prrelid) OFFSET 0) stand_in
+    CROSS JOIN regexp_matches(pg_get_expr(r.prqual, stand_in.oid), $$'[^']*'|"[^"]*"|\w+|[^'"\w]+$$, 'g')
+        WITH ORDINALITY AS tokens (token, place)
+    LEFT JOIN LATERAL (
+        SELECT named.attname FROM pg_attribute borrowed JOIN pg_attribute named USING (attnum)
+        WHERE borrowed.attrelid = stand_in.oid AND borrowed.attname = token[1] AND named.attrelid = r.prrelid
+        OFFSET 0) own ON true
+), pg_get_expr(r.prqual, r.prrelid)) END
+
 -- name: compare
 -- Returns the recorded and the current state of the publication from one snapshot. $1 publication, $2 schema and $3 name
 -- of postgres.table, $4 slot.

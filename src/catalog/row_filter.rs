@@ -9,6 +9,9 @@ use crate::names::quote_ident;
 use crate::postgres::error::may_pass;
 use crate::postgres::{Client, ErrorKind, QueryError, query};
 
+/// Objects with lower OIDs are built in.
+const FIRST_USER_OID: u32 = 16_384;
+
 /// Returns a diagnosis unless the filters agree or the settings specify none. `setup` never replaces a filter, because
 /// the horizon would then cover the rows that the old filter omitted.
 pub(crate) async fn mismatch(
@@ -115,10 +118,13 @@ fn shard_key_mismatch(config: &Table, table: &TableFacts, publication: &Publicat
     })
 }
 
-/// Compares two filters by having the planner print both, because Postgres normalizes a stored filter. The query uses
-/// the table's row type instead of the table, so it needs no privilege on the table.
+/// Compares two filters by having the planner print both, because Postgres normalizes a stored filter. The query
+/// declares the columns instead of naming the table or its row type, so it needs neither a privilege nor a lock.
 async fn are_equal(client: &Client, table: &TableFacts, one: &str, other: &str) -> Result<bool, QueryError> {
-    let row = format!("jsonb_populate_record(NULL::{}, '{{}}') AS {}", table.sql(), quote_ident(&table.name));
+    // A filter cannot use the other types, which this role may be unable to name.
+    let built_in = table.columns.iter().filter(|column| column.type_oid < FIRST_USER_OID);
+    let columns = Vec::from_iter(built_in.map(|column| format!("{} {}", quote_ident(&column.name), column.type_name)));
+    let row = format!("jsonb_to_record('{{}}') AS {} ({})", quote_ident(&table.name), columns.join(", "));
     let plan = async |filter: &str| {
         let statement = format!("EXPLAIN (VERBOSE, COSTS OFF) SELECT ({filter}) FROM {row}");
         // The second line is the output expression.
@@ -127,7 +133,7 @@ async fn are_equal(client: &Client, table: &TableFacts, one: &str, other: &str) 
         )
     };
     match (plan(one).await, plan(other).await) {
-        // Without USAGE on the table's schema, a relay can stream but cannot compare the filters.
+        // Without EXECUTE on the filter's functions, a relay can stream but cannot compare the filters.
         (_, Err(error)) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(true),
         (Err(error), _) if !may_pass(error.sqlstate()) => Ok(false),
         (one, other) => Ok(one? == other?),

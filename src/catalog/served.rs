@@ -109,7 +109,7 @@ impl PublicationEntries {
         let words = [
             ("has_schemas", "EXISTS (SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid)", "false"),
             ("entry_columns", "r.prattrs", "NULL"),
-            ("entry_filter", "pg_get_expr(r.prqual, r.prrelid)", "NULL"),
+            ("entry_filter", statement!(table_list, entry_filter), "NULL"),
         ];
         let words = words.map(|(word, new, old)| (word, if version >= COLUMN_LISTS { new } else { old }));
         let statement = fill(statement!(table_list, entries), &words);

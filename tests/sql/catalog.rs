@@ -268,3 +268,30 @@ async fn a_table_is_described_while_a_migration_holds_its_locks() {
     assert!(table.moving_columns.is_empty());
     assert_eq!(catalog::estimated_rows(&database.client, table.oid).await.unwrap(), Some(1.0));
 }
+
+#[tokio::test]
+async fn the_row_filter_of_a_locked_table_is_read_as_postgres_prints_it() {
+    let database = TestDatabase::new("locked_filter").await;
+    if database.version < catalog::COLUMN_LISTS {
+        return;
+    }
+    database
+        .sql(
+            r#"CREATE TABLE outbox_messages (gone int, "O'dd ""one""" text, routine_name int, specific_name text, "order" jsonb);
+               ALTER TABLE outbox_messages DROP gone;
+               CREATE PUBLICATION walpost FOR TABLE outbox_messages WHERE (
+                   "O'dd ""one""" COLLATE "C" > E'it''s\n"specific_name\\' AND routine_name IN (1, -2)
+                   AND "order" ->> 'data_type' = lower(specific_name))"#,
+        )
+        .await;
+    let printed = database.one("SELECT rowfilter FROM pg_publication_tables").await;
+    let table = database.table().await;
+    let migration = connect(&database.config).await;
+    migration.batch_execute("BEGIN; LOCK outbox_messages").await.unwrap();
+    database.sql("SET lock_timeout = '1s'").await;
+    let mut settings = database.settings();
+    settings.main.name = "outbox_*".into();
+    let outbox = walpost::config::Outbox::declared(&settings);
+    let found = catalog::publication_of(&database.client, database.version, &outbox, Some(&table)).await.unwrap();
+    assert_eq!(found.unwrap().row_filter(), Some(&*printed));
+}

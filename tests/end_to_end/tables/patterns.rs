@@ -219,3 +219,20 @@ fn too_many_tables_are_refused_before_anything_is_created() {
     }
     assert_eq!(outbox.sql.number("select count(*) from pg_publication"), 0);
 }
+
+#[test]
+fn a_relay_with_a_row_filter_starts_while_a_migration_locks_a_tenant() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = tenants(&postgres);
+    outbox.sql.execute(&(tenant("tenant_a", "") + &tenant("tenant_b", "")));
+    outbox.set("ROUTE_ROW_FILTER", "payload <> 'routine_name'").set("CONNECT_KEY", "string").run("setup");
+    outbox.catch_up();
+    for (locked, other, published) in [("tenant_a", "tenant_b", "1"), ("tenant_b", "tenant_a", "1 1")] {
+        let migration = postgres.sql(&outbox.name);
+        migration.execute(&format!("begin; lock {locked}.outbox"));
+        outbox.sql.execute(&insert(other, "routine_name 1"));
+        outbox.catch_up();
+        assert_eq!(outbox.published(), published);
+        migration.execute("rollback");
+    }
+}
