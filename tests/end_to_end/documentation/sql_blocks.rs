@@ -25,6 +25,35 @@ fn sql_in_the_documents_runs() {
     }
 }
 
+#[test]
+fn the_default_table_can_be_partitioned_as_documented() {
+    let guide = fs::read_to_string(repository().join("docs/guides/schema-changes.md")).expect("the guide");
+    let table = fs::read_to_string(repository().join("sql/001_outbox_table.sql")).expect("the default table");
+    // Postgres 17 has changed how partitions treat identity columns.
+    for major in [16, MAJOR] {
+        let postgres = Postgres::start_major(major);
+        let outbox = ShortPayloadOutbox::with(&postgres, &table);
+        let add = |payload: u32| {
+            outbox.sql.execute(&format!(
+                "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+                 values ('a', 'k', 'e', '{payload}')"
+            ));
+        };
+        outbox.run("setup");
+        let relay = outbox.walpost("run").spawn();
+        add(1);
+        outbox.wait_horizon();
+        relay.stop();
+        sql_blocks(&guide).iter().for_each(|(_, block)| outbox.sql.execute(block));
+        add(2);
+        outbox.run("recover --yes");
+        outbox.sql.execute("alter table outbox_messages alter id restart 100000000");
+        add(3);
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2 3");
+    }
+}
+
 fn documents() -> Vec<PathBuf> {
     let (mut folders, mut found) = (vec![repository().join("docs")], vec![repository().join("README.md")]);
     while let Some(folder) = folders.pop() {
