@@ -59,7 +59,8 @@ const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervals
 /// If walpost's machine disappears, the server ends its idle sessions within half a minute, which releases their locks.
 const KEEPALIVES: &str = "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3";
 
-/// An SQL expression for the time zone that the session had before [`after_login`] changed it to UTC.
+/// An SQL expression for the time zone that the session had before [`after_login`] changed it to UTC. The name may
+/// begin with a colon, which distinguishes it from an abbreviation.
 pub(crate) const DEFAULT_ZONE: &str = "coalesce(current_setting('walpost.zone', true), 'UTC')";
 
 static REFUSALS: AtomicU64 = AtomicU64::new(0);

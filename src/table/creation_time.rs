@@ -70,6 +70,7 @@ pub(crate) async fn ambiguity(
 ) -> Result<Option<String>, QueryError> {
     let Some(column) = without_zone(table, mapping) else { return Ok(None) };
     let zone: String = query::read(client, "the time zone").one(&format!("SELECT {DEFAULT_ZONE}"), &[]).await?;
+    let zone = zone.trim_start_matches(':');
     let reading = match readings {
         _ if matches!(zone.trim_start_matches("Etc/"), "UTC" | "GMT") => "It is read as UTC".to_owned(),
         Readings::Either => format!("A row is selected if it matches in UTC or in {zone}"),

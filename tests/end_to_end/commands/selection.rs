@@ -72,6 +72,22 @@ fn a_time_without_a_zone_is_neither_overlooked_nor_pruned_early() {
 }
 
 #[test]
+fn a_zone_with_the_name_of_an_abbreviation_has_summer_time() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.sql.execute("alter table outbox_messages alter created_at type timestamp");
+    outbox.run("setup");
+    outbox.sql.execute("insert into outbox_messages (payload, created_at) values ('noon', '2026-07-01 12:30')");
+    for (zone, hour) in [("CET", 10), ("EET", 9), ("UTC+3", 15)] {
+        outbox.sql.execute(&format!("alter database {} set timezone = '{zone}'", outbox.name));
+        let period = format!("--since 2026-07-01T{hour:02}:00Z --until 2026-07-01T{hour:02}:59Z");
+        let replay = outbox.run(&format!("replay --dry-run --json {period}"));
+        assert_eq!(replay.json()["would_publish"], 1, "{zone}");
+        assert!(replay.stderr.contains(&format!("in UTC or in {zone}")), "{replay:?}");
+    }
+}
+
+#[test]
 fn all_tables_are_processed_even_if_one_of_them_fails() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");

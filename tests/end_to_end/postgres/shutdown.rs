@@ -36,6 +36,40 @@ fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
     }
 }
 
+#[test]
+fn a_smart_shutdown_waits_for_the_application_but_not_for_a_relay_beside_a_background_worker() {
+    let start = |major| {
+        let postgres = Postgres::start_major(major);
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+        let (role, url) = outbox.role(&postgres);
+        outbox.run(&format!("setup --grants {role}"));
+        let publisher = postgres.sql("postgres");
+        publisher.execute("create publication nothing");
+        publisher.execute("select pg_create_logical_replication_slot('nothing', 'pgoutput')");
+        outbox.sql.execute(&format!(
+            "create subscription nothing connection '{}' publication nothing with (create_slot = false)",
+            postgres.url("postgres")
+        ));
+        wait_for(seconds(30), "the worker", || outbox.sql.is_true("select count(pid) = 1 from pg_stat_subscription"));
+        let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
+        relay.wait_streaming();
+        outbox.sql.execute("set application_name = 'shop'");
+        postgres.ask_to_stop(ShutdownMode::Smart);
+        (relay, outbox, postgres)
+    };
+    let cases = [16, MAJOR].map(start);
+    // A relay checks for a shutdown every 10 s.
+    hold(seconds(12), "the relays stay with the application", || cases.iter().all(|(relay, ..)| relay.is_leader()));
+    let without_application = cases.map(|(relay, outbox, postgres)| {
+        outbox.add("late");
+        outbox.wait_published("late");
+        (relay, postgres)
+    });
+    for (_, postgres) in &without_application {
+        wait_for(seconds(60), "the server to stop", || !postgres.is_running());
+    }
+}
+
 /// A relay with a small window, together with its Postgres server and workload. A test blocks it by killing Kafka, and
 /// then checks that Postgres can still shut down.
 struct BlockedRelay {
