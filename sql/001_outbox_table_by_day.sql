@@ -17,4 +17,4 @@ CREATE TABLE outbox_messages (
     PRIMARY KEY (id, created_at)
 ) PARTITION BY RANGE (created_at);
 COMMENT ON TABLE outbox_messages IS 'walpost: a partition for each day';
-CREATE INDEX ON outbox_messages USING brin (inserted_by, created_at) WITH (autosummarize = on);
+CREATE INDEX ON outbox_messages USING brin (inserted_by int8_minmax_multi_ops (values_per_range = 8), created_at) WITH (autosummarize = on);

@@ -1,8 +1,8 @@
 //! Publishes rows from the outbox tables when the slot cannot send them, and lets the stream continue without a hole.
 //! This module returns values and logs. It never prints, prompts or chooses an exit code.
 //!
-//! A [`RecoveryKind`] says who has asked. `decision` has the rules, without I/O. `plan` collects their facts, and selects
-//! the rows with `rows`, `former_tables` and `earlier_rows`. `execute` changes the checkpoint and publishes, with the
+//! A [`RecoveryKind`] says who has asked. `decision` and `selection` have the rules, without I/O. `plan`, `rows`,
+//! `former_tables` and `earlier_rows` collect their facts. `execute` changes the checkpoint and publishes, with the
 //! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
 //! `first_rows` if it has started before its tables existed.
 //!
@@ -53,6 +53,7 @@ mod plan;
 mod progress;
 mod replaced;
 mod rows;
+mod selection;
 mod table_gaps;
 
 pub(crate) use decision::{SlotHandling, Work};
@@ -144,7 +145,7 @@ impl<'a> Recovery<'a> {
             TableReadingCommand::Recover
         });
         publisher.telemetry = self.kind.relay();
-        publisher.defers_topics = self.can_leave_gaps;
+        publisher.defers_topics = !self.kind.reads_all_rows() && gaps::are_available(&self.control).await?;
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));

@@ -21,7 +21,7 @@ WITH renamed AS (
     WHERE definition ? 'settings' LIMIT 1
 ), past AS (
     SELECT jsonb_object_agg(key, value) FROM walpost.definitions, jsonb_each(definition)
-    WHERE outbox = $1::text AND table_oid = $3::oid AND key IN ('joined', 'shortcuts', 'false_values', 'former_intervals')
+    WHERE outbox = $1::text AND table_oid = $3::oid AND key IN ('joined', 'shortcuts', 'shortcut_exceptions', 'false_values', 'former_intervals')
 )
 INSERT INTO walpost.definitions AS stored
 VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb || coalesce((TABLE kept), '{}') || coalesce((TABLE past), '{}'))

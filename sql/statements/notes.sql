@@ -44,10 +44,13 @@ SELECT (SELECT floor(extract(epoch FROM row_created_at))::int8 + $1::int8 FROM o
 
 -- name: is_accounted_for
 -- Returns whether a last row still exists, or cleanup was due to delete it. $1 the table's oid, $2 the file that it had,
--- $3 the row's due time. After TRUNCATE, the table has another file, and a newer row may have the same key. VACUUM FULL
--- also changes the file, and marking makes the row look newer.
+-- $3 the row's due time, $4 whether keys are never reused. After TRUNCATE, the table has another file, and a newer row
+-- may have the same key. VACUUM FULL also changes the file, and marking makes the row look newer. A rewrite does both,
+-- in a transaction that alters a column.
 SELECT is_same_file AND ($3::int8 <= extract(epoch FROM now())) IS TRUE
-    OR EXISTS (SELECT FROM outbox_messages WHERE is_row AND (storage.is_same_file OR NOT (is_newer) OR has_own_mark))
+    OR EXISTS (SELECT FROM outbox_messages WHERE is_row AND (
+        storage.is_same_file OR $4::bool OR NOT (is_newer) OR has_own_mark
+        OR xmin IN (SELECT a.xmin FROM pg_attribute a WHERE a.attrelid = $1::oid AND a.attnum > 0)))
 FROM (WITH RECURSIVE tree AS (SELECT $1::oid AS oid
           UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
       SELECT bool_or(pg_relation_filenode(oid) = $2::oid) IS TRUE FROM tree) storage (is_same_file)

@@ -87,8 +87,36 @@ WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
 -- name: rows_of_the_table
 -- Selects the rows to publish from the table. The placeholders are columns, outbox_messages, conditions and ordering.
--- The conditions include the comparison with the horizon from `rows_at_risk` in catalog.sql.
 SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
+
+-- name: rows_with_successors
+-- Also selects each row that may_follow and has a higher position than a selected row of its key. The aliases are
+-- unusual, so that they hide no column of the outbox.
+WITH walpost_selected AS MATERIALIZED (
+    SELECT *, xmin, cmin, ctid FROM outbox_messages WHERE conditions
+), walpost_keys (walpost_key, walpost_first) AS MATERIALIZED (
+    SELECT row_key, min(row_position) FROM walpost_selected GROUP BY 1
+)
+SELECT columns FROM (
+    TABLE walpost_selected
+    UNION ALL
+    SELECT *, xmin, cmin, ctid FROM outbox_messages
+    WHERE row_position > (SELECT min(walpost_first) FROM walpost_keys) AND may_follow
+      AND EXISTS (SELECT FROM walpost_keys WHERE walpost_key = row_key AND walpost_first < row_position)
+) walpost_rows ORDER BY ordering
+
+-- name: new_entries
+-- Those of some tables whose entries in a publication meet is_new. $1 publication, $2 their oids.
+SELECT prrelid FROM pg_publication_rel
+WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = $1::text) AND prrelid = ANY ($2::oid[]) AND is_new
+
+-- name: has_commit_timestamps
+-- Whether commit timestamps are tracked, and exist for the first commit since a horizon. $1 that horizon, or null.
+SELECT CASE WHEN current_setting('track_commit_timestamp')::bool THEN (
+    SELECT pg_xact_commit_timestamp(id::text::xid8::xid) IS NOT NULL
+    FROM generate_series($1::int8, least($1::int8 + 10000, pg_snapshot_xmax(pg_current_snapshot())::text::int8 - 1)) id
+    WHERE id % 4294967296 > 2 AND coalesce(pg_xact_status(id::text::xid8), 'committed') = 'committed' LIMIT 1) IS NOT FALSE
+    ELSE false END
 
 -- name: is_earlier
 -- A condition on a row of the outbox. An epoch is the Unix time at which it began.

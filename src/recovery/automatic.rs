@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::execute::Recovered;
 use super::plan::RecoveryPlan;
-use super::rows::changing_columns;
+use super::selection::changing_columns;
 use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};

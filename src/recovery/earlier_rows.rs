@@ -12,9 +12,6 @@ use crate::store::gaps::{GapDetails, MissedRows};
 use crate::table::evidence::{InspectedOutbox, created_at};
 use crate::table::recovery::StreamedColumn;
 
-/// An SQL condition for the selected rows that meet [`condition`] and have no receipt.
-pub(super) struct EarlierRows(pub String);
-
 /// Returns the condition for a row that precedes the table's interval, but was written after the interval began.
 ///
 /// A new row can also have a low id, if ids are random, pooled or restarted. Its creation time then tells it apart.
@@ -63,13 +60,13 @@ impl Recovery<'_> {
     }
 
     async fn find_history(&self, rows: &TableRowSelection) -> Fallible<Option<Diagnosis>> {
-        let Some(EarlierRows(condition)) = &rows.earlier else { return Ok(None) };
+        let Some(condition) = &rows.history else { return Ok(None) };
         // The search can read a long history, so it has a session that can be ended for a migration.
         let (session, pid) = self.searcher.get_or_try_init(|| self.connect_searcher()).await?;
         let name = rows.table.sql();
         // With EXISTS, the planner would hope for an early match instead of using the index.
         let count = format!("SELECT count(*) > 0 FROM {name} WHERE {condition}");
-        let settings = format!("SET LOCAL jit = off; SET LOCAL enable_seqscan = {}", !rows.is_indexed);
+        let settings = format!("SET LOCAL jit = off; SET LOCAL enable_seqscan = {}", !rows.is_indexed());
         let exists: bool = tokio::select! {
             Err(error) = self.yield_to_migrations(Some(*pid)) => return Err(error),
             exists = query::read(session, &name).one_with(&settings, &count, &[]) => exists?,

@@ -29,7 +29,7 @@ use crate::store::table_list::some_of;
 use crate::store::{backlog, definition, gaps, interval, notes, owner, parked, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
+use crate::table::recovery::{self, RecoveredCheckpoint};
 use crate::units::Lsn;
 
 /// A completed recovery.
@@ -66,7 +66,7 @@ impl Recovery<'_> {
         if plan.slot == SlotHandling::Replace {
             self.forget_progress().await?;
         }
-        if plan.at_risk == RowsAtRisk::All {
+        if plan.horizon.is_none() {
             self.forget_older_rows().await?;
         }
         table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, &[]).await?;
@@ -123,7 +123,7 @@ impl Recovery<'_> {
             publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
-        let stores_last_rows = plan.at_risk != RowsAtRisk::All && notes::is_available(&self.control).await?;
+        let stores_last_rows = plan.horizon.is_some() && notes::is_available(&self.control).await?;
         let publishing = async {
             for (index, rows) in tables.iter().enumerate() {
                 self.show_progress(plan, tables.len() - index);
@@ -221,7 +221,7 @@ impl Recovery<'_> {
                 ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
             policies.push(Arc::new(policy));
         }
-        if plan.at_risk == RowsAtRisk::All || plan.publication_changed() {
+        if plan.horizon.is_none() || plan.publication_changed() {
             policies.iter().for_each(|policy| policy.require_receipts());
         }
         Ok(policies)

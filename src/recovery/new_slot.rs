@@ -12,6 +12,7 @@ use crate::failure::Fallible;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, require_free, wait_for_creation};
 use crate::postgres::query;
 use crate::relay::resume_state::TAKEOVER_DELAY;
+use crate::status::State;
 use crate::store::checkpoint::LastHolderState;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, TableStorage};
@@ -133,9 +134,15 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Logs the open transactions for which `wait` waits, apart from that of the session `reader`.
+    /// Reports the open transactions for which `wait` waits, apart from that of the session `reader`.
     pub(super) async fn report_wait<T>(&self, wait: impl Future<Output = T>, reader: Option<i32>) -> Fallible<T> {
-        let report = |line: String| tracing::info!("{line}");
+        let report = |line: String| {
+            tracing::info!("{line}");
+            if let Some(telemetry) = self.kind.relay() {
+                let remedy = "the recovery continues when those transactions end, so end any that was left open";
+                telemetry.set_state(State::Recovering, format!("the recovery is blocked: {line}"), remedy);
+            }
+        };
         wait_for_creation(&self.config.postgres.slot, wait, Some(&self.control), reader, CREATION_TIMEOUT, report).await
     }
 

@@ -15,7 +15,6 @@ use crate::postgres::query;
 use crate::store::gaps::{self, MissedRows};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
-use crate::table::recovery::RowsAtRisk;
 use crate::units::Lsn;
 
 /// A lock that ends within this time is no obstacle.
@@ -112,7 +111,7 @@ impl Recovery<'_> {
 
     /// Gives each table with an obstacle a gap that ends where the new slot begins.
     pub(super) async fn open_gaps(&self, plan: &RecoveryPlan, ends_at: Lsn) -> Fallible {
-        let RowsAtRisk::Since(horizon) = plan.at_risk else { return Ok(()) };
+        let Some(horizon) = plan.horizon else { return Ok(()) };
         let session = query::write(&self.control, "walpost.parked_messages");
         for (watch, error) in self.obstacles.take().into_values() {
             let why = advice(&error);

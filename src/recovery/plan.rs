@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::decision::{SlotContents, SlotSituation};
-use super::rows::{TableRowSelection, WantedRows};
+use super::rows::{Occasion, TableRowSelection};
 use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
@@ -19,10 +19,10 @@ use crate::relay::copied_slot::WantedTable;
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
 use crate::store::gaps::MissedRows;
-use crate::store::table_list::{self, Moment, Watches};
+use crate::store::table_list::{self, ExistingRows, Moment, Watches};
 use crate::store::{backlog, definition, shard_layout};
 use crate::table::joining;
-use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
+use crate::table::recovery::{self, HorizonError};
 
 /// Describes which rows a recovery publishes, and why.
 pub(crate) struct RecoveryPlan {
@@ -32,7 +32,8 @@ pub(crate) struct RecoveryPlan {
     pub lost_tables: Vec<String>,
     pub database: Inspection,
     pub checkpoint: Checkpoint,
-    pub at_risk: RowsAtRisk,
+    /// The oldest transaction whose rows are at risk. `None` if the age of a row does not matter.
+    pub horizon: Option<u64>,
     pub(super) tables: Vec<TableRowSelection>,
     /// See [`Recovery::only_copies`].
     pub(super) only_copies: Option<Vec<WantedTable>>,
@@ -183,12 +184,18 @@ impl Recovery<'_> {
         let is_late = situation.is_late_backfill;
         // A table that has become a partition of its successor passes on its horizon.
         let table_oid = if database.was_partitioned { checkpoint.table_oid } else { database.recorded.oid };
-        let at_risk = if self.kind.reads_all_rows() {
-            RowsAtRisk::All
+        let horizon = if self.kind.reads_all_rows() {
+            None
         } else {
             let next = recovery::next_transaction(&self.control).await?;
-            recovery::at_risk(&checkpoint, &database.identity, table_oid, next, self.kind.is_after_upgrade())
-                .map_err(|cause| rows_unknown(&reason, &cause))?
+            let horizon = recovery::usable_horizon(
+                &checkpoint,
+                &database.identity,
+                table_oid,
+                next,
+                self.kind.is_after_upgrade(),
+            );
+            Some(horizon.map_err(|cause| rows_unknown(&reason, &cause))?)
         };
         let mut inspected = match database.table().filter(|_| !config.kind().tables_can_change()) {
             Some(table) => {
@@ -226,12 +233,15 @@ impl Recovery<'_> {
             self.skip_locked_tables(&inspected).await?;
         }
         let joined = JoinRecord::read_all(&self.control, config).await?;
-        let existing = if let RecoveryKind::FirstRows(rows) = self.kind { Some(rows) } else { None };
-        let wanted = WantedRows { is_late_backfill: is_late, existing, ..WantedRows::new(at_risk, slot) };
+        let range = match self.kind {
+            RecoveryKind::FirstRows(range) => range,
+            _ => horizon.map_or(ExistingRows::All, ExistingRows::AtRisk),
+        };
+        let occasion = Occasion::Slot { slot, is_late_backfill: is_late };
         let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };
         let mut tables = Vec::new();
         for table in inspected.iter().filter(|table| !self.has_obstacle(&table.facts)) {
-            if let RowsAtRisk::Since(horizon) = at_risk
+            if let Some(horizon) = horizon
                 && !self.knows(table, &checkpoint, &database, horizon).await?
             {
                 return Err(Failure::new(
@@ -247,8 +257,7 @@ impl Recovery<'_> {
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
             let has_mark = backlog::mark(&table.config, &table.facts).is_some();
             if has_mark || is_undecided || !self.kind.skips_marked_rows() {
-                let wanted = WantedRows { joined: joined.get(&table.facts.oid), ..wanted };
-                let rows = self.table_rows(table, database.version, wanted).await;
+                let rows = self.table_rows(table, &database, range, occasion, joined.get(&table.facts.oid)).await;
                 tables.extend(self.tolerate(&table.config, &table.facts, rows)?);
             } else if undecided.is_empty() {
                 let reason = format!(
@@ -264,7 +273,7 @@ impl Recovery<'_> {
         }
         self.require_a_table(&tables)?;
         let lost_tables = lost.iter().map(|table| table.table_name().to_string()).collect();
-        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, at_risk, tables, only_copies })
+        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, horizon, tables, only_copies })
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
@@ -289,10 +298,9 @@ impl Recovery<'_> {
     }
 }
 
-pub(super) fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> Failure {
+pub(super) fn rows_unknown(reason: &str, cause: &HorizonError) -> Failure {
     let upgrade =
         "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
-    let remedy =
-        format!("{}{RECOVER_ALL}", if matches!(cause, RowsAtRiskError::Cluster { .. }) { upgrade } else { "" });
+    let remedy = format!("{}{RECOVER_ALL}", if matches!(cause, HorizonError::Cluster { .. }) { upgrade } else { "" });
     Failure::new(FailureKind::Decision, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
 }

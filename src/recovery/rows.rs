@@ -1,15 +1,16 @@
-//! Selects the rows of one table with the same columns and row filter as the stream.
+//! Collects the facts for the `selection` of one table's rows, and opens those rows with the same columns as the stream.
 
 use std::sync::Arc;
 
-use super::earlier_rows::{self, EarlierRows};
-use super::{FilteredRowsPolicy, Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, try_again};
+use super::selection::{SelectionFacts, changing_columns, select};
+use super::{Recovery, SlotHandling, earlier_rows, log_lock_wait, replication_failed, try_again};
 use crate::catalog::row_filter::RowFilter;
-use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, row_moves};
+use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
 use crate::config::{AfterPublish, Table, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
+use crate::message::router::Router;
 use crate::names::quote_ident;
 use crate::operations::outbox;
 use crate::operations::slot_admin::{refuse, refuse_if};
@@ -17,21 +18,18 @@ use crate::pgoutput::Relation;
 use crate::postgres::{Client, ConnectError, ErrorKind, grants_command, query};
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::definition::JoinRecord;
-use crate::store::gaps::{GapDetails, MissedRows};
+use crate::store::gaps::{Gap, MissedRows};
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::ExistingRows;
 use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
-use crate::table::inserted_by::{self, InsertedBy};
+use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
+use crate::table::order;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RowSelection, RowsAtRisk, StreamedColumn};
+use crate::table::recovery::{self, RowSelection, StreamedColumn, Successors};
 use crate::table::unsent::UnsentKind;
-use crate::table::{joining, order};
 use crate::units::counted;
-
-/// The ids in a [`JoinRecord`] are comparable while the horizon is, if they are at most this far from it.
-const RECENT_JOIN: u64 = 100_000_000;
 
 /// The rows of one table that are to be published.
 pub(crate) struct TableRowSelection {
@@ -46,32 +44,24 @@ pub(crate) struct TableRowSelection {
     pub given_up: u64,
     /// See [`order::RecentOrder::warning`].
     pub order_warning: Option<Diagnosis>,
-    /// The selected rows that are older than the interval, if there can be any.
-    pub(super) earlier: Option<EarlierRows>,
-    /// The horizon, if the selection trusts an [`InsertedBy`] column, and whether that column has an index.
-    shortcut_from: Option<u64>,
-    pub(super) is_indexed: bool,
+    /// The condition for the selected rows that seem to be history, if there can be any.
+    pub(super) history: Option<String>,
+    inserted_by: Option<TrustedColumn>,
 }
 
-/// Says which rows of a table are wanted.
+/// Says whether a table is read for the whole slot, or for its own gap.
 #[derive(Clone, Copy)]
-pub(super) struct WantedRows<'a> {
-    pub at_risk: RowsAtRisk,
-    pub slot: SlotHandling,
-    pub is_late_backfill: bool,
-    /// This is set if the rows are those that a new table had before it was streamed.
-    pub existing: Option<ExistingRows>,
-    pub joined: Option<&'a JoinRecord>,
-    pub gap: Option<&'a GapDetails>,
-}
-
-impl WantedRows<'_> {
-    pub(super) fn new(at_risk: RowsAtRisk, slot: SlotHandling) -> Self {
-        WantedRows { at_risk, slot, is_late_backfill: false, existing: None, joined: None, gap: None }
-    }
+pub(super) enum Occasion<'a> {
+    Slot { slot: SlotHandling, is_late_backfill: bool },
+    Gap(&'a Gap),
 }
 
 impl TableRowSelection {
+    /// Returns whether an index spares the scan of the table.
+    pub(super) fn is_indexed(&self) -> bool {
+        self.inserted_by.as_ref().is_some_and(|column| column.uses_index)
+    }
+
     pub(super) fn validate(&self) -> Fallible<ValidatedTable<'_>> {
         Ok(ValidatedTable::new(&self.config, &self.table, &self.relation)?)
     }
@@ -109,7 +99,7 @@ impl TableRowSelection {
         streamed: Option<ParkedRows>,
     ) -> Fallible<ValidatedTable<'_>> {
         let mut source = self.validate()?;
-        reader.prefer_index(self.is_indexed).await.map_err(replication_failed)?;
+        reader.prefer_index(self.is_indexed()).await.map_err(replication_failed)?;
         let relation = self.relation.clone();
         let opened = match streamed {
             Some(streamed) => publisher.open_gap(&mut source, reader, &self.select, relation, streamed).await,
@@ -119,10 +109,10 @@ impl TableRowSelection {
         Ok(source)
     }
 
-    /// Calls [`inserted_by::note_shortcut`] if necessary. This must follow the snapshot.
+    /// Calls [`TrustedColumn::note_shortcut`] if necessary. This must follow the snapshot.
     pub(super) async fn note_shortcut(&self, client: &Client) -> Fallible {
-        let Some(horizon) = self.shortcut_from else { return Ok(()) };
-        Ok(inserted_by::note_shortcut(client, &self.config, &self.table, horizon).await?)
+        let Some(column) = &self.inserted_by else { return Ok(()) };
+        Ok(column.note_shortcut(client, &self.config, &self.table).await?)
     }
 
     fn unreadable(&self, error: ConnectError) -> Failure {
@@ -153,108 +143,92 @@ impl TableRowSelection {
 impl Recovery<'_> {
     pub(super) async fn table_rows(
         &self,
-        InspectedTable { config, facts: table, publication }: &InspectedTable,
-        version: u32,
-        wanted: WantedRows<'_>,
+        inspected: &InspectedTable,
+        database: &Inspection,
+        range: ExistingRows,
+        occasion: Occasion<'_>,
+        joined: Option<&JoinRecord>,
     ) -> Fallible<TableRowSelection> {
-        let WantedRows { at_risk, slot, is_late_backfill: is_late, .. } = wanted;
-        let publication = &publication.clone().unwrap_or_default();
+        let InspectedTable { config, facts: table, .. } = inspected;
+        let client = &self.control;
         let mapping = columns::mapping(config, table)?;
-        let columns = recovery::columns(&self.control, table.oid).await?;
-        let mut relation = recovery::streamed_relation(table, &columns, publication, version);
-        // As in the stream, a table that was renamed out of its pattern keeps its former name.
-        let listed = &config.listed;
-        if listed.state == TableState::Gone {
-            relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
-            relation.name.clone_from(&listed.name.name);
-        }
-        let relation = Arc::new(relation);
-        let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
-        let outbox = outbox::inspect(&self.control, config, table.clone()).await?;
-        let mut is_at_risk = "true".to_owned();
-        let mut shortcut = None;
-        if let RowsAtRisk::Since(horizon) = at_risk {
-            is_at_risk = recovery::at_risk_condition(table, publication, horizon);
-            if let Some((is_new, is_indexed)) = self.shortcut(config, table, &columns, horizon, wanted.gap).await? {
-                is_at_risk = format!("({is_new}) AND {is_at_risk}");
-                shortcut = Some((horizon, is_indexed));
-            }
-            if let Some(joined) = wanted.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN) {
-                is_at_risk = format!("({is_at_risk}) AND NOT ({})", joining::was_left(joined, config, table, &mapping));
-            }
-        }
-        let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
-        conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
-        if let Some(rows) = wanted.existing {
-            let rows = rows.conditions(config, table, &mapping);
-            conditions.extend([rows.is_unpublished, rows.is_wanted]);
-        }
-        if slot == SlotHandling::Keep
-            && let Some(interval) = interval::read(&self.control, config, table, &mapping).await?
-        {
-            // The slot has the rows of the interval. It may repeat others, but an UPDATE makes xmin unfit to tell which.
-            conditions.push(format!("({}) IS NOT TRUE", interval.contains));
-        }
-        if is_late {
+        let columns = recovery::columns(client, table.oid).await?;
+        let relation = Arc::new(relation(inspected, &columns, database.version));
+        let row_filter = inspected.row_filter().map(|filter| shards::reopened(filter).to_owned());
+        let outbox = outbox::inspect(client, config, table.clone()).await?;
+        let gap = if let Occasion::Gap(gap) = occasion { Some(gap) } else { None };
+        let horizon = if let ExistingRows::AtRisk(horizon) = range { Some(horizon) } else { None };
+        let recent = order::of_new_rows(client, config, table, &mapping, &columns, horizon).await?;
+        let is_late_backfill = matches!(occasion, Occasion::Slot { is_late_backfill: true, .. });
+        let is_left_to_slot = match occasion {
             // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
-            conditions.extend(outbox.scope.condition.as_ref().map(|scope| format!("({scope}) IS NOT TRUE")));
-            conditions.push(outbox.has_no_receipt(&self.control).await?);
-        }
-        let recent = order::of_new_rows(&self.control, config, table, &mapping, &columns).await?;
-        if at_risk != RowsAtRisk::All
-            && config.own.after_publish == AfterPublish::Mark
-            && let (Some(mark), Some(column)) = (mapping.mark(), &recent.column)
-        {
-            // Marking has renewed the xmin of such a row. Its duplicate would follow successors that are not repeated.
-            let last_settled = format!("SELECT max({column}) FROM {} WHERE NOT ({is_at_risk})", table.sql());
-            conditions.push(format!("({} IS NOT NULL AND {column} < ({last_settled})) IS NOT TRUE", mark.value));
-        }
-        let mut condition = conditions.iter().map(|part| format!("({part})")).collect::<Vec<_>>().join(" AND ");
-        if condition.is_empty() {
-            condition.push_str("true");
-        }
-        let order_by = match mapping.mark().filter(|_| self.kind.is_backfill()) {
-            Some(mark) => {
-                let unmarked = format!("{} IS NULL", mark.value);
-                order::of_old_rows(&self.control, table, &mapping, &columns, &unmarked).await?
+            _ if is_late_backfill => outbox.scope.condition.clone(),
+            // The slot may also repeat rows outside the interval, but an UPDATE makes xmin unfit to tell which.
+            Occasion::Slot { slot: SlotHandling::Keep, .. } => {
+                interval::read(client, config, table, &mapping).await?.map(|interval| interval.contains)
             }
+            _ => None,
+        };
+        // A gap has suspended the table's interval, and has kept the last row of that time.
+        let (last_row, is_covered) = match gap.map(|gap| (&gap.details.rows, &gap.details.interval)) {
+            Some((MissedRows::Since { last_row, .. }, interval)) => {
+                let start = interval.as_ref().and_then(|interval| interval.first_id(table));
+                (Some(last_row), start.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))))
+            }
+            _ => (None, outbox.scope.condition.clone()),
+        };
+        let (mut new_children, mut inserted_by) = (Vec::new(), None);
+        if let Some(horizon) = horizon {
+            new_children = recovery::new_children(client, table, &config.postgres.publication, horizon).await?;
+            if let Some(checkpoint) = database.checkpoint.as_ref().filter(|_| self.kind.is_after_upgrade()) {
+                new_children.retain(|child| !fingerprint::names(&checkpoint.fingerprint, *child));
+            }
+            let watch = &LastRowWatch::new(config, table);
+            let is_after_upgrade = self.kind.is_after_upgrade();
+            let history =
+                ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered: is_covered.as_deref() };
+            inserted_by = self.trusted_column(config, &outbox, &columns, history).await?;
+        }
+        let selection = select(&SelectionFacts {
+            kind: self.kind,
+            range,
+            config,
+            table,
+            mapping: &mapping,
+            row_filter: row_filter.as_deref(),
+            new_children: &new_children,
+            joined,
+            inserted_by: inserted_by.as_ref(),
+            order: recent.column.as_ref(),
+            is_left_to_slot: is_left_to_slot.as_deref(),
+            is_late_backfill,
+            is_covered: is_covered.as_deref(),
+            is_earlier: earlier_rows::condition(&outbox, &columns, gap.map(|gap| &gap.details)).as_deref(),
+            is_given_up: is_given_up(client, config, &outbox, is_late_backfill).await?.as_deref(),
+            has_no_receipt: &outbox.has_no_receipt(client).await?,
+        });
+
+        if let rows @ 1.. = count(client, table, selection.undecided.as_deref()).await? {
+            return Err(filter_needs_decision(config, &outbox, row_filter.as_deref(), rows));
+        }
+        let mark = mapping.mark().map(|mark| mark.value.as_str());
+        let order_by = match mark.filter(|_| self.kind.is_backfill()) {
+            Some(mark) => order::of_old_rows(client, table, &mapping, &columns, &format!("{mark} IS NULL")).await?,
             None => recent.order_by,
         };
-        let mut given_up = 0;
-        let kinds: &[UnsentKind] =
-            if is_late { &[UnsentKind::Discarded, UnsentKind::Withheld] } else { &[UnsentKind::Discarded] };
-        if query::read(&self.control, "walpost.unsent_messages").one(&outbox.has_unsent(kinds), &[]).await? {
-            let name = table.sql();
-            let was_given_up = match config.own.after_publish {
-                AfterPublish::Mark if !is_late => outbox.is_discarded(),
-                _ => outbox.is_unsent(kinds),
-            };
-            let count = format!("SELECT count(*) FROM {name} WHERE {condition} AND {was_given_up}");
-            given_up = query::read(&self.control, &name).one::<i64>(&count, &[]).await?.unsigned_abs();
-            condition = format!("{condition} AND NOT {was_given_up}");
-        }
-        let unmarked_only =
-            self.kind.skips_marked_rows() || config.skip_marked_rows && !row_moves::new_rows_are_marked(table);
-        let mut earlier = None;
-        if at_risk != RowsAtRisk::All
-            && let Some(is_earlier) = earlier_rows::condition(&outbox, &columns, wanted.gap)
-        {
-            if matches!(self.kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
-                condition = format!("{condition} AND ({is_earlier}) IS NOT TRUE");
-            } else {
-                let mark = mapping.mark().filter(|_| unmarked_only).map_or("NULL", |mark| &mark.value);
-                let no_receipt = outbox.has_no_receipt(&self.control).await?;
-                earlier =
-                    Some(EarlierRows(format!("{condition} AND {is_earlier} AND {mark} IS NULL AND {no_receipt}")));
-            }
-        }
+        let key = Router::of_table(config)?.ordering_scope_sql(&table.relation(), &mapping)?;
+        let successors = selection.successors.as_deref().zip(recent.column.as_ref());
         let select = RowSelection {
             table,
             columns: &relation.columns,
-            condition: Some(&*condition).filter(|condition| *condition != "true"),
+            condition: &selection.rows,
             order_by: order_by.as_deref(),
-            mark: mapping.mark().map(|mark| mark.value.as_str()),
-            unmarked_only,
+            mark,
+            successors: successors.map(|(condition, column)| Successors {
+                condition,
+                key: &key,
+                position: &column.name,
+            }),
         }
         .sql();
         Ok(TableRowSelection {
@@ -264,97 +238,79 @@ impl Recovery<'_> {
             relation,
             select,
             row_filter,
-            given_up,
+            given_up: count(client, table, selection.given_up.as_deref()).await?,
             order_warning: recent.warning,
-            earlier,
-            shortcut_from: shortcut.map(|(horizon, _)| horizon),
-            is_indexed: shortcut.is_some_and(|(_, is_indexed)| is_indexed),
+            history: selection.history,
+            inserted_by,
         })
     }
 
-    /// Returns the condition of a trustworthy [`InsertedBy`] column, and whether an index supports it.
-    async fn shortcut(
-        &self,
-        config: &Table,
-        table: &TableFacts,
-        columns: &[StreamedColumn],
-        horizon: u64,
-        gap: Option<&GapDetails>,
-    ) -> Fallible<Option<(String, bool)>> {
-        let Some(column) = InsertedBy::since(&self.control, config, table, horizon).await? else { return Ok(None) };
-        let watch = LastRowWatch::new(config, table);
-        let last_row = match gap.map(|gap| &gap.rows) {
-            Some(MissedRows::Since { last_row, .. }) => last_row.clone(),
-            _ => watch.read(&self.control).await?,
-        };
-        match watch.meets(&self.control, &last_row, &column.is_false(horizon)).await {
-            Ok(false) => {}
-            Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => return Err(error.into()),
-            // A later step waits for the lock, or reports why the table cannot be read.
-            Ok(true) | Err(_) => return Ok(None),
-        }
-        let ascends = |name: &str| columns.iter().any(|column| column.sequence && quote_ident(&column.name) == name);
-        let last_id = watch.integer_key(&last_row).filter(|(name, _)| ascends(name));
-        Ok(Some((column.condition(horizon, last_id), column.is_indexed)))
-    }
-
-    /// Returns the condition that corresponds to the publication's row filter.
-    ///
-    /// The stream evaluates the filter on each row as it was inserted, but the table has only the current values. The
-    /// columns of an event never change. If the filter uses any other column and excludes a row at risk, the operator
-    /// must decide.
-    async fn filter_condition(
+    async fn trusted_column(
         &self,
         config: &Table,
         outbox: &InspectedOutbox,
-        filter: Option<&str>,
-        is_at_risk: &str,
-    ) -> Fallible<Option<String>> {
-        let RowFilter { own: Some(own), shard } = RowFilter::parse(filter) else {
-            return Ok(filter.map(str::to_owned));
-        };
-        let table = &outbox.table;
-        let changing = changing_columns(&own, config, table, &outbox.mapping);
-        if changing.is_empty() || self.kind.filtered_rows() == Some(FilteredRowsPolicy::Skip) {
-            return Ok(filter.map(str::to_owned));
+        columns: &[StreamedColumn],
+        history: ColumnHistory<'_>,
+    ) -> Fallible<Option<TrustedColumn>> {
+        match TrustedColumn::read(&self.control, config, &outbox.mapping, columns, history).await {
+            Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => Err(error.into()),
+            // A later step waits for the lock, or reports why the table cannot be read.
+            Err(error) if error.sqlstate().is_some() => Ok(None),
+            column => Ok(column?),
         }
-        if self.kind.filtered_rows() == Some(FilteredRowsPolicy::Publish) {
-            return Ok(shard);
-        }
-        let is_unmarked = outbox.mapping.mark().map_or("true".to_owned(), |mark| format!("{} IS NULL", mark.value));
-        let name = table.sql();
-        let shard = shard.as_deref().unwrap_or("true");
-        let no_receipt = outbox.has_no_receipt(&self.control).await?;
-        let doubtful = format!("({is_at_risk}) AND {shard} AND ({own}) IS NOT TRUE AND {is_unmarked} AND {no_receipt}");
-        let count = format!("SELECT count(*) FROM {name} WHERE {doubtful}");
-        let rows @ 1.. = query::read(&self.control, &name).one::<i64>(&count, &[]).await? else {
-            return Ok(filter.map(str::to_owned));
-        };
-        let rows = counted(rows.unsigned_abs(), "row");
-        let changing = changing.join(", ");
-        Err(Failure::new(
-            FailureKind::Decision,
-            format!(
-                "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE \
-                 of {changing}"
-            ),
-            format!(
-                "if {changing} is never updated, run `walpost recover --filtered-rows skip`; to \
-                 publish these rows too, use `--filtered-rows publish`"
-            ),
-        ))
     }
 }
 
-/// Returns the columns of a row filter that are not part of the event, and may therefore be updated.
-pub(super) fn changing_columns<'a>(
-    filter: &str,
+/// Describes the table as the stream would. A table that was renamed out of its pattern keeps its former name.
+fn relation(table: &InspectedTable, columns: &[StreamedColumn], version: u32) -> Relation {
+    let publication = table.publication.clone().unwrap_or_default();
+    let mut relation = recovery::streamed_relation(&table.facts, columns, &publication, version);
+    let listed = &table.config.listed;
+    if listed.state == TableState::Gone {
+        relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
+        relation.name.clone_from(&listed.name.name);
+    }
+    relation
+}
+
+/// Returns [`SelectionFacts::is_given_up`].
+async fn is_given_up(
+    client: &Client,
     config: &Table,
-    table: &'a TableFacts,
-    mapping: &Mapping,
-) -> Vec<&'a str> {
-    let constant = row_moves::used_columns(config, mapping);
-    RowFilter::columns_in(filter, table).into_iter().filter(|column| !constant.contains(column)).collect()
+    outbox: &InspectedOutbox,
+    is_late_backfill: bool,
+) -> Fallible<Option<String>> {
+    let kinds: &[UnsentKind] =
+        if is_late_backfill { &[UnsentKind::Discarded, UnsentKind::Withheld] } else { &[UnsentKind::Discarded] };
+    let exists: bool = query::read(client, "walpost.unsent_messages").one(&outbox.has_unsent(kinds), &[]).await?;
+    Ok(exists.then(|| match config.own.after_publish {
+        AfterPublish::Mark if !is_late_backfill => outbox.is_discarded(),
+        _ => outbox.is_unsent(kinds),
+    }))
+}
+
+async fn count(client: &Client, table: &TableFacts, condition: Option<&str>) -> Fallible<u64> {
+    let Some(condition) = condition else { return Ok(0) };
+    let name = table.sql();
+    let count = format!("SELECT count(*) FROM {name} WHERE {condition}");
+    Ok(query::read(client, &name).one::<i64>(&count, &[]).await?.unsigned_abs())
+}
+
+fn filter_needs_decision(config: &Table, outbox: &InspectedOutbox, filter: Option<&str>, rows: u64) -> Failure {
+    let own = RowFilter::parse(filter).own.unwrap_or_default();
+    let changing = changing_columns(&own, config, &outbox.table, &outbox.mapping).join(", ");
+    let (rows, name) = (counted(rows, "row"), outbox.table.sql());
+    Failure::new(
+        FailureKind::Decision,
+        format!(
+            "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE of \
+             {changing}"
+        ),
+        format!(
+            "if {changing} is never updated, run `walpost recover --filtered-rows skip`; to publish these rows too, use \
+             `--filtered-rows publish`"
+        ),
+    )
 }
 
 /// Fails unless the publication will include the rows that commit after the new slot is created.

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
+
 use super::obstacles::advice;
 use super::plan::rows_unknown;
-use super::rows::{TableRowSelection, WantedRows};
-use super::{RECOVER, Recovery, SlotHandling, replication_failed, start_sink, try_again};
-use crate::catalog::{self, InspectedTable, Inspection, columns};
+use super::rows::{Occasion, TableRowSelection};
+use super::{RECOVER, Recovery, replication_failed, start_sink, try_again};
+use crate::catalog::{self, InspectedTable, Inspection, columns, slot};
 use crate::config::ParkedLimits;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::TableReadingCommand;
@@ -19,16 +21,19 @@ use crate::relay::table_publisher::TablePublisher;
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::definition::{self, JoinRecord};
 use crate::store::gaps::{self, Gap, MissedRows};
+use crate::store::interval;
 use crate::store::parked::ParkedStore;
 use crate::store::parked::recognition::ParkedRows;
-use crate::store::{interval, table_list};
+use crate::store::table_list::{self, ExistingRows};
 use crate::table::joining;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RowsAtRisk};
+use crate::table::recovery;
 use crate::units::counted;
 
-/// The time in which a running relay parks the rows that a snapshot shows. If it needs longer, they are duplicated.
-const STREAM_DELAY: Duration = Duration::from_secs(1);
+/// A relay that settles rows writes a checkpoint every second.
+const RELAY_IS_IDLE_AFTER: Duration = Duration::from_millis(1500);
+/// The limit for the wait for a relay with a backlog, during which the table is locked against migrations.
+const STREAM_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The result of one attempt on each gap.
 #[derive(Default)]
@@ -108,37 +113,33 @@ impl Recovery<'_> {
         joined: Option<&JoinRecord>,
     ) -> Fallible<u64> {
         let Some(checkpoint) = &database.checkpoint else { return try_again("the slot has no checkpoint") };
-        let mut wanted =
-            WantedRows { gap: Some(&gap.details), joined, ..WantedRows::new(RowsAtRisk::All, SlotHandling::Leave) };
-        match gap.details.rows {
-            _ if self.kind.reads_all_rows() => {}
+        let range = match gap.details.rows {
+            _ if self.kind.reads_all_rows() => ExistingRows::All,
             MissedRows::Since { horizon, .. } => {
                 let system_identifier = gap.system_identifier.clone();
                 let then = Checkpoint { horizon: Some(horizon), system_identifier, ..checkpoint.clone() };
                 let next = recovery::next_transaction(&self.control).await?;
-                wanted.at_risk =
-                    recovery::at_risk(&then, &database.identity, then.table_oid, next, self.kind.is_after_upgrade())
-                        .map_err(|cause| rows_unknown("the slot was lost", &cause))?;
+                recovery::usable_horizon(&then, &database.identity, then.table_oid, next, self.kind.is_after_upgrade())
+                    .map_err(|cause| rows_unknown("the slot was lost", &cause))?;
+                ExistingRows::AtRisk(horizon)
             }
             MissedRows::Existing(rows) => {
                 // Postgres may not stream the rows of a transaction that was open when the entry was added.
                 joining::wait_for_writers(&self.control, &table.facts).await?;
                 let mapping = columns::mapping(&table.config, &table.facts)?;
-                wanted.existing = Some(rows.widened(&self.control, &table.config, &table.facts, &mapping).await?);
+                rows.widened(&self.control, &table.config, &table.facts, &mapping).await?
             }
-        }
-        let rows = self.table_rows(table, database.version, wanted).await?;
+        };
+        let rows = self.table_rows(table, database, range, Occasion::Gap(gap), joined).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         rows.check(&mut reader, true).await?;
         self.require_no_history(&rows).await?;
-        if let Some(existing) = wanted.existing
-            && existing
-                .conditions(&rows.config, &rows.table, &rows.mapping)
-                .has_rows(&self.control, &rows.table)
-                .await?
-                .1
-        {
-            tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.config, &rows.table).await?);
+        if !matches!(range, ExistingRows::All | ExistingRows::AtRisk(_)) {
+            let conditions = range.conditions(&rows.config, &rows.table, &rows.mapping);
+            let (_, omits_unpublished_rows) = conditions.has_rows(&self.control, &rows.table).await?;
+            if omits_unpublished_rows {
+                tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.config, &rows.table).await?);
+            }
         }
         let parked = tokio::select! {
             Err(error) = self.yield_to_migrations(reader.pid()) => return Err(error),
@@ -148,6 +149,27 @@ impl Recovery<'_> {
         // A table without an interval keeps getting receipts.
         let _ = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await;
         Ok(parked)
+    }
+
+    /// Waits until a running relay has parked the rows that the reader's snapshot shows, which would otherwise be
+    /// duplicated. A relay that has no rows to settle leaves its checkpoint where it is.
+    async fn wait_for_stream(&self) -> Fallible {
+        let (client, name) = (&self.control, &self.config.postgres.slot);
+        let goal = catalog::identity(client).await?.flush_lsn;
+        let began = Instant::now();
+        let (mut reached, mut moved_at) = (None, began);
+        while moved_at.elapsed() < RELAY_IS_IDLE_AFTER && began.elapsed() < STREAM_PATIENCE {
+            let position = checkpoint::read(client, name).await?.map(|checkpoint| checkpoint.confirmed_lsn);
+            let is_streamed = slot::facts(client, name).await?.is_some_and(|slot| slot.active);
+            if !is_streamed || position >= Some(goal) {
+                break;
+            }
+            if position != reached {
+                (reached, moved_at) = (position, Instant::now());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
     }
 
     async fn park_rows(
@@ -162,7 +184,7 @@ impl Recovery<'_> {
         if let MissedRows::Since { last_row, .. } = &gap.details.rows {
             self.require_rows(rows, Some(last_row)).await?;
         }
-        tokio::time::sleep(STREAM_DELAY).await;
+        self.wait_for_stream().await?;
         let streamed = ParkedRows::behind(&self.control, slot, gap).await?;
 
         // Receipts have their own transactions, and no effect until their messages are published.

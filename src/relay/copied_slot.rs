@@ -16,6 +16,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Client, ConnectError, Connector, QueryError, StreamError};
+use crate::relay::table_publisher::PublishError;
 use crate::store::checkpoint::HoldingCommand;
 use crate::units::Lsn;
 
@@ -45,8 +46,8 @@ pub enum CopiedSlotError {
     /// A row cannot be handled, and the user must decide.
     #[error("{}", .0.reason)]
     Stopped(Diagnosis),
-    #[error("a record was lost between walpost and librdkafka ({0})")]
-    Sink(String),
+    #[error(transparent)]
+    Publish(#[from] PublishError),
 }
 
 impl From<CopiedSlotError> for Failure {
@@ -55,7 +56,8 @@ impl From<CopiedSlotError> for Failure {
             CopiedSlotError::Stopped(why) => Failure::diagnosed(FailureKind::Decision, why),
             CopiedSlotError::Connect(error) => (*error).into(),
             CopiedSlotError::Query(error) => error.into(),
-            CopiedSlotError::Stream(_) | CopiedSlotError::Decode(_) | CopiedSlotError::Sink(_) => {
+            CopiedSlotError::Publish(error) => error.into(),
+            CopiedSlotError::Stream(_) | CopiedSlotError::Decode(_) => {
                 Failure::caused_by(FailureKind::Temporary, error).with_remedy("run this command again")
             }
         }

@@ -26,6 +26,7 @@ use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
 mod access;
+mod driving;
 mod failures;
 mod park;
 mod retries;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 use crate::config::{Outbox, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
-use crate::kafka::{KafkaSink, SinkWaitReason};
+use crate::kafka::KafkaSink;
 use crate::message::outbox::is_ahead;
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
@@ -252,7 +252,14 @@ impl<'a> TablePublisher<'a> {
         loop {
             let now = Instant::now();
             let before = (publisher.observer().delivered, publisher.observer().delivered_bytes);
-            publisher.run_iteration(now);
+            // Parked rows are written as late as possible, for large batches.
+            let is_read = reader.is_at_end();
+            let parks_now = |publisher: &Publisher<_>| {
+                is_read && publisher.waiting_for_kafka() == 0
+                    || publisher.parking().full
+                    || !publisher.window_has_room()
+            };
+            publisher.step(now, self.store.as_ref().map(|(client, store)| (*client, store)), parks_now).await?;
             if let Some(Telemetry { metrics, .. }) = self.telemetry {
                 metrics.messages_published.inc_by(publisher.observer().delivered - before.0);
                 metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
@@ -260,19 +267,6 @@ impl<'a> TablePublisher<'a> {
             let is_full = publisher.parking().full;
             if let Some(cause) = publisher.stopped().filter(|_| !is_full) {
                 return Err(PublishError::Stopped(cause.clone()));
-            }
-            if let Some(reason) = publisher.sink().fault() {
-                return Err(PublishError::Sink(reason.to_owned()));
-            }
-            // Parked rows are written as late as possible, for large batches.
-            let done = reader.is_at_end() && publisher.waiting_for_kafka() == 0;
-            if let Some((client, store)) =
-                self.store.as_ref().filter(|_| done || is_full || !publisher.window_has_room())
-            {
-                while let Some(batch) = publisher.next_parked_batch() {
-                    let (added, flushed) = store.park(client, &batch).await?;
-                    publisher.on_parked(added, flushed);
-                }
             }
             // The messages that fit are stored first, so that the user has something to retry or discard.
             if let Some(cause) = publisher.stopped().filter(|_| publisher.parking().uncommitted() == 0) {
@@ -424,12 +418,7 @@ fn log_progress(publisher: &Publisher<&mut RowCounts>, relay: Option<&Telemetry>
     if in_flight == 0 || publisher.last_delivery().elapsed() < STALLED_AFTER {
         return tracing::info!(confirmed, in_flight, "published so far: {rows}");
     }
-    let why = match (publisher.sink().waiting(), publisher.sink().connection().1) {
-        (Some(SinkWaitReason::Topic(blocked)), _) => blocked.diagnosis().to_string(),
-        (Some(SinkWaitReason::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
-        (None, Some(error)) => format!("last connection error: {error}"),
-        (None, None) => "the brokers are not responding, although no connection error was reported".to_owned(),
-    };
+    let why = publisher.delay().unwrap_or_else(|| "the brokers are not responding".to_owned());
     tracing::warn!(
         confirmed,
         in_flight,

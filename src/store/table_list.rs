@@ -44,6 +44,8 @@ pub(crate) enum ExistingRows {
     WrittenSince(i64),
     Unmarked,
     All,
+    /// The rows that a lost slot may have missed, because this or a later transaction has written them.
+    AtRisk(u64),
 }
 
 /// The moments after which the tables of each entry are new.

@@ -12,21 +12,22 @@ use tokio_postgres::Client;
 
 use super::cleanup::CleanupMode;
 use super::evidence::created_at;
+use super::inserted_by::InsertedBy;
 use super::recovery::written_since;
 use crate::catalog::row_moves::new_rows_are_marked;
 use crate::catalog::{TableFacts, columns};
 use crate::config::{AfterPublish, Table};
 use crate::message::identity::{IdentityColumns, RowKey};
 use crate::names::quote_ident;
-use crate::pgoutput::oid::INTEGERS;
-use crate::postgres::query::{self, Params, QueryError};
+use crate::pgoutput::oid::{INTEGERS, UUID};
+use crate::postgres::query::{self, FromRow, Params, QueryError};
 use crate::sql::fill;
 use crate::store::receipts::SettledRows;
 use crate::store::{backlog, notes};
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
-const QUICK: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL lock_timeout = '100ms'";
+pub(super) const QUICK: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL lock_timeout = '100ms'";
 
 /// The stored last row of a table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -146,18 +147,21 @@ impl LastRowWatch {
         (column.key && INTEGERS.contains(&column.value_type_oid)).then(|| (quote_ident(&column.name), value))
     }
 
-    /// Returns whether a row from [`LastRowWatch::read`] exists and meets an SQL condition.
-    pub(crate) async fn meets(
+    /// Returns the transaction that stored a row from [`LastRowWatch::read`]. It began after the row had committed.
+    pub(super) fn stored_by(&self, stored: &serde_json::Value) -> Option<u64> {
+        self.parse(stored).map(|row| row.stored_by)
+    }
+
+    /// Evaluates a select list on a row from [`LastRowWatch::read`], if that row exists.
+    pub(super) async fn select<T: FromRow>(
         &self,
         client: &Client,
         stored: &serde_json::Value,
-        condition: &str,
-    ) -> Result<bool, QueryError> {
-        let Some(row) = self.parse(stored) else { return Ok(false) };
-        let select = self.sql("SELECT FROM outbox_messages WHERE is_row", &row);
-        query::read(client, &self.table.sql())
-            .one_with(QUICK, &format!("SELECT EXISTS ({select} AND {condition})"), &[])
-            .await
+        list: &str,
+    ) -> Result<Option<T>, QueryError> {
+        let Some(row) = self.parse(stored) else { return Ok(None) };
+        let select = format!("SELECT {list} {}", self.sql("FROM outbox_messages WHERE is_row LIMIT 1", &row));
+        Ok(query::read(client, &self.table.sql()).all_with(QUICK, &select, &[]).await?.pop())
     }
 
     /// Returns whether the server has counted a deletion from the table.
@@ -183,8 +187,13 @@ impl LastRowWatch {
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
         };
         let statement = self.sql(statement!(notes, is_accounted_for), &row);
-        let is_accounted_for: bool =
-            table.one_with(QUICK, &statement, &[&self.table.oid, &row.file, &row.due_at]).await?;
+        let key_is_unique_forever = self.identity.columns.iter().any(|column| column.type_oid == UUID);
+        let params: Params<'_> = &[&self.table.oid, &row.file, &row.due_at, &key_is_unique_forever];
+        let mut is_accounted_for: bool = table.one_with(QUICK, &statement, params).await?;
+        if !is_accounted_for && let Some(column) = InsertedBy::read(client, &self.table).await? {
+            let is_same_row = format!("({} < {}) IS TRUE", column.sql(), row.stored_by);
+            is_accounted_for = self.select(client, stored, &is_same_row).await? == Some(true);
+        }
         Ok((!is_accounted_for).then(|| {
             format!("another program may have deleted the last published row of {name}, so later rows may be gone too")
         }))

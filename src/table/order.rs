@@ -23,22 +23,30 @@ const BY_COMMIT: &str = "pg_xact_commit_timestamp(xmin) NULLS FIRST, \
 pub(crate) struct RecentOrder {
     /// The ORDER BY list. `None` stands for [`BY_AGE`].
     pub order_by: Option<String>,
-    /// The quoted column that records the order, if there is one. Unlike the other facts, it survives an UPDATE.
-    pub column: Option<String>,
+    pub column: Option<OrderColumn>,
     /// This is set if the rows of a key can be reordered although their writers lock the key.
     pub warning: Option<Diagnosis>,
 }
 
-/// Chooses the best fact that the table has about the order of its new rows.
+/// A column that records the order of the inserts. Unlike the other facts, it survives an UPDATE.
+pub(crate) struct OrderColumn {
+    /// The quoted name.
+    pub name: String,
+    pub is_sequence: bool,
+}
+
+/// Chooses the best fact that the table has about the order of its rows since `horizon`, or else of its future rows.
 pub(crate) async fn of_new_rows(
     client: &Client,
     config: &Table,
     table: &TableFacts,
     mapping: &Mapping,
     columns: &[StreamedColumn],
+    horizon: Option<u64>,
 ) -> Result<RecentOrder, QueryError> {
     let recorded = |column: &StreamedColumn, order_by: String| {
-        Ok(RecentOrder { order_by: Some(order_by), column: Some(quote_ident(&column.name)), warning: None })
+        let column = OrderColumn { name: quote_ident(&column.name), is_sequence: column.sequence };
+        Ok(RecentOrder { order_by: Some(order_by), column: Some(column), warning: None })
     };
     if let Some(id) = id_column(mapping, columns).filter(is_counter) {
         return recorded(id, quote_ident(&id.name));
@@ -46,8 +54,10 @@ pub(crate) async fn of_new_rows(
     if let Some(counter) = columns.iter().find(is_counter) {
         return recorded(counter, by_column(counter));
     }
-    let setting = query::read(client, "track_commit_timestamp");
-    let tracks_commits: bool = setting.one("SELECT current_setting('track_commit_timestamp')::bool", &[]).await?;
+    // pg_upgrade discards the timestamps, and so does a restart with the setting turned off.
+    let tracks_commits: bool = query::read(client, "the commit timestamps")
+        .one(statement!(recovery, has_commit_timestamps), &[&horizon.map(u64::cast_signed)])
+        .await?;
     // Marking a row gives it the commit timestamp of the UPDATE.
     let is_marked = config.own.after_publish == AfterPublish::Mark;
     let trusts_commits = tracks_commits && !is_marked;
@@ -65,7 +75,7 @@ pub(crate) async fn of_new_rows(
 /// The remedy does not rewrite the table.
 fn unknown_order(table: &TableFacts, is_marked: bool) -> Diagnosis {
     let name = table.sql();
-    let alternative = if is_marked { "" } else { ", or turn on track_commit_timestamp" };
+    let alternative = if is_marked { "" } else { ", or keep track_commit_timestamp on" };
     Diagnosis::new(
         format!("{name} does not record the order of its inserts, so a recovery can reorder the rows of a key"),
         format!(
@@ -100,11 +110,22 @@ pub(crate) async fn of_old_rows(
 ) -> Result<Option<String>, QueryError> {
     let by_time = mapping.column_name(Field::CreatedAt).map(|time| by_time(&quote_ident(time)));
     let Some(id) = id_column(mapping, columns).filter(|id| INTEGERS.contains(&id.type_oid) && !id.pooled) else {
+        // The creation time is usually that of the transaction's start, so it decides only among rows without a value.
         let recorded = columns.iter().find(is_counter).or(columns.iter().find(|column| column.clock));
-        return Ok(by_time.or(recorded.map(by_column)));
+        let recorded =
+            recorded.filter(|column| mapping.column_name(Field::CreatedAt).is_none_or(|time| **time != *column.name));
+        let Some(recorded) = recorded else { return Ok(by_time) };
+        return Ok(Some(format!(
+            "{} NULLS FIRST, {}",
+            quote_ident(&recorded.name),
+            by_time.as_deref().unwrap_or(BY_AGE)
+        )));
     };
     let name = table.sql();
     let by_id = quote_ident(&id.name);
+    if let Some(counter) = columns.iter().find(is_counter).filter(|_| !id.sequence) {
+        return Ok(Some(format!("{} NULLS FIRST, {by_id}", quote_ident(&counter.name))));
+    }
     // The application assigns the ids, perhaps from a block for each of its instances.
     if let Some(time) = created_at(table, mapping).filter(|_| !id.sequence) {
         let words = [

@@ -38,15 +38,28 @@ pub fn written_since(horizon: u64) -> String {
     format!("age(xmin) BETWEEN {newest} AND age('{horizon}'::xid8::xid)")
 }
 
-/// Returns the condition for the rows at risk: those written since the horizon, and all rows of a child table that was
-/// added to the publication since then.
-pub fn at_risk_condition(table: &TableFacts, publication: &PublicationFacts, horizon: u64) -> String {
+/// Returns the condition for the rows at risk: those written since the horizon, and all rows of [`new_children`].
+pub fn at_risk_condition(horizon: u64, new_children: &[u32]) -> String {
     let is_new = written_since(horizon);
-    if table.children.is_empty() {
+    if new_children.is_empty() {
         return is_new;
     }
-    let added = format!("SELECT prrelid FROM pg_publication_rel WHERE prpubid = {}::oid AND {is_new}", publication.oid);
-    format!("{is_new} OR tableoid <> {}::oid AND tableoid IN ({added})", table.oid)
+    format!("{is_new} OR tableoid IN ({})", Vec::from_iter(new_children.iter().map(u32::to_string)).join(", "))
+}
+
+/// Returns the child tables whose entries in the publication are newer than the horizon. pg_upgrade renews all entries.
+pub async fn new_children(
+    client: &Client,
+    table: &TableFacts,
+    publication: &str,
+    horizon: u64,
+) -> Result<Vec<u32>, QueryError> {
+    if table.children.is_empty() {
+        return Ok(Vec::new());
+    }
+    let children = Vec::from_iter(table.children.iter().map(|child| child.oid));
+    let statement = fill(statement!(recovery, new_entries), &[("is_new", &written_since(horizon))]);
+    query::read(client, "the publication").all(&statement, &[&publication, &children]).await
 }
 
 /// Takes the lock until the session ends. If another session holds it, returns a description of that session.
@@ -183,17 +196,9 @@ pub fn streamed_relation(
     Relation { oid: table.oid, schema: table.schema.clone(), name: table.name.clone(), columns: columns.collect() }
 }
 
-/// The rows of the table that a recovery republishes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowsAtRisk {
-    /// The rows that were written by this transaction or a later one.
-    Since(u64),
-    All,
-}
-
 /// The reasons why the checkpoint cannot identify the rows at risk, so that the user must choose them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RowsAtRiskError {
+pub enum HorizonError {
     #[error(
         "this is another database cluster (system identifier {now}, recorded {recorded}), so the recorded transaction \
          ids may not apply to it"
@@ -223,30 +228,30 @@ pub enum RowsAtRiskError {
     TooOld { horizon: u64, next: u64 },
 }
 
-/// Determines which rows may be unpublished. `upgraded` is the user's statement that pg_upgrade created this cluster
+/// Returns the horizon, if it identifies the rows at risk. `upgraded` is the user's statement that pg_upgrade created this cluster
 /// from the recorded one, which preserves the ids of transactions and tables.
-pub fn at_risk(
+pub fn usable_horizon(
     checkpoint: &Checkpoint,
     identity: &DatabaseIdentity,
     table_oid: u32,
     next: u64,
     upgraded: bool,
-) -> Result<RowsAtRisk, RowsAtRiskError> {
+) -> Result<u64, HorizonError> {
     if checkpoint.database_oid != identity.database_oid {
-        return Err(RowsAtRiskError::Database { recorded: checkpoint.database_oid, now: identity.database_oid });
+        return Err(HorizonError::Database { recorded: checkpoint.database_oid, now: identity.database_oid });
     }
     if checkpoint.system_identifier != identity.system_identifier && !upgraded {
         let now = identity.system_identifier.clone();
-        return Err(RowsAtRiskError::Cluster { recorded: checkpoint.system_identifier.clone(), now });
+        return Err(HorizonError::Cluster { recorded: checkpoint.system_identifier.clone(), now });
     }
     if checkpoint.table_oid != table_oid {
-        return Err(RowsAtRiskError::Table { recorded: checkpoint.table_oid, now: table_oid });
+        return Err(HorizonError::Table { recorded: checkpoint.table_oid, now: table_oid });
     }
-    let horizon = checkpoint.horizon.ok_or(RowsAtRiskError::NoHorizon)?;
+    let horizon = checkpoint.horizon.ok_or(HorizonError::NoHorizon)?;
     match next.checked_sub(horizon) {
-        None => Err(RowsAtRiskError::Ahead { horizon, next }),
-        Some(age) if age >= COMPARABLE => Err(RowsAtRiskError::TooOld { horizon, next }),
-        Some(_) => Ok(RowsAtRisk::Since(horizon)),
+        None => Err(HorizonError::Ahead { horizon, next }),
+        Some(age) if age >= COMPARABLE => Err(HorizonError::TooOld { horizon, next }),
+        Some(_) => Ok(horizon),
     }
 }
 
@@ -256,15 +261,21 @@ pub struct RowSelection<'a> {
     pub table: &'a TableFacts,
     /// The columns, in the order in which they are selected.
     pub columns: &'a [Column],
-    /// The condition must be in parentheses if it contains OR. `None` selects all rows.
-    pub condition: Option<&'a str>,
+    pub condition: &'a str,
     /// The ORDER BY list. `None` stands for [`BY_AGE`].
     pub order_by: Option<&'a str>,
     /// An SQL expression that is NULL if a polling relay has not published the row. Whether it is set is selected after
     /// the columns. `None` if the table has no mark.
     pub mark: Option<&'a str>,
-    /// Whether to omit the marked rows.
-    pub unmarked_only: bool,
+    pub successors: Option<Successors<'a>>,
+}
+
+/// Additional rows, each of which is selected if it follows a selected row with the same key. All fields are SQL.
+#[derive(Clone, Copy, Debug)]
+pub struct Successors<'a> {
+    pub condition: &'a str,
+    pub key: &'a str,
+    pub position: &'a str,
 }
 
 impl RowSelection<'_> {
@@ -272,18 +283,18 @@ impl RowSelection<'_> {
     pub fn sql(&self) -> String {
         let mut columns: Vec<String> = self.columns.iter().map(|column| quote_ident(&column.name)).collect();
         columns.extend(self.mark.map(|mark| format!("{mark} IS NOT NULL")));
-        let mut conditions = Vec::from_iter(self.condition.map(str::to_owned));
-        conditions.extend(self.mark.filter(|_| self.unmarked_only).map(|mark| format!("{mark} IS NULL")));
-        if conditions.is_empty() {
-            conditions.push("true".to_owned());
-        }
-        let order = self.order_by.unwrap_or(BY_AGE);
-        let columns = columns.join(", ");
-        let conditions = conditions.join(" AND ");
-        let table = self.table.sql();
-        let words: [(&str, &str); 4] =
-            [("columns", &columns), ("outbox_messages", &table), ("conditions", &conditions), ("ordering", order)];
-        fill(statement!(recovery, rows_of_the_table), &words)
+        let (columns, table) = (columns.join(", "), self.table.sql());
+        let mut words = vec![
+            ("columns", &*columns),
+            ("outbox_messages", &table),
+            ("conditions", self.condition),
+            ("ordering", self.order_by.unwrap_or(BY_AGE)),
+        ];
+        let Some(Successors { condition, key, position }) = self.successors else {
+            return fill(statement!(recovery, rows_of_the_table), &words);
+        };
+        words.extend([("may_follow", condition), ("row_key", key), ("row_position", position)]);
+        fill(statement!(recovery, rows_with_successors), &words)
     }
 }
 

@@ -153,10 +153,10 @@ impl RowsToReplay {
         let selection = RowSelection {
             table,
             columns: &relation.columns,
-            condition: Some(&among),
+            condition: &among,
             order_by: Some(&self.order_by),
             mark: None,
-            unmarked_only: false,
+            successors: None,
         };
         selection.sql()
     }

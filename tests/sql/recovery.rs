@@ -177,10 +177,10 @@ async fn a_reader_sees_only_rows_committed_before_it_created_the_slot() {
     let selection = RowSelection {
         table: &table,
         columns: &relation.columns,
-        condition: Some(&at_risk),
+        condition: &at_risk,
         order_by: Some("id"),
         mark: None,
-        unmarked_only: false,
+        successors: None,
     };
     reader.open(&selection.sql(), relation.clone()).await.unwrap();
     let mut seen = Vec::new();
@@ -195,7 +195,7 @@ async fn a_reader_sees_only_rows_committed_before_it_created_the_slot() {
     // The slot outlives the transaction, and the reader can be reused.
     assert_eq!(database.slot_at().await, Some(at));
     reader.begin().await.unwrap();
-    let all = RowSelection { condition: None, order_by: None, ..selection };
+    let all = RowSelection { condition: "true", order_by: None, ..selection };
     reader.open(&all.sql(), relation).await.unwrap();
     let mut count = 0;
     while !reader.is_at_end() {

@@ -29,9 +29,6 @@ pub(crate) struct FailoverInput<'a> {
     pub can_stream: bool,
 }
 
-/// A smaller table is read too quickly to need an index.
-const LARGE_TABLE: u64 = 16 << 20;
-
 pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
     let FailoverInput { session, connector, config, server, inspection, followers, can_stream } = *input;
     let mut others = hosts::inspect(session, connector, &config.postgres.slot).await?;
@@ -95,7 +92,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
     for table in catalog::inspect_tables(session, input.inspection.version, input.config.sample_tables()).await? {
         let Ok(mapping) = catalog::columns::mapping(&table.config, &table.facts) else { continue };
         let columns = crate::table::recovery::columns(session, table.facts.oid).await?;
-        let order = order::of_new_rows(session, &table.config, &table.facts, &mapping, &columns).await?;
+        let order = order::of_new_rows(session, &table.config, &table.facts, &mapping, &columns, None).await?;
         unknown_order = unknown_order.or(order.warning);
         scans.extend(inserted_by::full_scan(session, &table.config, &table.facts, &mapping).await?);
     }
@@ -106,7 +103,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
     }
     if let Some((bytes, scan)) = scans.into_iter().max_by_key(|(bytes, _)| *bytes) {
         let name = "slot.recovery_size";
-        checks.push(if bytes < LARGE_TABLE {
+        checks.push(if bytes < inserted_by::LARGE_TABLE {
             CheckResult::ok(name, scan.reason)
         } else {
             CheckResult::warn(name, scan.reason, "after a lost slot, nothing is published until then", scan.remedy)

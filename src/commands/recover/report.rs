@@ -9,7 +9,6 @@ use crate::failure::Fallible;
 use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
-use crate::table::recovery::RowsAtRisk;
 use crate::units::counted;
 
 /// The text output lists this many topics, and only counts the rest.
@@ -36,8 +35,8 @@ impl RecoveryCommand {
             "healed": plan.is_some() && !self.dry_run,
             "reason": reason,
             "table": first.map(|rows| rows.table.sql()),
-            "all_rows": plan.map(|plan| plan.at_risk == RowsAtRisk::All),
-            "horizon": plan.and_then(|plan| if let RowsAtRisk::Since(xid) = plan.at_risk { Some(xid) } else { None }),
+            "all_rows": plan.map(|plan| plan.horizon.is_none()),
+            "horizon": plan.and_then(|plan| plan.horizon),
             "rows": tally.map(|tally| tally.rows),
             "skipped": tally.map(|tally| tally.skipped),
             "parked": tally.map(|tally| tally.parked),
@@ -135,10 +134,10 @@ impl RecoveryCommand {
     }
 
     fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
-        let which = match plan.at_risk {
-            RowsAtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
-            RowsAtRisk::All if self.kind.is_backfill() => "not marked as published",
-            RowsAtRisk::All => "all of them",
+        let which = match plan.horizon {
+            Some(horizon) => &format!("written by transaction {horizon} or later"),
+            None if self.kind.is_backfill() => "not marked as published",
+            None => "all of them",
         };
         let tables = Vec::from_iter(plan.tables().map(|rows| rows.table.sql()));
         // The ids of different tables do not form a range.
@@ -198,7 +197,7 @@ impl RecoveryCommand {
                 )?;
             }
         }
-        if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
+        if plan.horizon.is_some() && plan.publication_changed() {
             writeln!(
                 out,
                 "note: the earlier publication may have omitted older rows, so after_publish and `walpost prune` skip \

@@ -127,10 +127,9 @@ impl Setup<'_> {
             &catalog::inspect_tables(self.client, database.version, config.tables()).await?
         {
             let name = table.sql();
-            let condition = match &database.publication {
-                Some(publication) => recovery::at_risk_condition(table, publication, horizon),
-                None => recovery::written_since(horizon),
-            };
+            let new_children =
+                recovery::new_children(self.client, table, &config.postgres.publication, horizon).await?;
+            let condition = recovery::at_risk_condition(horizon, &new_children);
             let select = format!("SELECT * FROM {name} WHERE {condition}");
             let line = match catalog::count_rows(self.client, table, &condition).await {
                 Ok(count) => format!("at most {count} of the rows that are in {name} now are affected: {select}"),

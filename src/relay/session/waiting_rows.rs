@@ -12,7 +12,7 @@ use super::metrics::PublishMetricsRecorder;
 use super::{KnownTables, RowMapper, StreamPublisher};
 use crate::catalog;
 use crate::config::Outbox;
-use crate::kafka::{KafkaSink, SinkWaitReason};
+use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::pgoutput::SourceEvent;
 use crate::postgres::{Client, QueryError};
@@ -74,11 +74,12 @@ impl WaitingRowsPublisher<'_> {
         let mut report_at = save_at + PROGRESS_EVERY;
         loop {
             let now = Instant::now();
-            publisher.run_iteration(now);
+            telemetry
+                .metrics
+                .messages_parked
+                .inc_by(publisher.step(now, Some((client, &self.parked)), |_| true).await?);
             publisher.observer_mut().flush(std::time::SystemTime::now);
-            if let Some(reason) = publisher.sink().fault() {
-                return Err(CopiedSlotError::Sink(reason.to_owned()));
-            }
+            let uncommitted = publisher.parking().uncommitted();
             let is_open = |publisher: &StreamPublisher| publisher.can_send() && publisher.stopped().is_none();
             if events.is_empty() && is_open(&publisher) {
                 events = slot.take(client).await?;
@@ -102,12 +103,11 @@ impl WaitingRowsPublisher<'_> {
                     SourceEvent::Ignored(_) => {}
                 }
             }
-            while let Some(batch) = publisher.next_parked_batch() {
-                let (added, flushed) = self.parked.park(client, &batch).await?;
-                telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed));
-            }
             let is_read = slot.is_at_end() && events.is_empty();
-            let is_over = publisher.has_stopped_fully() || is_read && publisher.tracker().in_flight().0 == 0;
+            // The next step writes the rows that have just been parked.
+            let has_parked = publisher.parking().uncommitted() > uncommitted;
+            let is_over =
+                !has_parked && publisher.has_stopped_fully() || is_read && publisher.tracker().in_flight().0 == 0;
             if is_over || now >= save_at {
                 save_at = now + KEEP_ALIVE_EVERY;
                 // The position commits after the parked rows and the receipts, so it cannot survive without them.
@@ -131,7 +131,7 @@ impl WaitingRowsPublisher<'_> {
                 biased;
                 () = publisher.sink_mut().woken() => {}
                 () = receipts.queue.filled() => receipts.flush(client).await?,
-                () = tokio::task::yield_now(), if reads && !needs_data => {}
+                () = tokio::task::yield_now(), if reads && !needs_data || has_parked => {}
                 read = slot.readable(), if reads && needs_data => read?,
                 () = sleep_until(wake_at) => {}
             }
@@ -161,11 +161,8 @@ async fn receipt_policies(
 
 fn log_progress(publisher: &StreamPublisher, telemetry: &Telemetry) {
     let rows = counted(telemetry.metrics.messages_published.get(), "row");
-    match (publisher.sink().waiting(), publisher.sink().connection()) {
-        (Some(SinkWaitReason::Topic(blocked)), _) => {
-            tracing::warn!("published so far: {rows}; {}", blocked.diagnosis())
-        }
-        (_, (false, Some(error))) => tracing::warn!("published so far: {rows}; last connection error: {error}"),
-        _ => tracing::info!("published so far: {rows}"),
+    match publisher.delay() {
+        Some(why) => tracing::warn!("published so far: {rows}; {why}"),
+        None => tracing::info!("published so far: {rows}"),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{PublishError, TablePublisher};
+use super::TablePublisher;
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
@@ -37,10 +37,7 @@ impl TablePublisher<'_> {
         let read_state = ReadState::default();
         while !publisher.parking().queues.is_empty() && publisher.stopped().is_none() {
             let now = Instant::now();
-            publisher.run_iteration(now);
-            if let Some(reason) = publisher.sink().fault() {
-                return Err(PublishError::Sink(reason.to_owned()).into());
-            }
+            publisher.step(now, None, |_| false).await?;
             match publisher.retry_parked(&read_state, now) {
                 Some(ControlConnectionRequest::FindResolved) => {
                     let messages = requests.resolved(client, store).await?;

@@ -25,7 +25,7 @@ fn checkpoint(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
     checkpoint
 }
 
-fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<RowsAtRisk, RowsAtRiskError> {
+fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<u64, HorizonError> {
     let identity = DatabaseIdentity {
         system_identifier: "7".into(),
         timeline: Some(1),
@@ -33,42 +33,36 @@ fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Re
         database: "app".into(),
         database_oid: 5,
     };
-    at_risk(&checkpoint(change), &identity, 16_385, next, upgraded)
+    usable_horizon(&checkpoint(change), &identity, 16_385, next, upgraded)
 }
 
 #[test]
 fn the_rows_at_risk_are_those_at_or_after_the_horizon() {
-    assert_eq!(judged(|_| (), 900, false), Ok(RowsAtRisk::Since(757)));
+    assert_eq!(judged(|_| (), 900, false), Ok(757));
     // Nothing has been written since.
-    assert_eq!(judged(|_| (), 757, false), Ok(RowsAtRisk::Since(757)));
+    assert_eq!(judged(|_| (), 757, false), Ok(757));
     // A failover changes the timeline, but the checkpoint was replicated with the table.
-    assert_eq!(judged(|r| r.timeline = 9, 900, false), Ok(RowsAtRisk::Since(757)));
+    assert_eq!(judged(|r| r.timeline = 9, 900, false), Ok(757));
 }
 
 #[test]
 fn an_incomparable_horizon_is_an_error() {
-    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(RowsAtRiskError::NoHorizon));
-    assert_eq!(judged(|_| (), 756, false), Err(RowsAtRiskError::Ahead { horizon: 757, next: 756 }));
+    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(HorizonError::NoHorizon));
+    assert_eq!(judged(|_| (), 756, false), Err(HorizonError::Ahead { horizon: 757, next: 756 }));
     let next = 757 + 2_000_000_000;
-    assert_eq!(judged(|_| (), next, false), Err(RowsAtRiskError::TooOld { horizon: 757, next }));
+    assert_eq!(judged(|_| (), next, false), Err(HorizonError::TooOld { horizon: 757, next }));
     assert!(judged(|_| (), next - 1, false).is_ok());
 }
 
 #[test]
 fn another_cluster_database_or_table_invalidates_the_horizon() {
     let cluster = |r: &mut Checkpoint| r.system_identifier = "8".into();
-    assert!(matches!(judged(cluster, 900, false), Err(RowsAtRiskError::Cluster { .. })));
-    assert!(matches!(
-        judged(|r| r.table_oid = 1, 900, false),
-        Err(RowsAtRiskError::Table { recorded: 1, now: 16_385 })
-    ));
-    assert!(matches!(
-        judged(|r| r.database_oid = 6, 900, false),
-        Err(RowsAtRiskError::Database { recorded: 6, now: 5 })
-    ));
+    assert!(matches!(judged(cluster, 900, false), Err(HorizonError::Cluster { .. })));
+    assert!(matches!(judged(|r| r.table_oid = 1, 900, false), Err(HorizonError::Table { recorded: 1, now: 16_385 })));
+    assert!(matches!(judged(|r| r.database_oid = 6, 900, false), Err(HorizonError::Database { recorded: 6, now: 5 })));
     // pg_upgrade creates a new cluster that continues the transaction ids. The flag waives only the check of the
     // cluster.
-    assert_eq!(judged(cluster, 900, true), Ok(RowsAtRisk::Since(757)));
+    assert_eq!(judged(cluster, 900, true), Ok(757));
     assert!(judged(|r| r.table_oid = 1, 900, true).is_err());
     assert!(judged(|r| r.database_oid = 6, 900, true).is_err());
 }
@@ -96,27 +90,26 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
     let selection = RowSelection {
         table: &table,
         columns: &columns,
-        condition: Some(&at_risk),
+        condition: &at_risk,
         order_by: Some("id"),
         mark: None,
-        unmarked_only: false,
+        successors: None,
     };
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \
                      WHERE age(xmin) BETWEEN (SELECT age(greatest(pg_snapshot_xmin(s), pg_snapshot_xmax(s))::xid) \
                      FROM pg_current_snapshot() s) \
                      AND age('757'::xid8::xid) ORDER BY id";
     assert_eq!(selection.sql(), statement);
-    let all = RowSelection { condition: None, order_by: None, ..selection.clone() };
+    let all = RowSelection { condition: "true", order_by: None, ..selection.clone() };
     assert!(
         all.sql()
             .ends_with("FROM \"App\".outbox WHERE true ORDER BY age(xmin) < -100000000 DESC, age(xmin) DESC, ctid"),
         "{}",
         all.sql()
     );
-    let narrowed = RowSelection { mark: Some("published_at"), unmarked_only: true, ..selection };
+    let narrowed = RowSelection { mark: Some("published_at"), ..selection };
     let sql = narrowed.sql();
     assert!(sql.starts_with("SELECT id, \"Odd Name\", published_at IS NOT NULL FROM"), "{sql}");
-    assert!(sql.contains("::xid) AND published_at IS NULL ORDER"), "{sql}");
 }
 
 #[test]

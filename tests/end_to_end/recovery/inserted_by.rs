@@ -42,7 +42,7 @@ fn the_statements_of_doctor_spare_the_scan_and_cleanup_keeps_a_row_with_a_false_
     assert!(pages < 600, "{pages} of 2,400 pages were read");
     assert_eq!(outbox.published(), "1 2 3 copied");
     outbox.run("prune --older-than 1d --yes");
-    assert_eq!(outbox.in_table("id > 12000"), "copied restored");
+    assert_eq!(outbox.in_table("id > 12000"), "restored");
 }
 
 #[test]
@@ -90,4 +90,102 @@ fn a_false_value_in_the_stream_ends_the_shortcut() {
     outbox.sql.execute("insert into outbox_messages (id, aggregate_id, payload, inserted_by, created_at) values (-1, 'other', 'missed', 5, now() + '1 min')");
     outbox.catch_up();
     assert_eq!(outbox.published(), "1 2 copied 3 missed");
+    let check = outbox.walpost("doctor --json").output(seconds(60)).stdout;
+    assert!(check.contains("a value of its own in inserted_by"), "{check}");
+    follow_doctor(&outbox);
+}
+
+const COLUMN: &str = "inserted_by bigint not null default pg_current_xact_id()::text::bigint";
+
+fn prune(outbox: &ShortPayloadOutbox) {
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --older-than 1d --yes");
+}
+
+#[test]
+fn a_shortcut_leaves_neither_a_row_of_a_savepoint_nor_a_rewritten_row_behind() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = large_outbox(&postgres);
+    follow_doctor(&outbox);
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    let other = postgres.sql(&outbox.name);
+    outbox.sql.execute("begin; select pg_current_xact_id()");
+    other.execute("begin");
+    let horizon = other.value("select pg_current_xact_id()");
+    outbox.sql.execute("savepoint s; insert into outbox_messages (payload) values (2); commit");
+    wait_for(seconds(60), "the horizon", || {
+        outbox.sql.grow_wal();
+        outbox.sql.is_true(&format!("select horizon = '{horizon}' from walpost.checkpoint"))
+    });
+    relay.stop();
+    other.execute("commit");
+    outbox.lose_slots();
+    outbox.add("3");
+    prune(&outbox);
+    assert_eq!((&*outbox.published(), &*outbox.in_table("id > 12000")), ("1 2 3", ""));
+
+    outbox.add("4 5");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.lose_slots();
+    outbox.sql.execute("alter table outbox_messages alter aggregate_id type varchar(9)");
+    outbox.add("6");
+    prune(&outbox);
+    assert_eq!((&*outbox.published(), &*outbox.in_table("id > 12000")), ("1 2 3 4 5 6", ""));
+}
+
+#[test]
+fn a_small_table_needs_no_trust_and_no_operator() {
+    let postgres = Postgres::start_major(MAJOR);
+    let copy = "insert into outbox_messages (id, aggregate_id, payload, inserted_by) values (0, 'other', 'copied', 5)";
+    let update = "update outbox_messages set payload = payload";
+    let rewrite = "alter table outbox_messages alter aggregate_id type varchar(9)";
+    for (column, statements, expected) in [
+        (COLUMN, &[copy][..], "1 2 copied 3"),
+        (COLUMN, &[&format!("{update} where id = 1")], "1 2 1 2 3"),
+        (COLUMN, &[update, "vacuum full outbox_messages"], "1 2 3"),
+        ("", &[rewrite], "1 2 1 2 3"),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, column);
+        outbox.set("AUTO_RECOVER", "always").run("setup");
+        outbox.add("1 2");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.stop();
+        outbox.lose_slots();
+        statements.iter().for_each(|statement| outbox.sql.execute(statement));
+        outbox.add("3");
+        prune(&outbox);
+        assert_eq!((&*outbox.published(), &*outbox.in_table("true")), (expected, ""), "{statements:?}");
+    }
+}
+
+#[test]
+fn the_values_of_a_dump_do_not_make_the_index_useless() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    outbox.set("AUTO_RECOVER", "always").run("setup --create-table");
+    outbox.run("teardown --yes");
+    let insert = |rows: u32, inserted_by: &str| {
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, inserted_by)
+             select 'a', n, 'e', to_jsonb(repeat('h', 1500)), {inserted_by} from generate_series(1, {rows}) n"
+        ));
+    };
+    insert(12_000, "50000000 + n");
+    outbox.sql.execute("vacuum analyze outbox_messages");
+    outbox.run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    insert(1, "txid_current()");
+    let before = outbox.pages_read();
+    outbox.catch_up();
+    let pages = outbox.pages_read() - before;
+    assert!(pages < 600, "{pages} pages were read");
+    assert_eq!(outbox.records().len(), 1);
 }

@@ -100,3 +100,55 @@ fn a_row_that_is_marked_late_is_not_repeated_after_its_successor() {
     outbox.run("recover --yes");
     assert_eq!(outbox.published(), "1 2 3");
 }
+
+#[test]
+fn a_repeated_row_is_followed_by_the_later_rows_of_its_key() {
+    let postgres = Postgres::start_major(MAJOR);
+    for id in ["id bigserial primary key", "id uuid primary key default gen_random_uuid(), position bigserial"] {
+        let outbox =
+            ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({id}, {EVENT_COLUMNS})"));
+        outbox.run("setup");
+        let relay = outbox.walpost("run").spawn();
+        relay.wait_streaming();
+        let [slow, unrelated] = [(); 2].map(|()| postgres.sql(&outbox.name));
+        slow.execute("begin; select pg_current_xact_id()");
+        unrelated.execute("begin");
+        let horizon = unrelated.value("select pg_current_xact_id()");
+        outbox.add("1");
+        slow.execute("insert into outbox_messages (aggregate_id, payload) values ('k', '2'), ('other', 'x'); commit");
+        wait_for(seconds(60), "the horizon", || {
+            outbox.sql.grow_wal();
+            outbox.sql.is_true(&format!("select horizon = '{horizon}' from walpost.checkpoint"))
+        });
+        relay.stop();
+        unrelated.execute("commit");
+        outbox.lose_slots();
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 2 x 1 2", "{id}");
+        outbox.run("replay --all --yes");
+        assert_eq!(outbox.published(), "1 2 x 1 2 1 2 x", "{id}");
+    }
+}
+
+#[test]
+fn a_recovery_warns_if_commit_timestamps_began_after_its_horizon() {
+    let mut postgres = Postgres::start_major(MAJOR);
+    let table =
+        format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    outbox.add("1");
+    outbox.sql.execute("alter system set track_commit_timestamp = on");
+    postgres.stop(ShutdownMode::Fast, seconds(30));
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
+    assert!(outbox.run("recover --yes").stdout.contains("can reorder"));
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.lose_slots();
+    outbox.add("2");
+    assert!(!outbox.run("recover --yes").stdout.contains("can reorder"));
+}

@@ -215,3 +215,34 @@ fn a_recovery_that_fills_parking_continues_after_a_retry_or_a_discard() {
         assert!(outbox.published().ends_with('4'));
     }
 }
+
+#[test]
+fn the_recovery_of_one_table_names_an_open_transaction_and_passes_a_missing_topic() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    let [template, a, z] = ["{aggregate_id}", "a", "z"].map(|end| format!("{}.{end}", outbox.name));
+    kafka.create_topic(&z, 1, &[]);
+    outbox.set("TOPIC", &template).set("TOPICS_CREATE", "never").set("AUTO_RECOVER", "always").run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    let add = |n| {
+        outbox
+            .sql
+            .execute(&format!("insert into outbox_messages (aggregate_id, payload) values ('a', {n}), ('z', {n})"))
+    };
+    add(1);
+    let idle = postgres.sql("postgres");
+    idle.execute("begin; select pg_current_xact_id()");
+    let pid = idle.value("select pg_backend_pid()");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_status(seconds(60), "the open transaction", |status| {
+        status["reason"].as_str()?.split_once("the recovery is blocked")?.1.find(&pid)
+    });
+    idle.execute("commit");
+    relay.wait_state("waiting_for_topic", seconds(60));
+    add(2);
+    wait_for(seconds(30), "the other topic", || kafka.count(&[&z]) == 2);
+    kafka.create_topic(&a, 1, &[]);
+    wait_for(seconds(60), "the new topic", || kafka.count(&[&a]) >= 2);
+    assert_eq!(Vec::from_iter(kafka.read(&[&a]).into_iter().filter_map(|record| record.value)), [b"1", b"2"]);
+}

@@ -1,0 +1,164 @@
+//! Decides which rows of one table a recovery publishes, without I/O. `rows` collects the facts, and runs the queries.
+
+use super::{FilteredRowsPolicy, RecoveryKind};
+use crate::catalog::row_filter::RowFilter;
+use crate::catalog::{TableFacts, row_moves};
+use crate::config::{AfterPublish, Table};
+use crate::message::outbox::Mapping;
+use crate::store::definition::JoinRecord;
+use crate::store::table_list::ExistingRows;
+use crate::table::inserted_by::TrustedColumn;
+use crate::table::joining;
+use crate::table::order::OrderColumn;
+use crate::table::recovery::at_risk_condition;
+
+/// The ids in a [`JoinRecord`] are comparable while the horizon is, if they are at most this far from it.
+const RECENT_JOIN: u64 = 100_000_000;
+
+/// Everything that the selection depends on. Each string is an SQL condition on a row.
+#[derive(Clone, Copy)]
+pub(super) struct SelectionFacts<'a> {
+    pub kind: RecoveryKind<'a>,
+    pub range: ExistingRows,
+    pub config: &'a Table,
+    pub table: &'a TableFacts,
+    pub mapping: &'a Mapping,
+    /// The row filter of the publication.
+    pub row_filter: Option<&'a str>,
+    /// The children that were added to the publication since the horizon.
+    pub new_children: &'a [u32],
+    pub joined: Option<&'a JoinRecord>,
+    pub inserted_by: Option<&'a TrustedColumn>,
+    pub order: Option<&'a OrderColumn>,
+    /// The slot stays, and sends the row or has sent it.
+    pub is_left_to_slot: Option<&'a str>,
+    pub is_late_backfill: bool,
+    /// The horizon is evidence for the row, once it has passed it.
+    pub is_covered: Option<&'a str>,
+    /// The row is older than the table's interval, although it was written since that began.
+    pub is_earlier: Option<&'a str>,
+    /// The row's message was discarded or, for a late backfill, withheld. `None` if there is no such message.
+    pub is_given_up: Option<&'a str>,
+    pub has_no_receipt: &'a str,
+}
+
+/// The result of [`select`]. Each string is an SQL condition on a row.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Selection {
+    /// The rows that are published.
+    pub rows: String,
+    /// The settled rows that are published again if they follow one of `rows` with the same key. Otherwise, a duplicate
+    /// could be the last record of that key.
+    pub successors: Option<String>,
+    /// The rows that are omitted only because their messages were given up.
+    pub given_up: Option<String>,
+    /// Those of `rows` that seem to be history, which only an operator may publish.
+    pub history: Option<String>,
+    /// If there is such a row, an operator must say whether the row filter applies to it.
+    pub undecided: Option<String>,
+}
+
+/// Joins conditions with AND. Each stays a top-level term, so that the planner can turn a subquery into a join.
+fn all<'a>(conditions: impl IntoIterator<Item = &'a String>) -> String {
+    let terms = Vec::from_iter(conditions.into_iter().map(|condition| format!("({condition})")));
+    if terms.is_empty() { "true".to_owned() } else { terms.join(" AND ") }
+}
+
+fn not(condition: &str) -> String {
+    format!("({condition}) IS NOT TRUE")
+}
+
+pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
+    let SelectionFacts { kind, range, config, table, mapping, .. } = *facts;
+    let has_no_receipt = facts.has_no_receipt.to_owned();
+    let is_unmarked = mapping.mark().map(|mark| format!("{} IS NULL", mark.value));
+
+    // `wanted` says which rows may be unpublished, and `allowed` which rows may be published at all.
+    let mut wanted = Vec::new();
+    let mut allowed = Vec::new();
+    match range {
+        ExistingRows::All => {}
+        ExistingRows::AtRisk(horizon) => {
+            wanted.extend(facts.inserted_by.map(TrustedColumn::condition));
+            wanted.push(at_risk_condition(horizon, facts.new_children));
+            let joined = facts.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN);
+            allowed.extend(joined.map(|joined| not(&joining::was_left(joined, config, table, mapping))));
+        }
+        existing => {
+            let conditions = existing.conditions(config, table, mapping);
+            wanted.extend([conditions.is_unpublished, conditions.is_wanted]);
+        }
+    }
+
+    let (filter, is_in_doubt) = row_filter(facts);
+    let undecided = is_in_doubt
+        .map(|in_doubt| all(wanted.iter().chain(&allowed).chain(&is_unmarked).chain([&in_doubt, &has_no_receipt])));
+    allowed.extend(filter);
+    allowed.extend(facts.is_left_to_slot.map(not));
+    if facts.is_late_backfill {
+        allowed.push(has_no_receipt.clone());
+    }
+    let skips_marked = kind.skips_marked_rows() || config.skip_marked_rows && !row_moves::new_rows_are_marked(table);
+    allowed.extend(is_unmarked.filter(|_| skips_marked));
+
+    let mut is_settled = None;
+    let mut is_earlier = None;
+    if let ExistingRows::AtRisk(_) = range {
+        let is_not_at_risk = not(&all(&wanted));
+        if let (AfterPublish::Mark, Some(mark), Some(order)) = (config.own.after_publish, mapping.mark(), facts.order) {
+            // Marking has renewed the xmin of such a row, which precedes a settled one and so needs no duplicate.
+            let last_settled = format!("SELECT max({}) FROM {} WHERE {is_not_at_risk}", order.name, table.sql());
+            wanted.push(not(&format!("{} IS NOT NULL AND {} < ({last_settled})", mark.value, order.name)));
+        }
+        is_earlier = facts.is_earlier.map(str::to_owned);
+        if matches!(kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
+            allowed.extend(is_earlier.take().as_deref().map(not));
+        }
+        // A timestamp has no index, so the search for successors would read the table that the shortcut has spared.
+        let uses_index = facts.inserted_by.is_some_and(|column| column.uses_index);
+        if facts.order.is_some_and(|order| order.is_sequence || !uses_index) {
+            let has_evidence = format!("{} OR NOT ({has_no_receipt})", facts.is_covered.unwrap_or("false"));
+            is_settled = Some([not(&all(&wanted)), has_evidence]);
+        }
+    }
+
+    let is_given_up = facts.is_given_up.map(str::to_owned);
+    let given_up = is_given_up.as_ref().map(|is_given_up| all(wanted.iter().chain(&allowed).chain([is_given_up])));
+    allowed.extend(is_given_up.map(|is_given_up| format!("NOT {is_given_up}")));
+    Selection {
+        rows: all(wanted.iter().chain(&allowed)),
+        successors: is_settled.map(|is_settled| all(allowed.iter().chain(&is_settled))),
+        given_up,
+        history: is_earlier.map(|is_earlier| all(wanted.iter().chain(&allowed).chain([&is_earlier, &has_no_receipt]))),
+        undecided,
+    }
+}
+
+/// Returns the condition that corresponds to the row filter, and one for the excluded rows that need a decision.
+///
+/// The stream evaluates the filter on each row as it was inserted, but the table has only the current values. The columns
+/// of an event never change, but a row may have matched a filter on any other column before an UPDATE.
+fn row_filter(facts: &SelectionFacts<'_>) -> (Option<String>, Option<String>) {
+    let whole = facts.row_filter.map(str::to_owned);
+    let RowFilter { own, shard } = RowFilter::parse(facts.row_filter);
+    let own = own.filter(|own| !changing_columns(own, facts.config, facts.table, facts.mapping).is_empty());
+    match (own, facts.kind.filtered_rows()) {
+        (None, _) | (_, Some(FilteredRowsPolicy::Skip)) => (whole, None),
+        (Some(_), Some(FilteredRowsPolicy::Publish)) => (shard, None),
+        (Some(own), None) => (whole, Some(all(shard.iter().chain([&not(&own)])))),
+    }
+}
+
+/// Returns the columns of a row filter that are not part of the event, and may therefore be updated.
+pub(super) fn changing_columns<'a>(
+    filter: &str,
+    config: &Table,
+    table: &'a TableFacts,
+    mapping: &Mapping,
+) -> Vec<&'a str> {
+    let constant = row_moves::used_columns(config, mapping);
+    RowFilter::columns_in(filter, table).into_iter().filter(|column| !constant.contains(column)).collect()
+}
+
+#[cfg(test)]
+mod tests;

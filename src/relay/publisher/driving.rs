@@ -1,0 +1,43 @@
+//! The step that the loops outside a session have in common. Unlike a session, they may wait for Postgres.
+
+use tokio::time::Instant;
+
+use super::{PublishObserver, Publisher};
+use crate::kafka::SinkWaitReason;
+use crate::postgres::Client;
+use crate::relay::table_publisher::PublishError;
+use crate::store::parked::ParkedStore;
+
+impl<O: PublishObserver> Publisher<'_, O> {
+    /// Handles the delivery reports, and then writes the parked messages if `parks_now` says so. Returns their number.
+    pub(crate) async fn step(
+        &mut self,
+        now: Instant,
+        store: Option<(&Client, &ParkedStore)>,
+        parks_now: impl FnOnce(&Self) -> bool,
+    ) -> Result<u64, PublishError> {
+        self.run_iteration(now);
+        if let Some(reason) = self.sink.fault() {
+            return Err(PublishError::Sink(reason.to_owned()));
+        }
+        let Some((client, store)) = store.filter(|_| parks_now(self)) else { return Ok(0) };
+        let mut parked = 0;
+        while let Some(batch) = self.next_parked_batch() {
+            let (added, flushed) = store.park(client, &batch).await?;
+            parked += self.on_parked(added, flushed);
+        }
+        Ok(parked)
+    }
+
+    /// Describes why Kafka accepts no records, if the reason is known.
+    pub(crate) fn delay(&self) -> Option<String> {
+        match (self.sink.waiting(), self.sink.connection()) {
+            (Some(SinkWaitReason::Topic(blocked)), _) => Some(blocked.diagnosis().to_string()),
+            (Some(SinkWaitReason::Rebuild { reason, .. }), _) => {
+                Some(format!("a failed delivery is being retried: {reason}"))
+            }
+            (None, (false, Some(error))) => Some(format!("last connection error: {error}")),
+            (None, _) => None,
+        }
+    }
+}
