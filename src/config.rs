@@ -155,6 +155,7 @@ pub struct Kafka {
     pub secret_files: BTreeMap<String, PathBuf>,
     /// The source of OAUTHBEARER tokens.
     pub token: TokenSettings,
+    pub producer: ProducerKind,
     /// The largest size of the pool of producers.
     pub max_producers: usize,
 }
@@ -166,9 +167,18 @@ impl Default for Kafka {
             properties: BTreeMap::new(),
             secret_files: BTreeMap::new(),
             token: TokenSettings::default(),
+            producer: ProducerKind::Librdkafka,
             max_producers: 8,
         }
     }
+}
+
+/// The client that publishes the records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProducerKind {
+    Librdkafka,
+    /// walpost's own producer, which sends all ready partitions of a broker in one request.
+    Direct,
 }
 
 /// The policy for topics that do not exist.

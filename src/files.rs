@@ -15,6 +15,21 @@ pub(crate) const TLS_BYTES_MAX: u64 = 16 << 20;
 /// The size limit for `/etc/passwd`.
 pub(crate) const PASSWD_BYTES_MAX: u64 = 16 << 20;
 
+/// The files in which systems keep their CA certificates.
+const CA_BUNDLES: &[&str] = &[
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+    "/usr/local/share/certs/ca-root-nss.crt",
+];
+
+/// Returns the file with the system's CA certificates.
+pub(crate) fn system_ca_bundle() -> Option<&'static Path> {
+    CA_BUNDLES.iter().map(Path::new).find(|path| path.exists())
+}
+
 /// Reads a file of at most `limit` bytes. A larger file fails with [`io::ErrorKind::FileTooLarge`].
 pub(crate) fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;

@@ -128,6 +128,26 @@ bugs! {
     RecoversForever,
     /// The relay does not continue an automatic recovery that was interrupted.
     AbandonsItsRecovery,
+    /// The direct producer treats "duplicate sequence number", which has no offset, as a delivery.
+    SettlesADuplicateWithoutOffset,
+    /// The direct producer adds records to a batch that it has already sent.
+    ExtendsASentBatch,
+    /// The direct producer returns a batch as not stored, although an attempt got no response.
+    ForgetsAnUncertainAttempt,
+    /// The direct producer sends further batches after one has failed.
+    ContinuesAfterAnError,
+    /// A direct producer that stops does not await its requests in flight.
+    ReturnsRecordsInFlight,
+    /// The direct producer continues with a higher epoch instead of stopping.
+    RaisesTheEpoch,
+    /// The direct producer reuses the sequence numbers of a rejected batch whose first attempt was uncertain.
+    ReusesUncertainSequences,
+    /// The direct producer reports the rejection of a retry as the fault of its records.
+    TrustsALateRejection,
+    /// The direct producer attaches the broker's text about one record to all records of the batch.
+    BlamesEveryRecord,
+    /// The direct producer checks the cluster's id only on its first connection.
+    TrustsEveryConnection,
 }
 
 thread_local! {

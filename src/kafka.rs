@@ -1,9 +1,10 @@
-//! Publishes records to Kafka through librdkafka, which no other module names. Records enter in WAL order, and a
-//! [`Delivery`] comes back for each. Deliveries of different partitions can arrive in any order.
+//! Publishes records to Kafka. No other module names librdkafka. Records enter in WAL order, and a [`Delivery`] comes
+//! back for each. Deliveries of different partitions can arrive in any order.
 //!
 //! ```text
 //!  sink/        ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
 //!  librdkafka/  the default producer
+//!  direct/      the producer that sends all ready partitions of a broker in one request
 //!  reading/     the read-back, and the consumers of commands
 //!  admin/       requests about the cluster and its topics
 //!
@@ -16,7 +17,9 @@
 //! ```
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::Instant;
 
 use crate::diagnosis::Diagnosis;
@@ -28,6 +31,7 @@ mod cluster;
 mod contact;
 mod context;
 pub(crate) mod credentials;
+pub mod direct;
 mod ffi;
 mod librdkafka;
 mod login;
@@ -52,7 +56,7 @@ pub struct Ticket(pub usize);
 #[derive(Debug)]
 pub enum Delivery {
     /// The broker has acknowledged the record.
-    Delivered { ticket: Ticket, topic: TopicIndex, bytes: usize, publish_latency: std::time::Duration, at: Instant },
+    Delivered { ticket: Ticket, topic: TopicIndex, bytes: usize, publish_latency: Duration, at: Instant },
     /// The record was not produced, because its topic already contains it.
     AlreadyDelivered { ticket: Ticket },
     /// The broker has proved that this record can never be stored as it is. It stays with the sink until
@@ -138,4 +142,10 @@ pub fn no_broker(error: Diagnosis) -> Diagnosis {
 /// Returns the version of librdkafka that is linked in.
 pub fn librdkafka_version() -> String {
     rdkafka::util::get_rdkafka_version().1
+}
+
+/// Returns a delay that doubles with each attempt, from the first bound up to the second.
+fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
+    let mut delays = ExponentialBuilder::default().with_min_delay(min).with_max_delay(max).with_max_times(16).build();
+    delays.nth(attempts as usize).unwrap_or(max)
 }

@@ -2,7 +2,7 @@
 //! relays them through a temporary slot and topic, and reports the bottleneck. It removes these objects at the end,
 //! even after a failure or a signal.
 //!
-//! `scratch` manages the temporary objects, `load` writes the rows, and `report` formats the results.
+//! `scratch` manages the temporary objects, `load` writes the rows, and `report` and `comparison` format the results.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use tokio::sync::{oneshot, watch};
 use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::run::new_relay;
-use crate::config::{Outbox, Settings};
+use crate::config::kafka::direct;
+use crate::config::{Outbox, ProducerKind, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::background::{self, SIGINT, SIGTERM};
 use crate::postgres::Connector;
@@ -22,10 +23,12 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{State, Telemetry};
 
+mod comparison;
 mod load;
 mod report;
 mod scratch;
 
+use comparison::Comparison;
 use load::LoadGenerator;
 use report::{BacklogResult, BenchReport, LoopTime, SteadyLoadResult};
 use scratch::ScratchOutbox;
@@ -64,6 +67,9 @@ pub struct BenchArgs {
     /// Number of partitions of the temporary topic, unless topics.create specifies a number
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..))]
     pub partitions: u16,
+    /// Measure with both values of kafka.producer, one after the other
+    #[arg(long)]
+    pub compare_producers: bool,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -72,24 +78,59 @@ pub struct BenchArgs {
 impl BenchArgs {
     /// Runs the measurements, removes the temporary objects, and prints the report.
     pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
-        let signal = background::first_signal(&[SIGINT, SIGTERM])?;
+        let mut signal = std::pin::pin!(background::first_signal(&[SIGINT, SIGTERM])?);
         let connector = Connector::new(&config.postgres)?;
-        let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
-        if !self.json {
-            writeln!(out, "temporary table, slot and topic: {} (deleted at the end)", scratch.name())?;
+        let variants = if self.compare_producers { with_each_producer(config)? } else { vec![config.clone()] };
+        let mut reports = Vec::new();
+        for config in &variants {
+            let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
+            if !self.json {
+                writeln!(out, "temporary table, slot and topic: {} (deleted at the end)", scratch.name())?;
+            }
+            let measured = tokio::select! {
+                measured = measure(&scratch, &connector, *self) => measured,
+                signal = &mut signal => Err(Failure::new(FailureKind::Temporary, format!("stopped by {signal}"), "")),
+            };
+            let cleaned = scratch.clean(&connector).await;
+            if let (Err(_), Err(error)) = (&measured, &cleaned) {
+                tracing::error!("{error}");
+            }
+            reports.push(measured?);
+            if reports.len() == variants.len() {
+                self.print(&reports, out)?;
+            }
+            cleaned?;
         }
-        let measured = tokio::select! {
-            measured = measure(&scratch, &connector, *self) => measured,
-            signal = signal => Err(Failure::new(FailureKind::Temporary, format!("stopped by {signal}"), "")),
-        };
-        let cleaned = scratch.clean(&connector).await;
-        if let (Err(_), Err(error)) = (&measured, &cleaned) {
-            tracing::error!("{error}");
-        }
-        let report = measured?;
-        write!(out, "{}", if self.json { report.to_json() + "\n" } else { report.to_string() })?;
-        cleaned
+        Ok(())
     }
+
+    fn print(&self, reports: &[BenchReport], out: &mut Console<'_>) -> std::io::Result<()> {
+        let (text, json) = match reports {
+            [librdkafka, direct] => {
+                let comparison = Comparison { librdkafka, direct };
+                (comparison.to_string(), comparison.to_json())
+            }
+            _ => (reports[0].to_string(), reports[0].to_json()),
+        };
+        if self.json { writeln!(out, "{json}") } else { write!(out, "{text}") }
+    }
+}
+
+/// Returns the settings with librdkafka, and with the direct producer.
+fn with_each_producer(config: &Settings) -> Fallible<Vec<Settings>> {
+    if let Some((name, reason)) = direct::refusals(&config.kafka.properties).next() {
+        return Err(Failure::new(
+            FailureKind::Configuration,
+            format!("the producers cannot be compared, because the Kafka property {name} {reason}"),
+            "",
+        ));
+    }
+    let with_producer = |producer| {
+        let mut config = config.clone();
+        config.kafka.producer = producer;
+        config
+    };
+    Ok([ProducerKind::Librdkafka, ProducerKind::Direct].map(with_producer).into())
 }
 
 async fn measure(scratch: &ScratchOutbox, connector: &Connector, args: BenchArgs) -> Fallible<BenchReport> {

@@ -7,6 +7,7 @@ use super::normalize::fold;
 use super::problem::nearest;
 use super::{Secret, WindowLimits, redact};
 
+pub(crate) mod direct;
 mod java;
 mod names;
 mod values;

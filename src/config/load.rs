@@ -15,7 +15,8 @@ use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
 use super::{
-    RecordSettingsState, Secret, SecretSource, Settings, amounts, file, kafka, login, normalize, redact, tables, values,
+    ProducerKind, RecordSettingsState, Secret, SecretSource, Settings, amounts, file, kafka, login, normalize, redact,
+    tables, values,
 };
 use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
@@ -238,6 +239,13 @@ fn apply_properties(
     for (name, text) in kafka::queue_below_window(&config.kafka.properties, &config.window) {
         let source = effective.get(name).map(|effective| effective.source.clone());
         problems.push(Problem { source, key: Some(AssignmentTarget::Property(name).key()), text });
+    }
+    if config.kafka.producer == ProducerKind::Direct {
+        for (name, text) in kafka::direct::refusals(&config.kafka.properties) {
+            let setting = effective.get(name);
+            let key = setting.map_or_else(|| format!("{}.{name}", kafka::PROPERTIES), |setting| setting.key.clone());
+            problems.push(Problem { source: setting.map(|setting| setting.source.clone()), key: Some(key), text });
+        }
     }
     if let (Some(by_brokers), Some(protocol)) = (by_brokers, effective.get(kafka::PROTOCOL))
         && config.kafka.properties.get(kafka::PROTOCOL) != Some(&by_brokers)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::brokers::{Brokers, brokers};
 use super::defaults::set_header_names;
 use super::{AfterPublish, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset};
-use super::{Secret, kafka, values};
+use super::{ProducerKind, Secret, kafka, values};
 
 mod setting;
 
@@ -268,9 +268,17 @@ pub static SETTINGS: &[Setting] = &[
     )
     .default("false"),
     Setting::new(
+        "kafka.producer",
+        choice!(c => c.kafka.producer, ProducerKind { "librdkafka" => Librdkafka, "direct" => Direct }),
+        "The client that publishes the records. `librdkafka` sends a request for each partition. `direct` sends all \
+         ready partitions of a broker in one request, which is faster with many partitions, but it supports fewer \
+         Kafka properties",
+    )
+    .default("librdkafka"),
+    Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of Kafka producers for each slot. walpost adds producers when requests for replicated \
+        "The maximum number of librdkafka producers for each slot. walpost adds producers when requests for replicated \
          topics queue up on the existing ones. Each producer opens one connection to each broker",
     )
     .default("8"),

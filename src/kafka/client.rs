@@ -1,14 +1,15 @@
-//! Defines what the sink needs from a Kafka client, so that the simulation can replace librdkafka. No method blocks.
-//! The results arrive through the mailbox.
+//! Defines what the sink needs from a Kafka client, so that the simulation can replace it. No method blocks. The
+//! results arrive through the mailbox.
 
 use std::cell::Cell;
 use std::sync::Arc;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::Settings;
+use crate::config::{ProducerKind, Settings};
 use crate::kafka::admin::metadata_worker;
 use crate::kafka::cluster::KnownCluster;
+use crate::kafka::direct::DirectProducer;
 use crate::kafka::librdkafka::Producer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
@@ -54,7 +55,7 @@ pub trait RecordProducer: Send {
 }
 
 /// The [`Client`] that talks to real brokers.
-pub struct LibrdkafkaClient {
+pub struct ClusterClient {
     config: Arc<Settings>,
     has_producer: Cell<bool>,
     cluster: Arc<KnownCluster>,
@@ -63,10 +64,10 @@ pub struct LibrdkafkaClient {
     tails: TailReader,
 }
 
-impl LibrdkafkaClient {
-    pub fn start(config: &Arc<Settings>, mailbox: &Arc<Mailbox>) -> KafkaResult<LibrdkafkaClient> {
+impl ClusterClient {
+    pub fn start(config: &Arc<Settings>, mailbox: &Arc<Mailbox>) -> KafkaResult<ClusterClient> {
         let cluster = Arc::<KnownCluster>::default();
-        Ok(LibrdkafkaClient {
+        Ok(ClusterClient {
             config: config.clone(),
             has_producer: Cell::new(false),
             mailbox: mailbox.clone(),
@@ -77,10 +78,16 @@ impl LibrdkafkaClient {
     }
 }
 
-impl Client for LibrdkafkaClient {
+impl Client for ClusterClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
-        let background = self.has_producer.replace(true);
-        Ok(Box::new(Producer::start(&self.config, kind, generation, &self.cluster, &self.mailbox, background)?))
+        let ClusterClient { config, cluster, mailbox, .. } = self;
+        Ok(match config.kafka.producer {
+            ProducerKind::Direct => Box::new(DirectProducer::start(config, kind, generation, cluster, mailbox)?),
+            ProducerKind::Librdkafka => {
+                let background = self.has_producer.replace(true);
+                Box::new(Producer::start(config, kind, generation, cluster, mailbox, background)?)
+            }
+        })
     }
 
     fn request(&self, request: MetadataRequest) {
@@ -90,4 +97,11 @@ impl Client for LibrdkafkaClient {
     fn read_tails(&self, request: TailRequest) {
         self.tails.send(request);
     }
+}
+
+/// Returns the size of a record in a batch, including a generous estimate of its framing.
+pub(crate) fn wire_size(record: &Record) -> usize {
+    let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
+    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value) + 4).sum();
+    len(&record.key) + len(&record.value) + headers + 32
 }

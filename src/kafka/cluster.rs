@@ -35,12 +35,16 @@ impl KnownCluster {
         }
     }
 
+    pub(super) fn addresses(&self) -> String {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Waits until the client has reached a broker, and returns the id of its cluster. Returns `None` after the timeout,
     /// and if the cluster has no id.
     pub(super) fn reach(&self, client: &Client<impl ClientContext>, timeout: Duration) -> Option<String> {
         let until = Instant::now() + timeout;
         reported_id(client, timeout.min(BOOTSTRAP_WITHIN)).or_else(|| {
-            let addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let addresses = self.addresses();
             let has_timed_out = until.saturating_duration_since(Instant::now()) + BOOTSTRAP_WITHIN / 2 < timeout;
             if let Some(addresses) = CString::new(addresses).ok().filter(|it| has_timed_out && !it.is_empty()) {
                 // SAFETY: the client is alive, and copies the text.
@@ -74,8 +78,12 @@ pub(super) fn reported_id(client: &Client<impl ClientContext>, timeout: Duration
         native::rd_kafka_mem_free(client.native_ptr(), text.cast());
         id
     };
-    // A mock broker has a new id in each process, which would look like another cluster.
-    Some(if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id })
+    Some(stable_id(id))
+}
+
+/// A mock broker has a new id in each process, which would look like another cluster.
+pub(super) fn stable_id(id: String) -> String {
+    if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id }
 }
 
 fn address(broker: &MetadataBroker) -> String {

@@ -20,7 +20,7 @@ use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
-use crate::kafka::refusal::{OTHER_CLUSTER, code_of};
+use crate::kafka::refusal::{EVENT_HUBS_THROTTLES, OTHER_CLUSTER, code_of};
 use crate::kafka::repeats::RepeatFilter;
 use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
@@ -83,11 +83,7 @@ impl ReportingContext {
             // SAFETY: the crate makes the context the client's opaque pointer, and drops it after the client.
             let context = unsafe { &*opaque.cast::<ReportingContext>() };
             if let Ok(ms @ 1..) = u64::try_from(ms) {
-                let delay = Duration::from_millis(ms);
-                context.mailbox.put(|inbox| {
-                    inbox.throttle = inbox.throttle.max(Some(delay));
-                    inbox.throttle_sum += delay;
-                });
+                context.mailbox.put(|inbox| inbox.add_throttle(Duration::from_millis(ms)));
             }
         }
         // SAFETY: the configuration belongs to the client. Its threads read this field only when they handle the
@@ -173,10 +169,7 @@ impl ClientContext for ReportingContext {
             // The text of this error is dropped, because it would replace the error or disconnection that caused it.
             return self.mailbox.put(|inbox| inbox.all_brokers_down = true);
         }
-        // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the
-        // cause.
-        let token_failure = (code == Code::Authentication).then(|| self.credentials.token_failure()).flatten();
-        let diagnosis = token_failure.unwrap_or_else(|| self.advice.of_error(code, sanitized(reason)));
+        let diagnosis = self.credentials.diagnose(&self.advice, code, sanitized(reason));
         if !diagnosis.remedy.is_empty() && !self.quiet.load(Relaxed) {
             self.credentials.on_refusal();
         }
@@ -207,10 +200,9 @@ impl ProducerContext for ReportingContext {
                 report.detail = unsafe { ffi::string(native::rd_kafka_message_produce_errstr(message.ptr())) };
                 report.detail.take_if(|detail| detail.is_empty());
                 if self.is_event_hubs && report.code == Code::PolicyViolation {
-                    // That is how Event Hubs reports heavy throttling, which ends by itself.
                     report.code = Code::ThrottlingQuotaExceeded;
-                    report.detail = Some("Event Hubs throttles the namespace: PolicyViolation".to_owned());
-                    self.mailbox.put(|inbox| inbox.throttle = inbox.throttle.max(Some(Duration::ZERO)));
+                    report.detail = Some(EVENT_HUBS_THROTTLES.to_owned());
+                    self.mailbox.put(|inbox| inbox.add_throttle(Duration::ZERO));
                 }
                 let status = unsafe { native::rd_kafka_message_status(message.ptr()) };
                 report.possibly_persisted = status != RD_KAFKA_MSG_STATUS_NOT_PERSISTED;

@@ -10,17 +10,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use rdkafka::ClientConfig;
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::{self, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::ffi::AsNativeClient;
+use crate::kafka::login::ConnectionDiagnoser;
 
 mod bearer;
 mod files;
 mod rotation;
 
-use bearer::{BearerTokens, Subscription};
+use bearer::{BearerToken, BearerTokens, Subscription};
 pub(crate) use files::CredentialFiles;
 
 /// The current passwords, certificates and tokens for one set of Kafka settings.
@@ -141,8 +142,17 @@ impl Credentials {
         *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 
-    /// Returns why there is no valid token, if the login needs one.
-    pub(super) fn token_failure(&self) -> Option<Diagnosis> {
-        self.tokens.as_ref()?.failure()
+    /// Returns the latest token with its extensions, or `None` until the first request for one has ended.
+    pub(super) fn token(&self) -> Option<Result<BearerToken, Diagnosis>> {
+        self.tokens.as_ref()?.latest()
+    }
+
+    /// Explains a connection error. If a token cannot be renewed, librdkafka keeps sending the expired one, and the
+    /// broker's refusal would hide the cause.
+    pub(super) fn diagnose(&self, advice: &ConnectionDiagnoser, code: Code, error: String) -> Diagnosis {
+        match self.token() {
+            Some(Err(failure)) if code == Code::Authentication => failure,
+            _ => advice.of_error(code, error),
+        }
     }
 }

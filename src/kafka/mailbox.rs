@@ -46,6 +46,13 @@ pub struct MailboxContents {
     notified: bool,
 }
 
+impl MailboxContents {
+    pub(super) fn add_throttle(&mut self, delay: Duration) {
+        self.throttle = self.throttle.max(Some(delay));
+        self.throttle_sum += delay;
+    }
+}
+
 impl Mailbox {
     fn lock(&self) -> MutexGuard<'_, MailboxContents> {
         // A panic cannot leave the vectors inconsistent.

@@ -15,6 +15,8 @@ use crate::kafka::context::LastErrorContext;
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
 const BATCH_SIZE: usize = 256_000;
+/// The default `batch.num.messages`.
+pub(super) const BATCH_RECORDS: usize = 10_000;
 /// The default `linger.ms`, which keeps the rows of a transaction together.
 const LINGER: Duration = Duration::from_millis(1);
 /// The default `linger.ms` in a backlog. The sink needs several milliseconds to pass on a large batch, and librdkafka
@@ -28,7 +30,7 @@ const ADDITIONAL_REQUESTS_MAX: usize = 3;
 
 /// The `message.max.bytes` for Event Hubs, which closes the connection on a larger request without an error code. Such
 /// a record would be retried forever.
-const EVENT_HUBS_BYTES_MAX: &str = "1000000";
+const EVENT_HUBS_BYTES_MAX: usize = 1_000_000;
 /// The property that limits the requests in flight. Its alias `max.in.flight` is never used, because either may take
 /// effect if both are set.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
@@ -129,14 +131,12 @@ pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientCo
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
-    let is_event_hubs = config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs);
     let mut defaults = ClientConfig::new();
     defaults
         .set("linger.ms", linger(config, kind.role()).as_millis().to_string())
         .set(IN_FLIGHT, requests_in_flight(config, kind.role()).to_string())
-        .set("batch.num.messages", "10000")
-        // librdkafka requires a limit, but the topic's should decide.
-        .set("message.max.bytes", if is_event_hubs { EVENT_HUBS_BYTES_MAX } else { "100000000" })
+        .set("batch.num.messages", BATCH_RECORDS.to_string())
+        .set("message.max.bytes", default_request_bytes(config).to_string())
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
     let lookup = config.kafka.properties.get("client.dns.lookup").map(|value| value.expose());
@@ -163,6 +163,11 @@ pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientCo
         ProducerFailureMode::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
     };
     client
+}
+
+/// Returns the default `message.max.bytes`. librdkafka requires a limit, but the topic's should decide.
+pub(super) fn default_request_bytes(config: &Settings) -> usize {
+    if config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs) { EVENT_HUBS_BYTES_MAX } else { 100_000_000 }
 }
 
 pub(super) fn batch_size(config: &Settings) -> usize {

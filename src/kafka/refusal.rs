@@ -10,6 +10,8 @@ use crate::kafka::cluster::OTHER_CLUSTER_REMEDY;
 pub const TOO_LARGE: &str = "too_large";
 /// The error of a client that has reached another cluster than the sink's.
 pub const OTHER_CLUSTER: Code = Code::Conflict;
+/// Event Hubs reports heavy throttling, which ends by itself, with an error that is permanent elsewhere.
+pub(super) const EVENT_HUBS_THROTTLES: &str = "Event Hubs throttles the namespace: PolicyViolation";
 /// The broker's message for the valid records of a rejected batch contains this text.
 const PART_OF_A_BATCH: &str = "part of a batch which had";
 
@@ -79,7 +81,7 @@ pub fn is_unreachable(code: Code) -> bool {
         || matches!(code, Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve)
 }
 
-fn is_unsupported(code: Code) -> bool {
+pub(super) fn is_unsupported(code: Code) -> bool {
     matches!(code, Code::PolicyViolation | Code::UnsupportedCompressionType | Code::UnsupportedForMessageFormat)
 }
 

@@ -14,16 +14,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::Instant;
 
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::client::{Client, LibrdkafkaClient};
+use crate::kafka::client::{Client, ClusterClient};
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxContents};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, UnderMinIsr};
-use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex};
+use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex, backoff};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
@@ -106,7 +105,7 @@ impl KafkaSink {
     /// Creates a sink. This does not wait for a broker.
     pub fn start(config: Arc<Settings>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
-        let client = LibrdkafkaClient::start(&config, &mailbox)?;
+        let client = ClusterClient::start(&config, &mailbox)?;
         KafkaSink::over(Box::new(client), &config, mailbox)
     }
 
@@ -188,6 +187,18 @@ impl KafkaSink {
     /// Returns the number of producers in use.
     pub fn producer_count(&self) -> usize {
         self.producers.pool_size()
+    }
+
+    /// Returns advice while partitions keep waiting for the connections of librdkafka's producers.
+    pub fn connection_shortage(&self, now: Instant) -> Option<Diagnosis> {
+        self.producers.is_pool_exhausted(now).then(|| {
+            Diagnosis::new(
+                "partitions keep waiting for a connection to their broker, because librdkafka sends a request for each \
+                 partition and the pool of producers cannot grow; this delays their events",
+                "set kafka.producer = \"direct\" (WALPOST_KAFKA_PRODUCER), which sends a broker's partitions together, \
+                 and restart walpost; `walpost bench --compare-producers` measures the difference",
+            )
+        })
     }
 
     /// Returns why the sink is waiting, unless it only waits for the brokers.
@@ -359,10 +370,4 @@ impl KafkaSink {
             self.drain("isolation_over", "records are sent in batches again".to_owned(), false, now);
         }
     }
-}
-
-/// Returns a delay that doubles with each attempt, from the first bound up to the second.
-fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
-    let mut delays = ExponentialBuilder::default().with_min_delay(min).with_max_delay(max).with_max_times(16).build();
-    delays.nth(attempts as usize).unwrap_or(max)
 }

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_openssl::SslStream;
 
 use crate::config::{Secret, redact};
-use crate::files::{TLS_BYTES_MAX, read_limited};
+use crate::files::{TLS_BYTES_MAX, read_limited, system_ca_bundle};
 
 /// The values of libpq's `sslmode`, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -286,20 +286,11 @@ fn authorities(
     }
 }
 
-const SYSTEM_FILES: &[&str] = &[
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-    "/usr/local/share/certs/ca-root-nss.crt",
-];
-
 fn system_authorities(context: &mut SslContextBuilder) -> Result<String, TlsError> {
     let given = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
     let file = given("SSL_CERT_FILE");
     let folder = given("SSL_CERT_DIR");
-    let usual = || SYSTEM_FILES.iter().map(PathBuf::from).find(|path| path.exists());
+    let usual = || system_ca_bundle().map(PathBuf::from);
     let file = if folder.is_none() { file.or_else(usual) } else { file };
     let path = file.as_ref().or(folder.as_ref()).ok_or(TlsError::NoSystemRoots)?;
     context

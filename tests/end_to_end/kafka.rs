@@ -2,7 +2,7 @@
 
 mod broker_faults;
 mod cluster_move;
-mod flushing;
+mod direct_producer;
 mod hosted;
 mod leader_election;
 mod many_topics;

@@ -99,7 +99,9 @@ impl Broker {
     }
 
     fn starts_in_log(&self) -> usize {
-        fs::read_to_string(self.log_path()).unwrap_or_default().matches("Kafka Server started").count()
+        let log = fs::read_to_string(self.log_path()).unwrap_or_default();
+        // A broker with ZooKeeper writes the second form.
+        log.matches("Kafka Server started").count() + log.matches("] started").count()
     }
 
     pub fn is_running(&self) -> bool {

@@ -40,6 +40,7 @@ pub struct KafkaBuilder {
     secure: Option<(Certificate, String)>,
     cluster_id: &'static str,
     advertised_host: &'static str,
+    zookeeper_port: Option<u16>,
 }
 
 const CLUSTER_ID: &str = "d2FscG9zdC10ZXN0LTAwMQ";
@@ -56,6 +57,7 @@ impl Default for KafkaBuilder {
             secure: None,
             cluster_id: CLUSTER_ID,
             advertised_host: "127.0.0.1",
+            zookeeper_port: None,
         }
     }
 }
@@ -82,6 +84,17 @@ impl KafkaBuilder {
     /// Selects another release of Apache Kafka, which is downloaded on first use.
     pub fn version(mut self, version: &str) -> Self {
         self.classpath = kafka_classpath_of(version);
+        self
+    }
+
+    /// Builds a `java` command with the jars of the selected release.
+    pub fn java(&self) -> Command {
+        java_as(JvmProfile::Quick, "128m", &self.classpath)
+    }
+
+    /// Makes the brokers keep their metadata in the ZooKeeper on this port, which requires a release before 4.0.
+    pub fn zookeeper(mut self, port: u16) -> Self {
+        self.zookeeper_port = Some(port);
         self
     }
 
@@ -163,6 +176,9 @@ impl KafkaBuilder {
         for broker in &brokers {
             let properties = self.server_properties(broker, &brokers);
             broker.write("server.properties", &properties);
+            if self.zookeeper_port.is_some() {
+                continue;
+            }
             let data = properties.lines().rev().find_map(|line| line.strip_prefix("log.dirs=")).expect("log.dirs");
             checked(Command::new("cp").arg("-r").arg(self.formatted_storage(broker, &properties)).arg(data));
         }
@@ -176,7 +192,7 @@ impl KafkaBuilder {
         let format = |dir: &Path| {
             let file = dir.join("server.properties");
             fs::write(&file, format!("{properties}log.dirs={}/log\n", dir.display())).expect("a writable folder");
-            let mut command = java_as(JvmProfile::Quick, "128m", &self.classpath);
+            let mut command = self.java();
             command.args(["kafka.tools.StorageTool", "format", "-t", self.cluster_id, "-c"]).arg(file);
             if secure {
                 command.arg("--add-scram");
@@ -231,13 +247,21 @@ impl KafkaBuilder {
         let (id, controller_port, replicas) = (broker.id, broker.controller_port, all.len().min(REPLICAS_MAX));
         let voters: Vec<String> =
             all.iter().map(|voter| format!("{}@127.0.0.1:{}", voter.id, voter.controller_port)).collect();
+        let role = match self.zookeeper_port {
+            Some(port) => format!(
+                "broker.id={id}\nzookeeper.connect=127.0.0.1:{port}\nzookeeper.connection.timeout.ms=120000\n\
+                 listeners={listeners}"
+            ),
+            None => format!(
+                "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={}\n\
+                 listeners={listeners},CONTROLLER://127.0.0.1:{controller_port}\ncontroller.listener.names=CONTROLLER",
+                voters.join(",")
+            ),
+        };
         format!(
-            "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={}\n\
-             listeners={listeners},CONTROLLER://127.0.0.1:{controller_port}\nadvertised.listeners={advertised}\n\
-             controller.listener.names=CONTROLLER\ninter.broker.listener.name=PLAINTEXT\n\
+            "{role}\nadvertised.listeners={advertised}\ninter.broker.listener.name=PLAINTEXT\n\
              listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:PLAINTEXT,SECURE:SASL_SSL\n\
              log.dirs={}\ndefault.replication.factor={replicas}\n{COMMON_PROPERTIES}{tls}{}\n",
-            voters.join(","),
             broker.data_path().display(),
             self.properties.join("\n")
         )

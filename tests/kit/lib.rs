@@ -17,6 +17,7 @@ mod murmur2;
 mod outbox;
 mod patroni;
 mod postgres;
+mod producer;
 mod programs;
 mod proxy;
 mod read;
@@ -49,6 +50,7 @@ pub use numbered::NumberedOutbox;
 pub use outbox::{OutboxRow, TABLES, TablePreset, insert};
 pub use patroni::Patroni;
 pub use postgres::{Postgres, ShutdownMode, children_of, listening};
+pub use producer::Producer;
 pub use programs::{
     MAJOR, MAJORS, binary, kafka_classpath, postgres_bindir, preloaded_library, repository, target_dir,
 };

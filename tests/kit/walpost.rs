@@ -18,6 +18,7 @@ use super::http;
 use super::kafka::Kafka;
 use super::kafka_builder::{SCRAM_PASSWORD, SCRAM_USER};
 use super::postgres::Postgres;
+use super::producer::{PRODUCER_VARIABLE, Producer};
 use super::programs::binary;
 use super::run::{self, Process, free_port, new_dir};
 use super::wait::{seconds, wait_count, wait_for, wait_some};
@@ -136,6 +137,11 @@ impl WalpostCommand {
             .env("WALPOST_KAFKA_SSL_CA_LOCATION", authority.path.to_str().expect("a plain path"))
     }
 
+    /// Selects the producer, whichever one the test run uses otherwise.
+    pub fn producer(self, producer: Producer) -> Self {
+        self.env(PRODUCER_VARIABLE, producer.name())
+    }
+
     pub fn slot(self, slot: &str) -> Self {
         self.env("WALPOST_SLOT", slot)
     }
@@ -145,6 +151,8 @@ impl WalpostCommand {
         command.args(&self.arguments).env_clear();
         if self.program != binary() {
             command.current_dir(self.program.parent().expect("a folder"));
+        } else if Producer::of_run() == Producer::Direct {
+            command.env(PRODUCER_VARIABLE, Producer::Direct.name());
         }
         for name in ["PATH", "HOME", "TMPDIR", "LD_LIBRARY_PATH", "RUST_BACKTRACE"] {
             if let Some(value) = std::env::var_os(name) {

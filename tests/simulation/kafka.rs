@@ -1,4 +1,4 @@
-//! Simulates Kafka: brokers with partitions, and librdkafka as the relay's client. An agenda lists the future events,
+//! Simulates Kafka: brokers with partitions, and both of the relay's producers. An agenda lists the future events,
 //! and one task processes them in order.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,11 +13,14 @@ pub mod answers;
 pub mod bootstrap;
 pub mod broker;
 pub mod client;
+pub mod direct;
 pub mod producer;
+pub mod record;
 pub mod tails;
 
 use broker::{Broker, Topic};
 use client::MetadataWorker;
+use direct::Exchange;
 use producer::{ProduceRequest, Producer};
 use tails::ReadBackWorker;
 
@@ -32,6 +35,8 @@ pub struct SimulatedKafka {
     pub producers: Vec<Producer>,
     /// The requests in flight, by their number.
     pub requests: BTreeMap<u64, ProduceRequest>,
+    /// What the direct producers are waiting for. The numbers continue those of the requests.
+    pub exchanges: BTreeMap<u64, Exchange>,
     pub requests_made: u64,
     /// The workers of each relay process.
     pub metadata_workers: Vec<MetadataWorker>,
@@ -52,6 +57,8 @@ pub enum KafkaEvent {
     Arrives(u64),
     /// The response arrives at its producer.
     Answered(u64),
+    /// An exchange of a direct producer takes its next step.
+    Exchanges(u64),
     /// A producer has finished closing.
     Gone(usize),
     /// A metadata worker receives its response.
@@ -72,6 +79,7 @@ impl SimulatedKafka {
             brokers: (0..plan.brokers).map(|_| Broker { up: true, frozen_until: now }).collect(),
             producers: Vec::new(),
             requests: BTreeMap::new(),
+            exchanges: BTreeMap::new(),
             requests_made: 0,
             metadata_workers: Vec::new(),
             tails: Vec::new(),
@@ -118,6 +126,7 @@ impl WorldState {
                 Some(*producer)
             }
             KafkaEvent::Answered(request) => self.kafka.requests.get(request).map(|request| request.producer),
+            KafkaEvent::Exchanges(id) => self.kafka.exchanges.get(id).and_then(Exchange::waiting_producer),
             _ => None,
         };
         // All threads of a frozen process are frozen.
@@ -132,6 +141,7 @@ impl WorldState {
             KafkaEvent::LinkUp(producer, broker) => self.link_up(producer, broker),
             KafkaEvent::Arrives(request) => self.arrives(request, now),
             KafkaEvent::Answered(request) => self.answered(request, now),
+            KafkaEvent::Exchanges(id) => self.exchanges(id, now),
             KafkaEvent::Gone(producer) => self.gone(producer),
             KafkaEvent::Asked(process) => self.answer_metadata_request(process, now),
             KafkaEvent::Refreshed(process) => self.refresh_counts(process),

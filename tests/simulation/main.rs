@@ -6,7 +6,7 @@
 //!  log        the WAL of Postgres                      ledger    the history of each row, and the checks on it
 //!  postgres   the slot and the checkpoint              parked    the table of parked messages
 //!  walsender  the server's end of the stream           control   the server's end of the control connection
-//!  kafka/     the brokers and librdkafka               faults    the faults that are injected
+//!  kafka/     the brokers and the producers            faults    the faults that are injected
 //!  relay      the relay processes                      killable  a process that can die at any await point
 //!  run        one seed from beginning to end           streaming transactions that are sent before they end
 //!  world      the state that all tasks share           window    the in-flight rows of a session

@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use walpost::config::{AutoRecover, OnPoison, WaitUntilVisible};
+use walpost::config::{AutoRecover, OnPoison, ProducerKind, WaitUntilVisible};
 
 use crate::rng::Rng;
 
@@ -138,6 +138,7 @@ pub struct SeedPlan {
     pub late_topics: bool,
     pub keys: u64,
     pub brokers: u32,
+    pub producer: ProducerKind,
     pub window_messages: usize,
     pub window_bytes: usize,
     pub batch_bytes: usize,
@@ -240,6 +241,7 @@ impl SeedPlan {
             late_topics: rng.percent(8),
             keys: rng.within(1..=5),
             brokers: rng.within(1..=2) as u32,
+            producer: ProducerKind::Librdkafka,
             window_messages,
             window_bytes: if rng.percent(20) { 1_500 } else { 1 << 20 },
             batch_bytes,

@@ -113,7 +113,8 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         (Outbox::declared(&config), state.relays[number as usize].telemetry.clone())
     };
     let mailbox = Arc::default();
-    let sink = KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &mailbox)), &config, mailbox);
+    let sink =
+        KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &config, &mailbox)), &config, mailbox);
     let mut sink = sink.expect("a sink for the simulated client");
     let sizes = world.lock().plan.pool_sizes.clone();
     let started = Instant::now();
@@ -151,6 +152,7 @@ fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Settings {
     config.auto_recover = plan.failover.auto_recover;
     config.postgres.wait_until_visible = plan.failover.wait_until_visible;
     config.read_back = plan.read_back;
+    config.kafka.producer = plan.producer;
     config.main.on_null_payload = OnNullPayload::Skip;
     config.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
     config

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
-use walpost::config::OnPoison;
+use walpost::config::{OnPoison, ProducerKind};
 
 use crate::failover::Incidents;
 use crate::kafka::SimulatedKafka;
@@ -87,6 +87,9 @@ impl SimulatedEnvironment {
         let mut topic_rng = Rng::of(!seed);
         let mut failover_rng = Rng::of(seed.rotate_left(32) ^ 2);
         let mut plan = SeedPlan::of(&mut rng, FailoverPlan::of(&mut failover_rng));
+        if seed % 3 == 2 {
+            plan.producer = ProducerKind::Direct;
+        }
         let streaming = StreamingPlan::of(seed);
         // The seeds with streaming enable logical messages, which rule out an automatic recovery.
         let loses_slots = streaming.is_none() && failover_rng.percent(30);

@@ -12,7 +12,7 @@ const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names co
 const DRIVERS: &[(&str, &[&str])] = &[
     ("tokio_postgres", &["src/postgres", "src/catalog", "src/store", "src/table"]),
     ("postgres_protocol", &["src/postgres"]),
-    ("tokio_openssl", &["src/postgres", "src/status"]),
+    ("tokio_openssl", &["src/postgres", "src/status", "src/kafka/direct"]),
     ("clap", &["src/commands"]),
     ("rdkafka", &["src/kafka"]),
     ("rdkafka_sys", &["src/kafka"]),

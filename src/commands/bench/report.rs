@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::status::{Activity, LatencyHistogram, Metrics, human_bytes, human_count};
 
@@ -119,15 +119,15 @@ impl Bottleneck {
             }
             Bottleneck::Walpost => "walpost: the relay's main loop, which runs on one core, was busy",
             Bottleneck::Kafka => {
-                "Kafka: the window was full of unacknowledged records; try more partitions, closer brokers, linger.ms \
-                 or compression.type"
+                "Kafka: the window was full of unacknowledged records; try closer brokers, compression.type or the \
+                 other kafka.producer"
             }
         }
     }
 }
 
 impl BacklogResult {
-    fn rows_a_second(&self) -> f64 {
+    pub(super) fn rows_a_second(&self) -> f64 {
         self.rows_measured as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
@@ -137,13 +137,13 @@ impl BacklogResult {
 }
 
 impl SteadyLoadResult {
-    fn kept_up(&self) -> bool {
+    pub(super) fn kept_up(&self) -> bool {
         self.reached >= f64::from(self.asked) * REACHED
     }
 }
 
 impl BenchReport {
-    pub(crate) fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> Value {
         let shares = |shares: &LoopTime| {
             json!({
                 "work": rounded(shares.work), "waiting_for_postgres": rounded(shares.postgres),
@@ -179,7 +179,7 @@ impl BenchReport {
                 "loop": shares(&steady.shares),
             })
         });
-        json!({ "payload_bytes": self.payload_bytes, "backlog": backlog, "steady": steady }).to_string()
+        json!({ "payload_bytes": self.payload_bytes, "backlog": backlog, "steady": steady })
     }
 }
 
@@ -300,7 +300,7 @@ mod tests {
                 shares: shares(0.1, 0.9, 0.0),
             }),
         };
-        let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
+        let json = report.to_json();
         assert_eq!(json["backlog"]["rows_per_second"], 100_000.0);
         assert_eq!(json["backlog"]["bytes_per_second"], 40_000_000.0);
         assert_eq!(json["backlog"]["limit"], "postgres");

@@ -1,4 +1,5 @@
-//! Hands OAUTHBEARER tokens to librdkafka's clients, when they are created and at every renewal.
+//! Hands OAUTHBEARER tokens to librdkafka's clients, when they are created and at every renewal. The direct producer
+//! fetches the latest token for each login.
 //!
 //! librdkafka's own request for a token is ignored. It arrives as an event, and the admin client serves no events.
 
@@ -24,6 +25,12 @@ pub(crate) struct BearerTokens {
     /// The names and values of `sasl.oauthbearer.extensions`, in alternation.
     extensions: Vec<CString>,
     state: Mutex<BearerState>,
+}
+
+/// Everything that an OAUTHBEARER login presents.
+pub(crate) struct BearerToken {
+    pub value: config::Secret,
+    pub extensions: Vec<(String, String)>,
 }
 
 /// The part of [`BearerTokens`] that its mutex protects.
@@ -91,8 +98,10 @@ impl BearerTokens {
         Subscription { tokens: self.clone(), client }
     }
 
-    pub(crate) fn failure(&self) -> Option<Diagnosis> {
-        self.lock().latest.as_ref()?.as_ref().err().cloned()
+    pub(crate) fn latest(&self) -> Option<Result<BearerToken, Diagnosis>> {
+        let text = |text: &CString| text.to_string_lossy().into_owned();
+        let extensions = self.extensions.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect();
+        Some(self.lock().latest.clone()?.map(|token| BearerToken { value: token.value, extensions }))
     }
 
     fn lock(&self) -> MutexGuard<'_, BearerState> {

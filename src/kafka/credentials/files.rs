@@ -65,12 +65,17 @@ impl CredentialFiles {
 
     /// Returns the client certificate that these files and `settings` result in, in PEM format.
     pub(crate) fn certificate(&self, settings: &config::Kafka) -> Option<String> {
+        self.properties(settings).get("ssl.certificate.pem").map(str::to_owned)
+    }
+
+    /// Returns the user's properties, with the contents of these files.
+    pub(crate) fn properties(&self, settings: &config::Kafka) -> ClientConfig {
         let mut client = ClientConfig::new();
         for (name, value) in &settings.properties {
             client.set(name, value.expose());
         }
         self.apply(&mut client);
-        client.get("ssl.certificate.pem").map(str::to_owned)
+        client
     }
 
     /// Puts the contents of the files into `settings`. A file that cannot be decoded here keeps its path, so that

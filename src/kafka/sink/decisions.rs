@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::SinkPhase;
 use super::held::HoldQueueId;
-use super::pending::{PendingRecord, wire_size};
+use super::pending::PendingRecord;
+use crate::kafka::client::wire_size;
 use crate::kafka::{BlockedTopic, KafkaSink, Ticket, TopicIndex};
 use crate::message::router::Record;
 

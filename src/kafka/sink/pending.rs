@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use super::held::HeldRecords;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::{Delivery, Ticket, TopicIndex};
-use crate::message::router::Record;
 
 /// The unsettled records, by ticket. Each of them is in flight, in `failed`, or in `held`.
 #[derive(Default)]
@@ -30,7 +29,7 @@ pub(crate) struct PendingRecords {
     pub duplicates: Vec<Ticket>,
 }
 
-/// What the sink keeps of a record while librdkafka has the only copy.
+/// What the sink keeps of a record while a producer has the only copy.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingRecord {
     pub topic: TopicIndex,
@@ -181,11 +180,4 @@ impl PendingRecords {
     pub(crate) fn frozen_at(&self) -> Option<usize> {
         self.frozen_at
     }
-}
-
-/// Returns the size of a record in a batch, including a generous estimate of its framing.
-pub(crate) fn wire_size(record: &Record) -> usize {
-    let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
-    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value) + 4).sum();
-    len(&record.key) + len(&record.value) + headers + 32
 }

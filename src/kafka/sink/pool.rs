@@ -10,10 +10,9 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::pending::wire_size;
 use super::proof::{FailedProof, RequiredCluster};
 use crate::kafka::TopicIndex;
-use crate::kafka::client::RecordProducer;
+use crate::kafka::client::{RecordProducer, wire_size};
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::PoolRole;
 use crate::message::router::Record;
@@ -29,7 +28,6 @@ pub(super) mod sizer;
 
 use burst::LingerAndBatchSize;
 use connection_load::{ConnectionPartitions, PartitionId};
-use flushing::FlushLimiter;
 use member::{MemberSettings, MemberState, PoolMember, choose_member};
 use partitions::{PartitionStates, ProducerAssignment};
 
@@ -221,20 +219,31 @@ impl ProducerPool {
         owner.burst.add(bytes, limits, now);
         partition.owner = Some(owner);
         partition.next_owner = None;
-        if member.in_flight == 0 {
-            member.silent_since = now;
-        }
-        member.in_flight += 1;
-        member.new_records = member.new_records.saturating_add(1);
         let competitors = if broker.is_some() { connection.partitions() - 1 } else { 0 };
+        member.on_send(now);
         Ok(Placement { generation: member.generation, member: index, competitors })
     }
 
-    /// Flushes the producers that have new records, as far as the limiter permits.
-    pub(crate) fn flush(&mut self, limiter: &mut FlushLimiter, now: Instant) {
+    /// Passes a record to the first producer at once, and returns the generation of that producer.
+    pub(crate) fn send_without_turns(
+        &mut self,
+        ticket: usize,
+        record: &Record,
+        partition: u32,
+        now: Instant,
+    ) -> Result<u32, Code> {
+        let proven = self.members.first_mut().filter(|first| self.cluster.is_reached_by(&*first.producer));
+        let member = proven.ok_or(Code::QueueFull)?;
+        member.producer.send(ticket, record, partition)?;
+        member.on_send(now);
+        Ok(member.generation)
+    }
+
+    /// Flushes the producers that have new records, if `admits` accepts the number of those records and of their brokers.
+    pub(crate) fn flush(&mut self, mut admits: impl FnMut(u32, u32) -> bool) {
         for member in self.members.iter_mut().filter(|member| member.new_records > 0) {
             let brokers = member.connections.keys().flatten().count() as u32;
-            if limiter.admits(std::mem::take(&mut member.new_records), brokers, now) {
+            if admits(std::mem::take(&mut member.new_records), brokers) {
                 member.producer.flush();
             }
         }

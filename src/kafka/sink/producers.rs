@@ -7,6 +7,8 @@
 //! because the limit applies after compression and may have changed, and each rejection would cost a restart of the
 //! pool. Nothing else is in flight meanwhile, which preserves the order.
 //!
+//! With the direct producer, the pool never has a second member, and no record waits for its turn.
+//!
 //! A failure normally replaces all producers. If only an additional producer has failed, the first one is *spared*,
 //! because new connections may be impossible while its own still work.
 
@@ -17,15 +19,15 @@ use tokio::time::Instant;
 
 use super::backoff;
 use super::held::HoldQueueId;
-use super::pending::{PendingRecord, wire_size};
+use super::pending::PendingRecord;
 use super::pool::connection_load::PartitionId;
 use super::pool::flushing::FlushLimiter;
 use super::pool::member::MemberSettings;
 use super::pool::sizer::PoolSizer;
 use super::pool::{Destination, NotSent, ProducerPool};
 use super::proof::FailedProof;
-use crate::config::Settings;
-use crate::kafka::client::{Client, RecordProducer};
+use crate::config::{ProducerKind, Settings};
+use crate::kafka::client::{Client, RecordProducer, wire_size};
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::message::router::Record;
@@ -41,6 +43,8 @@ const WORKING_WITHIN: Duration = Duration::from_secs(3);
 /// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
 pub(crate) struct Producers {
     pool: ProducerPool,
+    /// Whether the producer forms its own requests from all partitions, so that it needs no help from the pool.
+    is_direct: bool,
     sizer: PoolSizer,
     /// This is `None` if the user has set `linger.ms`, which then applies to every record.
     flushes: Option<FlushLimiter>,
@@ -83,8 +87,10 @@ pub(crate) enum SendResult {
 
 impl Producers {
     pub(crate) fn new(config: &Settings, now: Instant) -> Producers {
+        let is_direct = config.kafka.producer == ProducerKind::Direct;
         Producers {
             pool: ProducerPool::default(),
+            is_direct,
             sizer: PoolSizer::new(config.kafka.max_producers, now),
             flushes: (!config.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
             first_settings: MemberSettings::new(config, PoolRole::First),
@@ -181,7 +187,9 @@ impl Producers {
 
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
     pub(crate) fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
-        let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
+        let (Some(ProducerFailureMode::Gapless { batch_size, .. }), false) = (self.kind, self.is_direct) else {
+            return;
+        };
         if let Some(failure) = self.pool.close_failed_starts(now) {
             let why = match failure {
                 FailedProof::OtherCluster(other) => other.reason,
@@ -208,6 +216,10 @@ impl Producers {
 
     pub(crate) fn pool_size(&self) -> usize {
         self.pool.active_count()
+    }
+
+    pub(crate) fn is_pool_exhausted(&self, now: Instant) -> bool {
+        self.sizer.is_exhausted(now)
     }
 
     /// Resets the pool after a drain, so that a partition whose first record was rejected no longer waits for it.
@@ -295,8 +307,9 @@ impl Producers {
         (idle || self.isolated_left == 0) && self.oversize_in_flight.is_none()
     }
 
-    pub(crate) fn has_in_flight(&mut self, destination: Destination) -> bool {
-        self.pool.has_in_flight(destination)
+    /// Whether a record for this destination would begin its partition's turn on a connection.
+    pub(crate) fn would_begin_turn(&mut self, destination: Destination) -> bool {
+        !self.is_direct && destination.is_replicated && !self.pool.has_in_flight(destination)
     }
 
     pub(crate) fn send(
@@ -307,6 +320,10 @@ impl Producers {
         now: Instant,
     ) -> SendResult {
         let Destination { topic, partition, is_replicated } = destination;
+        if self.is_direct {
+            let sent = self.pool.send_without_turns(ticket, record, partition, now);
+            return sent.map_or_else(result_of_error, |generation| SendResult::InFlight { partition, generation });
+        }
         match self.pool.send(ticket, record, destination, now) {
             Ok(placement) => {
                 self.sizer.on_send(placement, is_replicated);
@@ -319,7 +336,8 @@ impl Producers {
 
     pub(crate) fn flush_if_quiet(&mut self, now: Instant) {
         if let Some(limiter) = &mut self.flushes {
-            self.pool.flush(limiter, now);
+            // A flush costs the direct producer nothing, because its records gather while a request is in flight.
+            self.pool.flush(|records, brokers| self.is_direct || limiter.admits(records, brokers, now));
         }
     }
 

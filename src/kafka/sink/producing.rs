@@ -6,11 +6,12 @@ use tokio::time::Instant;
 
 use super::deduplication::DuplicateLookup;
 use super::held::{HoldQueueId, detached};
-use super::pending::{PendingRecord, wire_size};
+use super::pending::PendingRecord;
 use super::pool::Destination;
 use super::producers::SendResult;
 use super::topics::TopicUnavailable;
 use super::{KafkaSink, SinkBusy, SinkPhase};
+use crate::kafka::client::wire_size;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::{Ticket, TopicIndex};
 use crate::message::router::Record;
@@ -118,7 +119,7 @@ impl KafkaSink {
 
     /// Only a record that would begin its partition's turn waits. The later records of the partition then join it.
     fn waits_for_larger_batch(&mut self, ticket: usize, destination: Destination, now: Instant) -> bool {
-        if !destination.is_replicated || self.producers.has_in_flight(destination) {
+        if !self.producers.would_begin_turn(destination) {
             return false;
         }
         let since = self.pending.get_mut(ticket).map_or(now, |entry| entry.sent_at);

@@ -48,6 +48,22 @@ fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up() {
     assert_eq!(left_behind(&sql), "walpost_bench_left", "somebody else's slot is not ours to drop");
 }
 
+#[test]
+fn bench_compares_both_producers() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let bench =
+        || walpost("bench --compare-producers --rows 500 --rate 0").postgres(&postgres, "postgres").kafka(kafka);
+    let report = bench().arg("--json").succeeds(seconds(60)).json();
+    assert!(["librdkafka", "direct"].iter().all(|name| report[name]["backlog"]["rows"] == 500), "{report}");
+    let table = bench().succeeds(seconds(60)).stdout;
+    let rates = table.lines().find_map(|line| line.strip_prefix("backlog, rows/s")).expect("a row for the backlog");
+    assert_eq!(rates.split_whitespace().count(), 2, "{table}");
+    assert_eq!(left_behind(&Sql::connect(&postgres.url("postgres"))), "");
+
+    let refused = bench().producer(Producer::Librdkafka).args("-X ssl.curves.list=P-256").output(seconds(30));
+    assert!(refused.code == 78 && refused.stderr.contains("ssl.curves.list"), "{refused:?}");
+}
+
 /// A setting for the user's own table must not prevent the scratch table from being read.
 #[test]
 fn bench_ignores_the_column_settings_of_the_users_table() {

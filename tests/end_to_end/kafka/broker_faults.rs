@@ -202,10 +202,14 @@ fn a_hung_resolver_does_not_block_the_relay() {
     let dir = new_dir("resolver");
     let (seconds_file, asked) = (dir.join("seconds"), dir.join("seconds.asked"));
     fs::write(&seconds_file, "0").expect("a file for the resolver");
-    let relay = fixture
-        .walpost("run")
+    let lookup = match Producer::of_run() {
         // With this setting, creating a producer blocks until the host names are resolved.
-        .args("--kafka client.dns.lookup=resolve_canonical_bootstrap_servers_only")
+        Producer::Librdkafka => "client.dns.lookup=resolve_canonical_bootstrap_servers_only",
+        Producer::Direct => "client.dns.lookup=use_all_dns_ips",
+    };
+    let relay = fixture
+        .walpost("run --kafka")
+        .arg(lookup)
         .env("WALPOST_BROKERS", kafka.bootstrap().replace("127.0.0.1", "kafka.test"))
         .env("LD_PRELOAD", preloaded_library("slow_resolver"))
         .env("SLOW_RESOLVER", seconds_file.to_str().expect("a plain path"))

@@ -126,6 +126,9 @@ fn write_frame(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
 
 /// Builds a `POLICY_VIOLATION` response to a Produce request for one partition.
 fn policy_violation(request: &[u8]) -> Vec<u8> {
+    if request[3] == 8 {
+        return policy_violation_without_tags(request);
+    }
     assert!((9..=12).contains(&request[3]), "an unknown version of Produce: {}", request[3]);
     // After the client id come the header's tags, the transactional id, acks and the timeout.
     let topics = 10 + usize::from(request[9]) + 1 + 1 + 2 + 4;
@@ -134,4 +137,11 @@ fn policy_violation(request: &[u8]) -> Vec<u8> {
     let (correlation_id, no_offsets) = (&request[4..8], [0xff; 24]);
     // The response ends with empty record errors, a null message, empty tags, the throttle time, and empty tags again.
     [correlation_id, &[0], partition, &[0, POLICY_VIOLATION], &no_offsets, &[1, 0, 0, 0], &[0; 5]].concat()
+}
+
+/// The direct producer uses version 8, which has lengths of a fixed size and no tags.
+fn policy_violation_without_tags(request: &[u8]) -> Vec<u8> {
+    let topics = 10 + usize::from(request[9]) + 2 + 2 + 4;
+    let partition = &request[topics..topics + 4 + 2 + usize::from(request[topics + 5]) + 4 + 4];
+    [&request[4..8], partition, &[0, POLICY_VIOLATION], &[0xff; 24], &[0; 4], &[0xff; 2], &[0; 4]].concat()
 }

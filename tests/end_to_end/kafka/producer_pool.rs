@@ -26,7 +26,7 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
     fixture.brokers = kafka.proxied_bootstrap();
     let workload = fixture.workload().writers(2).transactions_per_second(40);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
-    let relay = fixture.walpost("run").env("WALPOST_KAFKA_MAX_PRODUCERS", "3").spawn();
+    let relay = fixture.walpost("run").producer(Producer::Librdkafka).env("WALPOST_KAFKA_MAX_PRODUCERS", "3").spawn();
     relay.wait_streaming();
     assert_eq!(producers(&relay), 1);
 

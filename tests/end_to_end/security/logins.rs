@@ -17,6 +17,7 @@ fn doctor_and_the_relay_name_the_refused_credential() {
     let endpoint = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let endpoint_url = format!("http://{}/token", endpoint.local_addr().expect("an address"));
     let oidc = doctor()
+        .producer(Producer::Librdkafka)
         .args("-X sasl.mechanism=OAUTHBEARER -X sasl.oauthbearer.method=oidc -X sasl.oauthbearer.client.id=walpost")
         .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET", "planted-secret");
     let incomplete = oidc.output(seconds(30));

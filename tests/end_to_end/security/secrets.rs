@@ -115,6 +115,7 @@ fn placements(servers: &SecuredServers) -> [SecretPlacement<'_>; 4] {
                         .env("PGPASSWORD", "hunter2-not-used")
                         .env("WALPOST_KAFKA_SASL_PASSWORD", SCRAM_PASSWORD)
                         .env("WALPOST_KAFKA_SSL_KEY_PASSWORD", KEY_PASSWORD)
+                        .producer(Producer::Librdkafka)
                         .env("WALPOST_KAFKA_SSL_KEYSTORE_PASSWORD", "hunter2")
                         .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET", "hunter2")
                         // Nothing listens on this port, so every export fails.
@@ -196,7 +197,7 @@ fn oauth_errors_of_librdkafka_show_no_secret() {
         let command =
             walpost("doctor").env("DATABASE_URL", "postgres://127.0.0.1:9/d").env("KAFKA_BROKERS", "127.0.0.1:9");
         let command = command.env("WALPOST_KAFKA_SECURITY_PROTOCOL", "SASL_PLAINTEXT");
-        let command = command.env("WALPOST_KAFKA_SASL_MECHANISM", "OAUTHBEARER");
+        let command = command.env("WALPOST_KAFKA_SASL_MECHANISM", "OAUTHBEARER").producer(Producer::Librdkafka);
         let with = |command: WalpostCommand, (name, value): &(&str, &str)| command.env(&variable(name), *value);
         let output = silent("a token", &properties.iter().fold(command, with));
         assert!(output.stdout.contains("OAUTHBEARER token"), "{}", output.stdout);

@@ -9,6 +9,7 @@ use walpost::kafka::properties::ProducerFailureMode;
 
 use super::broker::ProduceResponse;
 use super::producer::{ProduceRequest, QueuedRecord};
+use crate::log::RowId;
 use crate::world::WorldState;
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -88,18 +89,16 @@ impl WorldState {
         for (index, message) in messages.into_iter().enumerate() {
             let lost = self.plan.rates.lost_reports;
             if self.happens(lost) {
-                self.note(|| format!("producer {number}: the report of row {} is lost", message.row));
+                self.note(|| format!("producer {number}: the report of row {} is lost", message.in_request.row));
                 continue;
             }
-            let producer = &self.kafka.producers[number];
-            let relay = &mut self.relays[producer.process as usize];
-            let QueuedRecord { ticket, row, mut record, .. } = message;
+            let QueuedRecord { ticket, in_request, mut record, .. } = message;
+            let row = in_request.row;
             let offset = if offset < 0 { -1 } else { offset + index as i64 };
             if offset >= 0 {
-                relay.window.settled(ticket);
-                relay.delivered_at = Instant::now();
-                self.ledger.told(row, number as u32);
+                self.note_delivery(number, ticket, row);
             }
+            let producer = &self.kafka.producers[number];
             record.partition_hash = 0;
             producer.mailbox.acknowledged(producer.generation, ticket, offset, Some(broker as i32), || record);
             if offset < 0 {
@@ -108,10 +107,18 @@ impl WorldState {
         }
     }
 
+    /// Notes that the relay is about to learn of a delivery.
+    pub fn note_delivery(&mut self, number: usize, ticket: usize, row: RowId) {
+        let relay = &mut self.relays[self.kafka.producers[number].process as usize];
+        relay.window.settled(ticket);
+        relay.delivered_at = Instant::now();
+        self.ledger.told(row, number as u32);
+    }
+
     /// Reports a failure. As in librdkafka, the returned record lacks its partition hash.
     pub fn report_failure(&mut self, number: usize, message: QueuedRecord, code: Code, detail: Option<String>) {
         let producer = &self.kafka.producers[number];
-        let QueuedRecord { ticket, possibly_stored, mut record, row, .. } = message;
+        let QueuedRecord { ticket, possibly_stored, mut record, in_request, .. } = message;
         record.partition_hash = 0;
         let report = FailedReport {
             generation: producer.generation,
@@ -122,6 +129,12 @@ impl WorldState {
             without_offset: false,
             record,
         };
+        self.pass_failure(number, in_request.row, report);
+    }
+
+    /// Passes the report of a failure to the relay, unless it is lost.
+    pub fn pass_failure(&mut self, number: usize, row: RowId, report: FailedReport) {
+        let FailedReport { ticket, code, possibly_persisted: possibly_stored, .. } = report;
         let lost = self.plan.rates.lost_reports;
         if self.happens(lost) {
             self.note(|| format!("producer {number}: the report of row {row} is lost"));

@@ -7,7 +7,8 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::producer::{ProduceRequest, RecordInRequest};
+use super::producer::ProduceRequest;
+use super::record::RecordInRequest;
 use super::{KafkaEvent, keep_newest};
 use crate::ledger::StoredRecordOrigin;
 use crate::log::{RowKind, topic_name};
@@ -148,7 +149,7 @@ impl WorldState {
         }
     }
 
-    fn produce(&mut self, request: &ProduceRequest, now: Instant) -> ProduceResponse {
+    pub fn produce(&mut self, request: &ProduceRequest, now: Instant) -> ProduceResponse {
         let refused = |code, culprit| ProduceResponse::Refused { code, culprit };
         let rates = self.plan.rates.clone();
         let topic = &self.kafka.topics[request.topic];

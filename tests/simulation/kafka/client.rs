@@ -2,23 +2,27 @@
 //! time.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::config::Settings;
+use walpost::config::{ProducerKind, Settings};
 use walpost::kafka::client::{Client, RecordProducer};
+use walpost::kafka::direct::engine::Engine;
+use walpost::kafka::direct::options::Limits;
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
 use walpost::kafka::properties::ProducerFailureMode;
-use walpost::kafka::reading::read_back::{FoundRecord, IdentityHeaders, TailRequest};
+use walpost::kafka::reading::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
 use walpost::message::router::{PositionToken, Record};
 
 use super::KafkaEvent;
 use super::bootstrap::CLUSTER;
+use super::direct::DirectProducer;
 use super::producer::{PartitionQueue, Producer, QueuedRecord};
+use super::record::{RecordInRequest, identify};
 use super::tails::ReadBackWorker;
 use crate::world::{SharedWorld, WorldState};
 
@@ -26,12 +30,11 @@ use crate::world::{SharedWorld, WorldState};
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CREATED_WITHIN: Duration = Duration::from_secs(3);
 
-static NAMES: LazyLock<Option<IdentityHeaders>> = LazyLock::new(|| IdentityHeaders::of(&Settings::default().headers));
-
 /// The simulated Kafka client of one relay process. It replaces librdkafka behind the sink's [`Client`] trait.
 pub struct SimulatedKafkaClient {
     world: SharedWorld,
     process: u32,
+    config: Settings,
     mailbox: Arc<Mailbox>,
 }
 
@@ -44,20 +47,25 @@ pub struct MetadataWorker {
 }
 
 impl SimulatedKafkaClient {
-    pub fn new(world: &SharedWorld, process: u32, mailbox: &Arc<Mailbox>) -> SimulatedKafkaClient {
+    pub fn new(world: &SharedWorld, process: u32, config: &Settings, mailbox: &Arc<Mailbox>) -> SimulatedKafkaClient {
         let metadata_worker =
             MetadataWorker { mailbox: mailbox.clone(), requests: VecDeque::new(), known: BTreeMap::new() };
         let mut state = world.lock();
         state.kafka.metadata_workers.push(metadata_worker);
         state.kafka.tails.push(ReadBackWorker::new(mailbox));
         drop(state);
-        SimulatedKafkaClient { world: world.clone(), process, mailbox: mailbox.clone() }
+        SimulatedKafkaClient { world: world.clone(), process, config: config.clone(), mailbox: mailbox.clone() }
     }
 }
 
 impl Client for SimulatedKafkaClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
-        let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
+        let mut state = self.world.lock();
+        let direct = (self.config.kafka.producer == ProducerKind::Direct).then(|| {
+            let seeds = Vec::from_iter((0..state.kafka.brokers.len()).map(|broker| broker.to_string()));
+            DirectProducer::new(Engine::new(Limits::new(&self.config, kind), seeds.iter().map(String::as_str)))
+        });
+        let number = state.new_producer(self.process, kind, generation, self.mailbox.clone(), direct);
         self.world.kafka_work.notify_one();
         Ok(Box::new(ProducerHandle { world: self.world.clone(), number }))
     }
@@ -84,6 +92,18 @@ struct ProducerHandle {
     number: usize,
 }
 
+impl ProducerHandle {
+    /// Returns false unless this is a direct producer.
+    fn change_engine(&self, change: fn(&mut Engine)) -> bool {
+        let mut state = self.world.lock();
+        let Some(direct) = &mut state.kafka.producers[self.number].direct else { return false };
+        change(&mut direct.engine);
+        state.wake_direct(self.number);
+        self.world.kafka_work.notify_one();
+        true
+    }
+}
+
 impl RecordProducer for ProducerHandle {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         let sent = self.world.lock().take_record(self.number, ticket, record, partition as usize);
@@ -95,12 +115,21 @@ impl RecordProducer for ProducerHandle {
         self.world.lock().kafka.producers[self.number].cluster
     }
 
+    fn flush(&self) {
+        self.change_engine(Engine::flush);
+    }
+
     fn fatal_error(&self) -> Option<Code> {
-        self.world.lock().kafka.producers[self.number].dead.then_some(Code::GaplessGuarantee)
+        let state = self.world.lock();
+        let producer = &state.kafka.producers[self.number];
+        let of_model = producer.dead.then_some(Code::GaplessGuarantee);
+        producer.direct.as_ref().map_or(of_model, |direct| direct.engine.fatal_error())
     }
 
     fn purge_queue(&self) {
-        self.world.lock().purge_queue(self.number);
+        if !self.change_engine(Engine::purge) {
+            self.world.lock().purge_queue(self.number);
+        }
     }
 
     fn close(self: Box<Self>) {
@@ -129,6 +158,9 @@ impl WorldState {
         let producer = &self.kafka.producers[number];
         if producer.dead {
             return Err(Code::Fatal);
+        }
+        if let Some(code) = producer.direct.as_ref().and_then(|direct| direct.engine.refusal()) {
+            return Err(code);
         }
         if full {
             return Err(Code::QueueFull);
@@ -162,17 +194,19 @@ impl WorldState {
         }
         let producer = &mut self.kafka.producers[number];
         producer.session = session;
+        if let Some(direct) = &mut producer.direct {
+            direct.engine.append(ticket, record, partition as u32, 1, Instant::now())?;
+            direct.unreported.insert(ticket, (row, (topic, partition)));
+            self.wake_direct(number);
+            return Ok(());
+        }
         let part = producer.parts.entry((topic, partition)).or_insert_with(PartitionQueue::fresh);
         part.made += 1;
         part.queue.push_back(QueuedRecord {
             number: part.made,
             ticket,
-            row,
-            epoch: token.epoch,
-            bytes: wire_bytes(record),
             record: record.clone(),
-            streamed,
-            found: NAMES.as_ref().and_then(|names| names.identify_record(record)).map(|it| FoundRecord::new(it, 0)),
+            in_request: RecordInRequest::of(record),
             possibly_stored: false,
             batch_ends: None,
         });
@@ -186,7 +220,9 @@ impl WorldState {
         let process = self.kafka.producers[number].process;
         let has_records = |producer: &Producer| {
             let queue = producer.parts.get(&(topic, partition));
+            let mut unreported = producer.direct.iter().flat_map(|direct| direct.unreported.values());
             queue.is_some_and(|queue| !queue.queue.is_empty() || !queue.out.is_empty())
+                || unreported.any(|(_, place)| *place == (topic, partition))
         };
         let mut others = self.kafka.producers.iter().enumerate().filter(|(other, _)| *other != number);
         if let Some((owner, _)) = others.find(|(_, other)| other.process == process && has_records(other)) {
@@ -196,13 +232,7 @@ impl WorldState {
 
     /// Checks that the record is the one that its row produces, and returns the row and the token.
     fn check_record(&mut self, process: u32, topic: usize, record: &Record) -> Option<(usize, PositionToken)> {
-        let header = |name: &str| {
-            let header = record.headers.iter().find(|header| &*header.name == name)?;
-            std::str::from_utf8(header.value.as_deref()?).ok()
-        };
-        let row: Option<usize> = header("id").and_then(|id| id.parse().ok());
-        let token: Option<PositionToken> = header("token").and_then(|token| token.parse().ok());
-        let (Some(row), Some(token)) = (row, token) else {
+        let Some((row, token)) = identify(record) else {
             self.violated(format!("relay {process} publishes a record that belongs to no row: {record:?}"));
             return None;
         };
@@ -329,12 +359,4 @@ impl WorldState {
                 .put(|inbox| inbox.metadata.push(MetadataWorkerReply::Topic { name, info: Ok(info) }));
         }
     }
-}
-
-/// Returns the size that librdkafka counts for a record in a batch.
-fn wire_bytes(record: &Record) -> usize {
-    let headers =
-        record.headers.iter().map(|header| header.name.len() + header.value.as_ref().map_or(0, |v| v.len()) + 2);
-    let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len());
-    len(&record.key) + len(&record.value) + headers.sum::<usize>() + 36
 }

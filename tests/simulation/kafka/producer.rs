@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use walpost::diagnosis::Diagnosis;
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::properties::ProducerFailureMode;
-use walpost::kafka::reading::read_back::FoundRecord;
 use walpost::message::router::Record;
 
 use super::KafkaEvent;
 use super::broker::{BATCH_BYTES, ProduceResponse};
-use crate::log::RowId;
+use super::direct::DirectProducer;
+use super::record::RecordInRequest;
 use crate::world::WorldState;
 
 /// The limit of requests on a connection. librdkafka also applies it to the *records* of a partition.
@@ -31,6 +31,8 @@ pub struct Producer {
     pub generation: u32,
     pub kind: ProducerFailureMode,
     pub mailbox: Arc<Mailbox>,
+    /// If this is set, it takes the place of the model of librdkafka.
+    pub direct: Option<DirectProducer>,
     /// The cluster that has responded to it.
     pub cluster: Option<&'static str>,
     pub identified: bool,
@@ -49,6 +51,12 @@ pub struct Producer {
     /// Sends to these topics fail at once.
     pub bad_topics: BTreeSet<usize>,
     serve_at: Option<Instant>,
+}
+
+impl Producer {
+    pub fn is_isolating(&self) -> bool {
+        self.kind == ProducerFailureMode::Isolating
+    }
 }
 
 /// A simulated producer's connection to one broker.
@@ -89,31 +97,15 @@ pub struct QueuedRecord {
     /// The position of the record in its partition, counted from 1.
     pub number: u64,
     pub ticket: usize,
-    pub row: RowId,
-    pub epoch: u64,
-    pub bytes: usize,
     pub record: Record,
-    /// Whether the record was streamed rather than read from the parked table.
-    pub streamed: bool,
-    /// The record as the read-back would find it.
-    pub found: Option<FoundRecord>,
+    pub in_request: RecordInRequest,
     pub possibly_stored: bool,
     /// If the record begins a batch that has been sent, this is the batch's last record. A retry sends the same batch.
     pub batch_ends: Option<u64>,
 }
 
-/// A record within a produce request, reduced to the fields that the simulated broker uses.
-#[derive(Clone, Copy, Debug)]
-pub struct RecordInRequest {
-    pub row: RowId,
-    pub bytes: usize,
-    /// The epoch in the record's token.
-    pub epoch: u64,
-    pub streamed: bool,
-    pub found: Option<FoundRecord>,
-}
-
 /// A simulated Kafka produce request, which carries one batch for one partition.
+#[derive(Default)]
 pub struct ProduceRequest {
     pub producer: usize,
     pub session: u64,
@@ -142,6 +134,7 @@ impl WorldState {
         kind: ProducerFailureMode,
         generation: u32,
         mailbox: Arc<Mailbox>,
+        direct: Option<DirectProducer>,
     ) -> usize {
         let number = self.kafka.producers.len();
         let now = Instant::now();
@@ -152,6 +145,7 @@ impl WorldState {
             generation,
             kind,
             mailbox,
+            direct,
             cluster: None,
             identified: false,
             epoch: 0,
@@ -166,6 +160,10 @@ impl WorldState {
             serve_at: None,
         });
         self.note(|| format!("relay {process}: producer {number}, {kind:?}"));
+        if self.kafka.producers[number].direct.is_some() {
+            self.wake_producer(number, Duration::ZERO);
+            return number;
+        }
         self.bootstrap(number);
         let takes = IDENTIFIED_AFTER + self.rng.within(0..=10);
         self.kafka.after(Duration::from_millis(takes), KafkaEvent::Identified(number));
@@ -202,6 +200,9 @@ impl WorldState {
         let producer = &mut self.kafka.producers[number];
         if producer.serve_at.is_some_and(|at| at <= now) {
             producer.serve_at = None;
+        }
+        if producer.direct.is_some() && !producer.ended {
+            return self.poll_direct(number, now);
         }
         if producer.ended || producer.dead || producer.silent || !producer.identified {
             return;
@@ -279,23 +280,16 @@ impl WorldState {
                 Some(ends) => message.number <= ends,
                 None => {
                     let begins = messages.is_empty();
-                    let room = bytes + message.bytes <= wanted && messages.len() < most;
+                    let room = bytes + message.in_request.bytes <= wanted && messages.len() < most;
                     begins || room && message.batch_ends.is_none()
                 }
             };
             if !fits {
                 break;
             }
-            bytes += message.bytes;
+            bytes += message.in_request.bytes;
             messages.extend(part.queue.pop_front());
         }
-        let sent = |message: &QueuedRecord| RecordInRequest {
-            row: message.row,
-            bytes: message.bytes,
-            epoch: message.epoch,
-            streamed: message.streamed,
-            found: message.found,
-        };
         Some(ProduceRequest {
             producer: number,
             session: producer.session,
@@ -304,7 +298,7 @@ impl WorldState {
             partition,
             epoch: part.epoch,
             first,
-            records: messages.iter().map(sent).collect(),
+            records: messages.iter().map(|message| message.in_request).collect(),
             messages,
             answer: None,
             abandoned: false,
@@ -348,6 +342,9 @@ impl WorldState {
 
     /// Breaks a connection. Some requests that had not been served may already be in the broker's socket.
     pub fn break_link(&mut self, number: usize, broker: usize, now: Instant) {
+        if self.kafka.producers[number].direct.is_some() {
+            return self.break_direct_links(number, broker, now);
+        }
         let link = &mut self.kafka.producers[number].links[broker];
         if !link.up {
             return;
@@ -440,6 +437,9 @@ impl WorldState {
             return;
         }
         producer.killed = !reports;
+        if producer.direct.is_some() {
+            return self.end_direct(number, reports);
+        }
         if reports {
             self.purge_queue(number);
         }
@@ -469,6 +469,8 @@ impl WorldState {
             let producer = &self.kafka.producers[request.producer];
             producer.process == process && !request.abandoned && request.answer.is_none()
         };
-        self.kafka.requests.values().filter(open).count()
+        let exchanges = self.kafka.exchanges.values().filter(|exchange| exchange.is_unserved());
+        let direct = exchanges.filter(|exchange| self.kafka.producers[exchange.producer].process == process);
+        self.kafka.requests.values().filter(open).count() + direct.count()
     }
 }

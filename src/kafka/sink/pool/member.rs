@@ -87,6 +87,14 @@ impl PoolMember {
         }
     }
 
+    pub(super) fn on_send(&mut self, now: Instant) {
+        if self.in_flight == 0 {
+            self.silent_since = now;
+        }
+        self.in_flight += 1;
+        self.new_records = self.new_records.saturating_add(1);
+    }
+
     pub(super) fn connection(&mut self, broker: Option<i32>) -> &mut ConnectionPartitions {
         self.connections.entry(broker).or_default()
     }

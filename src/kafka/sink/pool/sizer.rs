@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Placement;
-use crate::kafka::sink::backoff;
+use crate::kafka::backoff;
 
 /// The length of a sample.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -26,6 +26,11 @@ const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// The additional connections may be the cause of a failure that occurs this soon after the pool has grown.
 const PROBATION: Duration = Duration::from_secs(60);
 const GROWTH_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// A pool is too small if it cannot grow, and a record still waits behind this many other partitions for this long. A
+/// shorter interruption than the last of these does not count.
+const EXHAUSTED_COMPETITORS: f64 = 1.0;
+const EXHAUSTED_FOR: Duration = Duration::from_secs(10);
+const EXHAUSTED_GAP: Duration = Duration::from_secs(3);
 /// A limit that the brokers have shown applies for this long.
 const LIMIT_LASTS: Duration = Duration::from_secs(1800);
 
@@ -48,6 +53,8 @@ pub(crate) struct PoolSizer {
     no_growth_before: Instant,
     /// The records that each member of the pool has sent since `resized_at`.
     shares: Vec<u64>,
+    /// The first and the latest time of a period in which the pool was too small.
+    exhausted: Option<(Instant, Instant)>,
 }
 
 /// The records that were sent since `start`, and the sum of their competitors.
@@ -84,6 +91,7 @@ impl PoolSizer {
             failed_probations: 0,
             no_growth_before: now,
             shares: Vec::new(),
+            exhausted: None,
         }
     }
 
@@ -138,10 +146,19 @@ impl PoolSizer {
         self.size
     }
 
+    /// Whether partitions keep waiting for connections, although the pool has its largest size.
+    pub(crate) fn is_exhausted(&self, now: Instant) -> bool {
+        self.exhausted.is_some_and(|(first, latest)| latest >= first + EXHAUSTED_FOR && now < latest + EXHAUSTED_GAP)
+    }
+
     fn end_sample(&mut self, now: Instant) {
         let Some(competitors) = self.sample.queueing(now) else { return self.restart_sampling(now) };
         self.sample = Sample::starting_at(now);
         self.queueing_samples = self.queueing_samples.saturating_add(1);
+        if self.size >= self.largest_size(now) && competitors >= EXHAUSTED_COMPETITORS {
+            let ongoing = self.exhausted.filter(|(_, latest)| now < *latest + EXHAUSTED_GAP);
+            self.exhausted = Some((ongoing.map_or(now, |(first, _)| first), now));
+        }
         if self.queueing_samples >= QUEUEING_SAMPLES {
             // This is twice the size that would give each busy partition its own connection, because the number of busy
             // partitions fluctuates.
@@ -149,8 +166,12 @@ impl PoolSizer {
         }
     }
 
+    fn largest_size(&self, now: Instant) -> usize {
+        self.limit.filter(|(_, ends)| now < *ends).map_or(self.max, |(limit, _)| limit)
+    }
+
     fn grow(&mut self, wanted: usize, now: Instant) {
-        let max = self.limit.filter(|(_, ends)| now < *ends).map_or(self.max, |(limit, _)| limit);
+        let max = self.largest_size(now);
         if self.size < wanted.min(max) && now >= self.no_growth_before {
             self.probation_ends = Some(now + PROBATION);
             self.set_size(wanted.min(max), now);
@@ -228,6 +249,23 @@ mod tests {
         assert_eq!(Fixture::new(16).run(700, SimulatedLoad { busy_partitions: 3, ..QUEUEING }), [1, 6, 3]);
         assert_eq!(Fixture::new(6).run(700, QUEUEING), [1, 6]);
         assert_eq!(Fixture::new(1).run(100, QUEUEING), [1]);
+    }
+
+    #[test]
+    fn only_lasting_queueing_in_a_full_pool_counts_as_exhaustion() {
+        let mut fixture = Fixture::new(8);
+        let calm = SimulatedLoad { busy_partitions: 8, ..QUEUEING };
+        for (seconds, load, is_exhausted) in [
+            (60, calm, false),
+            (8, QUEUEING, false),
+            (4, calm, false),
+            (8, QUEUEING, false),
+            (4, QUEUEING, true),
+            (4, calm, false),
+        ] {
+            fixture.run(seconds, load);
+            assert_eq!(fixture.sizer.is_exhausted(fixture.now), is_exhausted, "after {seconds} s");
+        }
     }
 
     #[test]

@@ -1,0 +1,109 @@
+//! Reads the Kafka properties that the direct producer honors. Their defaults are the ones that librdkafka's producer
+//! has in walpost. `config` has refused every other property, and librdkafka has checked the ranges.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::codec::Codec;
+use crate::config::Settings;
+use crate::config::kafka::is_event_hubs;
+use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
+
+/// The settings that the engine applies.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The size of a batch before compression, unless it has a single record.
+    pub batch_bytes: usize,
+    pub batch_records: usize,
+    /// `message.max.bytes`, which no request exceeds.
+    pub request_bytes: usize,
+    /// The bytes of a request that belong to no batch.
+    pub request_overhead: usize,
+    pub linger: Duration,
+    /// Whether the user has left `linger.ms` to walpost, so that a response may end the wait.
+    pub has_default_linger: bool,
+    pub retry_backoff: (Duration, Duration),
+    pub reconnect_backoff: (Duration, Duration),
+    /// See [`ProducerFailureMode::Isolating`].
+    pub is_isolating: bool,
+    pub is_event_hubs: bool,
+}
+
+/// The settings of connections and requests.
+pub(super) struct ConnectionOptions {
+    pub client_id: String,
+    pub codec: Codec,
+    /// How long a broker waits for its replicas.
+    pub replication_timeout: Duration,
+    /// How long the producer waits for a response.
+    pub response_timeout: Duration,
+    /// The time limit for connecting and logging in.
+    pub setup_timeout: Duration,
+    /// An unused connection is closed after this time.
+    pub idle_timeout: Option<Duration>,
+    pub response_bytes_max: usize,
+    pub uses_keepalive: bool,
+    pub allows_ipv4: bool,
+    pub allows_ipv6: bool,
+}
+
+impl Limits {
+    pub fn new(config: &Settings, kind: ProducerFailureMode) -> Limits {
+        let (batch_bytes, batch_records) = match kind {
+            ProducerFailureMode::Gapless { batch_size, .. } => {
+                (batch_size, value(config, "batch.num.messages").unwrap_or(properties::BATCH_RECORDS))
+            }
+            ProducerFailureMode::Isolating => (properties::batch_size(config), 1),
+        };
+        let backoff = |first, longest, longest_ms| {
+            let first = millis(config, first, 100);
+            (first, millis(config, longest, longest_ms).max(first))
+        };
+        Limits {
+            batch_bytes,
+            batch_records,
+            request_bytes: value(config, "message.max.bytes").unwrap_or(properties::default_request_bytes(config)),
+            request_overhead: super::protocol::PRODUCE_OVERHEAD + client_id(config).len(),
+            linger: properties::linger(config, PoolRole::First),
+            has_default_linger: !config.kafka.properties.contains_key("linger.ms"),
+            retry_backoff: backoff("retry.backoff.ms", "retry.backoff.max.ms", 1_000),
+            reconnect_backoff: backoff("reconnect.backoff.ms", "reconnect.backoff.max.ms", 5_000),
+            is_isolating: kind == ProducerFailureMode::Isolating,
+            is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
+        }
+    }
+}
+
+impl ConnectionOptions {
+    pub(super) fn new(config: &Settings) -> ConnectionOptions {
+        let family = text(config, "broker.address.family");
+        ConnectionOptions {
+            client_id: client_id(config).to_owned(),
+            codec: Codec::new(text(config, "compression.type").unwrap_or("none"), value(config, "compression.level")),
+            replication_timeout: millis(config, "request.timeout.ms", 30_000),
+            response_timeout: millis(config, "socket.timeout.ms", 60_000),
+            setup_timeout: millis(config, "socket.connection.setup.timeout.ms", 30_000),
+            idle_timeout: Some(millis(config, "connections.max.idle.ms", 180_000)).filter(|idle| !idle.is_zero()),
+            response_bytes_max: value(config, "receive.message.max.bytes").unwrap_or(100_000_000),
+            uses_keepalive: value(config, "socket.keepalive.enable").unwrap_or(true),
+            allows_ipv4: family != Some("v6"),
+            allows_ipv6: family != Some("v4"),
+        }
+    }
+}
+
+fn client_id(config: &Settings) -> &str {
+    text(config, "client.id").unwrap_or("walpost")
+}
+
+fn text<'a>(config: &'a Settings, name: &str) -> Option<&'a str> {
+    config.kafka.properties.get(name).map(|value| value.expose())
+}
+
+fn value<T: FromStr>(config: &Settings, name: &str) -> Option<T> {
+    text(config, name)?.trim().parse().ok()
+}
+
+fn millis(config: &Settings, name: &str, default: u64) -> Duration {
+    Duration::from_millis(value(config, name).unwrap_or(default))
+}
