@@ -32,18 +32,27 @@ mod top;
 mod version;
 
 use std::io::{self, IsTerminal as _, Write as _};
+use std::path::Path;
 use std::sync::Arc;
 
 use cli::{Command, ParsedArguments};
 pub use console::Console;
+use console::{LineEditor, with_config_flag};
 
 use crate::config::{Environment, LogFormat, Settings, StoredSettingsUse};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::printable::Printable;
 use crate::status::{Events, logging};
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &ParsedArguments) -> u8 {
-    let mut out = io::stdout();
+    let repeated_file = cli.settings.config.as_deref().filter(|_| cli.prints_prose());
+    let with_flag = |text: &str| repeated_file.map_or_else(|| text.to_owned(), |file| with_config_flag(text, file));
+    let mut out: Box<dyn io::Write + Send> = match &cli.command {
+        // SQL has no escape that is valid everywhere.
+        Command::Setup(args) if args.print && !io::stdout().is_terminal() => Box::new(io::stdout()),
+        _ => Box::new(LineEditor::new(Printable(io::stdout()), &with_flag)),
+    };
     let mut answers = io::BufReader::new(io::stdin());
     let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
     // The runtime has one thread, because waking another thread costs more than processing a row.
@@ -54,7 +63,7 @@ pub fn execute(cli: &ParsedArguments) -> u8 {
     };
     let Err(error) = result.and(console.flush().map_err(Failure::from)) else { return exit::DONE };
     if !error.diagnosis.reason.is_empty() {
-        let _ = writeln!(io::stderr(), "walpost: {error}");
+        let _ = writeln!(Printable(io::stderr()), "walpost: {}", with_flag(&error.to_string()));
     }
     exit::code(error.kind())
 }
@@ -83,7 +92,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible 
         Command::Top => top::run(&config()?).await,
         Command::Demo => config().map(|_| demo::run())?.await,
         Command::Config(config::ConfigCommand::Import(args)) => args.run(cli, &environment, console).await,
-        Command::Config(command) => config::run(cli, command, &environment, console, &mut io::stderr()),
+        Command::Config(command) => config::run(cli, command, &environment, console, &mut Printable(io::stderr())),
         Command::Completions(args) => Ok(completions::run(args, console)?),
         Command::Man(args) => man::run(args, console),
         Command::Version(args) => Ok(version::run(args, console)?),
@@ -92,7 +101,11 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible 
 
 /// Loads the configuration and starts logging.
 fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> Fallible<Settings> {
-    let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
+    let unread_file = unread_file(cli);
+    let loaded = config::load(cli, environment).map_err(|errors| {
+        unread_file.iter().for_each(|warning| console::warn(warning));
+        config::report(&errors, &mut Printable(io::stderr()))
+    })?;
     let mut log = loaded.config.log.clone();
     // On a terminal, the log of a one-shot command is read by a person and not by a log collector.
     if !matches!(cli.command, Command::Run(_)) && io::stdout().is_terminal() {
@@ -106,7 +119,7 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         _ => {}
     }
     logging::init(&log, events).map_err(|error| Failure::caused_by(FailureKind::Configuration, error))?;
-    for warning in loaded.warnings {
+    for warning in loaded.warnings.into_iter().chain(unread_file) {
         tracing::warn!("{warning}");
     }
     let mut config = loaded.config;
@@ -116,4 +129,15 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         _ => StoredSettingsUse::Follow,
     };
     Ok(config)
+}
+
+/// Returns a warning if the working directory has a file that the user probably meant to pass. The other commands take
+/// the settings that the relay has stored.
+fn unread_file(cli: &ParsedArguments) -> Option<String> {
+    const FILE: &str = "walpost.toml";
+    use Command::{Backfill, Doctor, Run, Setup, Tail};
+    let needs_settings = matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_));
+    let has_file = cli.settings.config.is_some() || std::env::var_os("WALPOST_CONFIG").is_some_and(|it| !it.is_empty());
+    (needs_settings && !has_file && Path::new(FILE).is_file())
+        .then(|| format!("./{FILE} exists, but is not read; to use it, pass -c {FILE} or set WALPOST_CONFIG"))
 }

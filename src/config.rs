@@ -66,6 +66,7 @@ pub use record_settings::{
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin, TableState};
 pub use table_settings::TableSettings;
+pub(crate) use tables::is_per_table;
 pub(crate) use tables::section as table_section;
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.

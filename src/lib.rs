@@ -32,6 +32,7 @@ macro_rules! injected_bug {
 pub mod injected_bug;
 pub mod diagnosis;
 pub mod units;
+mod printable;
 mod files;
 mod subprocess;
 #[macro_use]

@@ -223,7 +223,7 @@ impl fmt::Display for TableName {
 
 /// Quotes text for a command that the user may copy.
 pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = text.starts_with(char::is_alphanumeric)
+    let is_plain = text.starts_with(|first: char| first.is_alphanumeric() || "./".contains(first))
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }

@@ -26,6 +26,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::config::{Outbox, Settings};
+use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
@@ -35,6 +36,7 @@ use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::HoldingCommand;
+use crate::store::definition::{self, DefinitionWriter};
 use crate::store::gaps;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
@@ -120,6 +122,13 @@ impl<'a> Recovery<'a> {
     /// Fails if these would be walpost's first records, and the existing topics partition their keys differently.
     pub(crate) async fn check_topics(&self, plan: &RecoveryPlan) -> Fallible {
         if self.is_first_backfill(plan) { slot_admin::check_topics(&self.control, self.config).await } else { Ok(()) }
+    }
+
+    /// Stores the settings of a backfill, so that a relay with other ones can warn.
+    pub(crate) async fn store_settings(&self) {
+        if let Err(error) = definition::store_settings(&self.control, self.config, DefinitionWriter::Backfill).await {
+            tracing::warn!("the relay will not notice if its settings differ from these: {}", error.text());
+        }
     }
 
     /// Counts the rows of a plan without publishing them. No transaction stays open afterwards.

@@ -14,6 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Level;
 
+use crate::diagnosis::Diagnosis;
+
 #[macro_use]
 mod label_enum;
 mod process_status;
@@ -27,6 +29,7 @@ mod summary;
 mod health;
 mod json;
 mod leader;
+mod log_fields;
 pub(crate) mod logging;
 pub(crate) mod metrics;
 mod page;
@@ -36,6 +39,7 @@ mod runbook;
 pub(crate) mod server;
 mod cleanup_metrics;
 mod traces;
+mod warnings;
 
 pub use crate::units::{human_bytes, human_count, human_seconds, utc};
 pub use cleanup_metrics::CleanupMetrics;
@@ -55,6 +59,7 @@ pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
 pub use summary::{KeyFigure, Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
 pub use traces::{TraceExporter, TracesError};
+pub use warnings::{WarningKind, WarningStatus};
 
 /// The interval at which a state that is not ready is logged again.
 const LOG_AGAIN_EVERY: Duration = Duration::from_secs(60);
@@ -80,6 +85,7 @@ struct MutexGuardedStatus {
     /// When the oldest unacknowledged row was read. The outer `None` means that nothing has been reported yet.
     oldest_unconfirmed: Option<Option<Instant>>,
     confirmed_at: Option<Instant>,
+    warnings: warnings::Warnings,
 }
 
 impl Telemetry {
@@ -100,6 +106,7 @@ impl Telemetry {
                 state_logged_at: None,
                 oldest_unconfirmed: None,
                 confirmed_at: None,
+                warnings: warnings::Warnings::default(),
             }),
             traces: OnceLock::new(),
             is_shard: shard.is_some(),
@@ -147,6 +154,18 @@ impl Telemetry {
         }
     }
 
+    /// Shows a warning in the status, and logs it unless the status has it already.
+    pub fn warn(&self, kind: WarningKind, diagnosis: &Diagnosis) {
+        if self.show_warning(kind, diagnosis) {
+            tracing::warn!("{diagnosis}");
+        }
+    }
+
+    /// Shows a warning that is logged elsewhere. Returns whether it is new.
+    pub fn show_warning(&self, kind: WarningKind, diagnosis: &Diagnosis) -> bool {
+        self.lock().warnings.raise(kind, diagnosis.clone(), Instant::now())
+    }
+
     /// Sends all future changes of state to `events`.
     fn report_to(&self, events: &Events) {
         // Already set if the relay was shown before.
@@ -162,7 +181,10 @@ impl Telemetry {
     pub fn status(&self) -> Status {
         let (mut status, oldest) = {
             let inner = self.lock();
-            (inner.status.clone(), inner.oldest_unconfirmed)
+            (
+                Status { warnings: inner.warnings.current(Instant::now()), ..inner.status.clone() },
+                inner.oldest_unconfirmed,
+            )
         };
         let counted = |value: i64| u64::try_from(value).unwrap_or(0);
         status.oldest_unconfirmed_seconds = oldest.map(age_seconds);
@@ -170,6 +192,7 @@ impl Telemetry {
         status.in_flight.bytes = Some(counted(self.metrics.in_flight_bytes.get()));
         status.published = Some(self.metrics.messages_published.get());
         status.parked = status.leader.as_ref().map_or(status.parked, |leader| leader.parked);
+        status.warnings = status.leader.as_ref().map_or(status.warnings, |leader| leader.warnings.clone());
         status
     }
 

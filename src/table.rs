@@ -14,6 +14,7 @@ pub(crate) mod last_row;
 mod lookup;
 pub(crate) mod marks;
 pub(crate) mod order;
+pub(crate) mod newest_rows;
 pub(crate) mod polling_relay;
 pub mod reader;
 pub(crate) mod receipts;

@@ -401,6 +401,23 @@ tests:
         eval_time: 50m
         exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
 
+  - name: a polling relay returns, and later a connector
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x30"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="backlog"}', values: "1x30"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="polling_relay"}', values: "0x4 1x4 0x20"}
+      - {series: 'walpost_connectors_restarted{job="walpost", instance="a:9464", shard="0"}', values: "0x19 1x10"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="WalpostOldRelayRunning"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 25m
+        exp_samples: [{labels: '{alertname="WalpostOldRelayRunning"}', value: 1}]
+
   - name: certificates have three days left, or 23 hours of 24, were just renewed, or do not exist
     interval: 1m
     input_series:

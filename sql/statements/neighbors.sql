@@ -51,3 +51,7 @@ WHERE tgrelid = $1::oid AND NOT tgisinternal AND tgenabled IN ('O', 'A')
 UNION ALL
 SELECT 'foreign key ' || quote_ident(conname) || ' of ' || conrelid::regclass::text FROM pg_constraint
 WHERE $3::bool AND confrelid = $1::oid AND contype = 'f' AND conparentid = 0
+
+-- name: uses_doctrine
+-- Returns whether the database has the table in which Doctrine lists its migrations.
+SELECT EXISTS (SELECT FROM pg_class WHERE relname IN ('doctrine_migration_versions', 'migration_versions'))

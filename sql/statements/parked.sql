@@ -143,7 +143,10 @@ WHERE NOT EXISTS (
 
 -- name: list
 -- Lists parked messages by id. $1 slots, $2 whether to include those that wait behind others, $3 the maximum number.
-SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
+-- A value that was left in the outbox has its size in its reference. In a user's text, the quotes would be escaped.
+SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts,
+       greatest(p.value_bytes, (SELECT max(size[1]::int8) FROM regexp_matches(
+           CASE WHEN p.value IS NULL THEN p.row::text END, '"bytes": ?([0-9]{1,18})[}]', 'g') size)),
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
        (SELECT count(*) FROM walpost.parked_messages b
@@ -156,7 +159,9 @@ LIMIT $3::int8
 
 -- name: show
 -- Returns one parked message with its full contents. $1 slots, $2 id.
-SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
+SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts,
+       greatest(p.value_bytes, (SELECT max(size[1]::int8) FROM regexp_matches(
+           CASE WHEN p.value IS NULL THEN p.row::text END, '"bytes": ?([0-9]{1,18})[}]', 'g') size)),
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
        p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal,

@@ -58,6 +58,14 @@ impl LogicalReplicas {
     }
 }
 
+/// Returns a note if the application's migrations are Doctrine's, which fail on the schema `walpost`.
+pub(crate) async fn schema_tool_note(client: &Client) -> Result<Option<&'static str>, QueryError> {
+    let note = "Doctrine needs a schema_filter that ignores the schema walpost \
+                (docs/tables.md#tools-that-compare-schemas)";
+    let uses_doctrine: bool = query::read(client, WHAT).one(statement!(neighbors, uses_doctrine), &[]).await?;
+    Ok(uses_doctrine.then_some(note))
+}
+
 /// Returns what an installation with these settings affects. `relay_role` is about to get a relay's privileges.
 pub(crate) async fn side_effects(
     client: &Client,

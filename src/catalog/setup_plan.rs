@@ -2,7 +2,7 @@
 //! and the slot. The slot comes last, because it sees the catalog as it was at each change and must not be older than
 //! its publication. This module does no I/O: `setup` runs the plan, and `setup --print` prints it.
 
-use super::checkpoint::{SCHEMA_FORMAT, SCHEMA_VERSION};
+use super::checkpoint::SCHEMA_VERSION;
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
 use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
@@ -15,9 +15,6 @@ use crate::sql::{fill, without_comments};
 const LOCK_TIMEOUT: &str = "500ms";
 /// Sets the timeout for locks that block no writer. Postgres cancels an autovacuum only after `deadlock_timeout`.
 pub const WAIT_FOR_VACUUM: &str = "SET LOCAL lock_timeout = '5s'";
-
-const SCHEMA_TOOLS: &str = "configure tools that compare all schemas of the database to ignore the schema walpost; \
-                            Doctrine fails without a schema_filter (docs/tables.md#tools-that-compare-schemas)";
 
 /// The state that `setup` should reach.
 #[derive(Clone, Debug)]
@@ -199,14 +196,13 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             None => SetupStep::todo(SetupObjectKind::Table, title, create(table_file(preset))),
         });
     }
-    let title = format!("schema walpost, version {SCHEMA_VERSION}, format {SCHEMA_FORMAT}");
+    let title = "schema walpost".to_owned();
     steps.push(match present.schema_version {
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
             SetupStep::done(SetupObjectKind::Schema, title)
         }
         // The statements only add objects, so those of an older version remain unchanged.
         _ => {
-            notes.push(SCHEMA_TOOLS.to_owned());
             let schema = without_comments(include_str!("../../sql/002_schema.sql"));
             let added = if present.schema_version.is_some() { schema_completion() } else { added_tables() };
             SetupStep::todo(SetupObjectKind::Schema, title, format!("{schema}\n{added}"))

@@ -10,14 +10,14 @@ use crate::catalog::ColumnFacts;
 use crate::config::Table;
 use crate::failure::Fallible;
 use crate::postgres::SqlSession;
-use crate::status::CleanupMetrics;
+use crate::status::{ProcessStatus, WarningKind};
 use crate::store::receipts::ReceiptAccess;
 use crate::store::{definition, parked};
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
 use crate::table::receipts::{self, ReceiptScan};
 use crate::table::sweep::CleanupScan;
-use crate::table::{days, recovery};
+use crate::table::{days, polling_relay, recovery};
 
 pub(super) const PRUNE_EVERY: Duration = Duration::from_secs(60);
 /// The pause between two deletions, which lets VACUUM and replicas keep up.
@@ -28,20 +28,20 @@ const YOUNG_BATCHES: u32 = 2;
 /// Each pass also handles this many batches beyond that point, so that every receipt is eventually reached.
 const ROTATING_BATCHES: u32 = 10;
 
-/// Rows that are already marked are reported in the third pass that finds any, because a restart can also repeat rows,
-/// and then at an interval of the second number of such passes.
-const MARKS_WARNING: (u32, u32) = (3, 600);
+/// Rows that are already marked are reported if this many passes find any, with at most this time between two of them. A
+/// restart, a replay or a recovery repeats rows only once.
+const MARKS_WARNING: (u32, Duration) = (3, Duration::from_secs(300));
 
 /// The pause between two passes of pruning, if each lookup reads all of a large table.
 const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
 
-/// The session, table and metrics that a cleanup job uses.
+/// The session, table and status that a cleanup job uses.
 pub(super) struct JobContext<'a, 'session> {
     pub turn: &'a Turn<'session>,
     pub session: &'a SqlSession,
     pub config: &'a Table,
     pub outbox: &'a InspectedOutbox,
-    pub metrics: &'a CleanupMetrics,
+    pub status: &'a ProcessStatus,
     /// The table's name or pattern in the settings.
     pub name: &'a str,
     pub is_by_day: bool,
@@ -55,7 +55,8 @@ impl JobContext<'_, '_> {
 
     /// Counts the rows that one statement changed, and lets the other tables have their turns.
     async fn on_changed(&self, mode: CleanupMode, rows: u64) {
-        let counter = if mode == CleanupMode::Mark { &self.metrics.marked } else { &self.metrics.deleted };
+        let counter =
+            if mode == CleanupMode::Mark { &self.status.cleanup.marked } else { &self.status.cleanup.deleted };
         if rows > 0 && counter.get() == 0 && mode != CleanupMode::Mark {
             tracing::info!(
                 "cleanup has started to delete published rows from {}: {rows} so far",
@@ -88,8 +89,8 @@ pub(super) struct AfterPublishJob {
     sweeps: SweepTracker,
     /// Whether parked messages that have receipts are ignored. A sweep for their sake would read every marked row.
     trusts_receipts: bool,
-    /// The number of passes that have found rows that were already marked.
-    passes_with_marks: u32,
+    /// The number of passes that have found rows that were already marked, and the time of the last one.
+    passes_with_marks: Option<(u32, Instant)>,
     /// The [`parked::changes`] before the parked messages were last counted.
     parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
@@ -114,13 +115,11 @@ impl AfterPublishJob {
             context.on_changed(cleaner.mode, rows).await;
         }
         if pass.marked_before > 0 {
-            self.passes_with_marks += 1;
-            if self.passes_with_marks % MARKS_WARNING.1 == MARKS_WARNING.0 {
-                tracing::warn!(
-                    "rows of {} are already marked when walpost has published them. If a polling relay is running, each \
-                     event is published twice, so stop that relay. After a replay or a recovery, no action is needed",
-                    outbox.table.sql()
-                );
+            let recent = self.passes_with_marks.filter(|(_, last)| last.elapsed() < MARKS_WARNING.1);
+            let passes = recent.map_or(1, |(passes, _)| passes.saturating_add(1));
+            self.passes_with_marks = Some((passes, Instant::now()));
+            if passes >= MARKS_WARNING.0 {
+                context.status.warn(WarningKind::PollingRelay, &polling_relay::still_running(&outbox.table.sql()));
             }
         }
         let pause = pause_after_receipts(changed, pass.has_left_rows, started.elapsed(), context.lacks_index);
@@ -147,7 +146,7 @@ impl AfterPublishJob {
             self.sweeps.on_id_advanced(Instant::now());
         }
         if cleaner.mode != CleanupMode::Mark {
-            context.metrics.pruned(context.name);
+            context.status.cleanup.pruned(context.name);
         }
         Ok(())
     }
@@ -208,7 +207,7 @@ impl PruneJob {
         }
         self.go_through_receipts(context, cleaner.filter(|_| !context.is_by_day)).await?;
         if cleaner.is_some() {
-            context.metrics.pruned(context.name);
+            context.status.cleanup.pruned(context.name);
         }
         self.next_at =
             Some(next_at.max(Instant::now() + if context.lacks_index { UNINDEXED_PRUNE_EVERY } else { PRUNE_EVERY }));

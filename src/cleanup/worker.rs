@@ -251,7 +251,7 @@ impl TableWorker {
             lacks_index: table.lacks_index,
             config: &self.config,
             outbox,
-            metrics: &self.status.cleanup,
+            status: &self.status,
             name: self.config.entry_name(),
             is_by_day,
         };

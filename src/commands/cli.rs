@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
@@ -23,6 +23,8 @@ pub use flags::{PropertyFlag, SettingFlags};
 pub struct ParsedArguments {
     pub settings: SettingFlags,
     pub command: Command,
+    /// Whether the command has `--json`.
+    is_json: bool,
 }
 
 /// The command line without the global settings, which [`ParsedArguments::command`] adds at every level.
@@ -206,7 +208,20 @@ impl ParsedArguments {
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
         let TopLevelCommand { command } =
             TopLevelCommand::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-        Ok(ParsedArguments { settings: SettingFlags::read(&matches), command })
+        let mut levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
+        let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
+        Ok(ParsedArguments { settings: SettingFlags::read(&matches), command, is_json })
+    }
+
+    /// Returns whether the command's output is written for a person, and is neither a file nor the content of a row.
+    pub(super) fn prints_prose(&self) -> bool {
+        match &self.command {
+            Command::Config(_) | Command::Completions(_) | Command::Man(_) => false,
+            Command::Parked(parked::ParkedCommand::Show { .. }) => false,
+            Command::Setup(args) => !args.print && !args.print_schema,
+            Command::Run(args) => !args.to_stdout,
+            _ => !self.is_json,
+        }
     }
 
     /// Returns clap's description of the command line, with the global settings visible at every level.
@@ -226,10 +241,11 @@ impl ParsedArguments {
         fn with_hidden_settings(command: clap::Command) -> clap::Command {
             let command = command.args(SettingFlags::arguments().map(|argument| argument.hide(true)));
             let ending = help::after_options(&command, help::SEE_MAIN_HELP);
-            command.after_help(ending).mut_subcommands(with_hidden_settings)
+            command.arg(help::flag(ArgAction::Help)).after_help(ending).mut_subcommands(with_hidden_settings)
         }
-        help::with_grouped_commands(SettingFlags::add_to(TopLevelCommand::command()))
-            .mut_subcommands(with_hidden_settings)
+        // The main page must fit on a screen, so only `walpost help` prints its long form.
+        let root = SettingFlags::add_to(TopLevelCommand::command()).disable_help_flag(true);
+        help::with_grouped_commands(root.arg(help::flag(ArgAction::HelpShort))).mut_subcommands(with_hidden_settings)
     }
 
     /// Returns the description for the manual pages, in which only the main page lists the global settings.

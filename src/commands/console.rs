@@ -1,8 +1,11 @@
 //! Provides a command's standard output and its confirmation prompts.
 
 use std::io::{self, BufRead, Write};
+use std::path::Path;
 
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::names::shell_word;
+use crate::printable::{self, Printable};
 
 /// The output and input of a command. It ignores a closed pipe, so that a reader that exits cannot interrupt a change.
 pub struct Console<'a> {
@@ -15,7 +18,7 @@ impl Console<'_> {
     /// Runs a preview and its prompt. If the command's result is JSON, they go to standard error, so that standard
     /// output contains only that result.
     pub fn dialog<T>(&mut self, is_json: bool, dialog: impl FnOnce(&mut Console<'_>) -> T) -> T {
-        let out: &mut (dyn Write + Send) = if is_json { &mut io::stderr() } else { self.out };
+        let out: &mut (dyn Write + Send) = if is_json { &mut Printable(io::stderr()) } else { self.out };
         dialog(&mut Console { out, answers: self.answers.as_mut().map(|answers| answers as _) })
     }
 
@@ -54,15 +57,58 @@ impl Write for Console<'_> {
 
 /// Prints a warning to standard error.
 pub(super) fn warn(text: &str) {
-    let _ = writeln!(io::stderr(), "warning: {}", printable(text));
+    let _ = writeln!(io::stderr(), "warning: {}", printable::line(text));
 }
 
-/// Escapes the characters that control a terminal or the direction of text, in a form that is also valid in JSON.
-pub(super) fn printable(line: &str) -> String {
-    let is_control = |it: char| {
-        it.is_control() || matches!(it, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    line.chars().map(|it| if is_control(it) { format!("\\u{:04x}", u32::from(it)) } else { it.to_string() }).collect()
+/// A writer that edits each line. A flush ends a line early, as after a prompt.
+pub(super) struct LineEditor<W, F> {
+    out: W,
+    edit: F,
+    line: Vec<u8>,
+}
+
+impl<W: Write, F: Fn(&str) -> String> LineEditor<W, F> {
+    pub(super) fn new(out: W, edit: F) -> Self {
+        LineEditor { out, edit, line: Vec::new() }
+    }
+
+    fn end_line(&mut self) -> io::Result<()> {
+        let line = std::mem::take(&mut self.line);
+        self.out.write_all((self.edit)(&String::from_utf8_lossy(&line)).as_bytes())
+    }
+}
+
+impl<W: Write, F: Fn(&str) -> String> Write for LineEditor<W, F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.line.extend_from_slice(part);
+            if part.ends_with(b"\n") {
+                self.end_line()?;
+            }
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.end_line()?;
+        self.out.flush()
+    }
+}
+
+/// Adds `-c FILE` to each walpost command that `text` quotes in backticks, because walpost reads no file by itself.
+pub(super) fn with_config_flag(text: &str, file: &Path) -> String {
+    const START: &str = "`walpost ";
+    let flag = format!(" -c {}", shell_word(&file.to_string_lossy()));
+    let mut parts = text.split(START);
+    let mut edited = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        edited += START;
+        match part.split_once('`') {
+            Some((command, rest)) => edited += &format!("{command}{flag}`{rest}"),
+            None => edited += part,
+        }
+    }
+    edited
 }
 
 fn ignore_broken_pipe(error: io::Error) -> io::Result<()> {
@@ -86,6 +132,19 @@ mod tests {
         assert_eq!(confirm(Some("yes\n")).0, Err(FailureKind::CheckFailed));
         assert_eq!(confirm(Some("")).0, Err(FailureKind::CheckFailed));
         assert_eq!(confirm(None), (Err(FailureKind::Usage), String::new()));
+    }
+
+    #[test]
+    fn a_quoted_command_gets_the_flag_even_if_it_is_written_in_parts() {
+        let mut out = Vec::new();
+        let mut editor = LineEditor::new(&mut out, |line| with_config_flag(line, Path::new("my shop.toml")));
+        for part in ["run `walpost ", "setup`, `ls` and `walpost run --dev`\nwalpost ", "asks: "] {
+            editor.write_all(part.as_bytes()).unwrap();
+        }
+        editor.flush().unwrap();
+        let expected = "run `walpost setup -c 'my shop.toml'`, `ls` and `walpost run --dev -c 'my shop.toml'`\n\
+                        walpost asks: ";
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! This module gathers the facts, and each submodule turns the facts about one subject into [`CheckResult`]s. The Kafka
 //! checks are passed in as a future (`kafka::look`), so that the other checks can be tested without a broker.
 
-use std::io::Write;
+use std::io::{IsTerminal as _, Write};
 use std::time::{Instant, UNIX_EPOCH};
 
 use crate::catalog::{self, Inspection, columns};
@@ -16,7 +16,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
-use crate::table::polling_relay::skipped_backfill;
+use crate::table::polling_relay::{skipped_backfill, unmarked_rows};
 
 mod after_publish;
 mod certificates;
@@ -32,10 +32,12 @@ mod promotion;
 mod publication;
 mod random_ids;
 mod rights;
+mod rows;
 mod server;
 mod slot;
 pub(crate) mod standby;
 mod stored_settings;
+mod switch;
 mod table;
 mod take_over;
 mod report;
@@ -49,11 +51,14 @@ pub async fn run(
     kafka: impl Future<Output = ServerCheckResults>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
-    let (postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
+    let (mut postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
     if kafka.kafka_cluster_id.is_some() {
         let existing = placement::of_rows(config).await;
         kafka.checks.retain(|check| !placement::is_superseded(check, &existing));
         kafka.checks.extend(existing);
+    }
+    if kafka.checks.iter().any(|check| check.name == rows::SCHEDULE) {
+        postgres.checks.retain(|check| check.name != rows::SCHEDULE || check.outcome != CheckSeverity::Ok);
     }
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
     let checks = [
@@ -67,10 +72,21 @@ pub async fn run(
     let report = DoctorReport { checks };
     if args.json {
         writeln!(out, "{:#}", report.json())?;
+    } else if let Some(width) = args.terminal_width {
+        report.problems(width, out)?;
     } else {
         report.text(out)?;
     }
     Ok(!report.failed())
+}
+
+/// Runs the checks that depend on the rows of the tables, which include the Kafka checks.
+async fn rows_and_kafka(config: &Settings, samples: Vec<rows::TableSample>) -> ServerCheckResults {
+    let mut results = kafka::look(config, rows::topics(&samples)).await;
+    results.checks.extend(samples.iter().flat_map(rows::TableSample::checks));
+    let verdict = tokio::task::spawn_blocking(move || switch::verdict(&samples));
+    results.checks.extend(verdict.await.expect("a panic ends the process"));
+    results
 }
 
 /// Runs the Postgres checks for every shard and table. The result contains all checks of the first one, and those
@@ -277,8 +293,11 @@ async fn inspect(
         }
         checks.extend(failover::checks(&input).await?);
     }
-    if inspection.checkpoint_error.is_none() {
-        checks.extend(store::leader::read(session, slot).await?.map(|found| leader::check(&found)));
+    if inspection.checkpoint_error.is_none()
+        && let Some(found) = store::leader::read(session, slot).await?
+    {
+        checks.push(leader::check(&found));
+        checks.extend(leader::warnings(&found));
     }
     let take_over = store::take_over::read(session, config.postgres.outbox(), &inspection.identity.system_identifier);
     checks.extend(take_over::checks(session, &take_over.await?).await?);
@@ -287,8 +306,15 @@ async fn inspect(
         checks.extend(list::checks(session, &config.outbox).await?);
         checks.extend(neighbors::checks(session, &config.outbox, &inspection).await?);
     }
-    if table.is_some() || config.outbox.kind().requires_its_table() {
+    // Cleanup cannot be tried before the setup.
+    if inspection.publication.is_some() && (table.is_some() || config.outbox.kind().requires_its_table()) {
         checks.extend(after_publish::check(session, config).await);
+    }
+    // Before the switch, the verdict says this.
+    if is_whole && inspection.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_unused()) {
+        let why = "the column suggests that the rows are unpublished";
+        let unmarked = unmarked_rows(session, &config.outbox).await;
+        checks.extend(unmarked.map(|it| CheckResult::of(CheckSeverity::Warn, "after_publish", why, it)));
     }
     Ok(ServerCheckResults {
         checks,
@@ -339,12 +365,23 @@ pub struct DoctorArgs {
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
+    /// List the checks that passed even on a terminal
+    #[arg(long)]
+    pub all: bool,
+    /// If this is set, only the problems are printed, for a terminal of this width.
+    #[arg(skip)]
+    pub terminal_width: Option<usize>,
 }
 
 impl DoctorArgs {
     pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
         let config = &stored_settings::complete(config).await;
-        let passed = run(config, self, kafka::look(config), console).await?;
+        let width = crossterm::terminal::size().map_or(0, |(columns, _)| usize::from(columns));
+        let terminal_width = (std::io::stdout().is_terminal() && !self.all).then_some(width.clamp(80, 120));
+        let args = DoctorArgs { terminal_width, ..self.clone() };
+        // This comes first, so that its connections do not compete with those of the other checks.
+        let samples = rows::read(config).await;
+        let passed = run(config, &args, rows_and_kafka(config, samples), console).await?;
         if passed { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) }
     }
 }

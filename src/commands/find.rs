@@ -4,13 +4,14 @@
 
 use std::io::Write as _;
 
-use super::console::{printable, warn};
+use super::console::warn;
 use super::selection::{OPTIONS, SelectionArgs};
 use super::{Console, relay_settings};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::connect;
 use crate::postgres::query;
+use crate::printable;
 
 mod database;
 mod event;
@@ -65,7 +66,7 @@ impl FindArgs {
         for event in &events {
             let report = event.report(&relay);
             let lines = if self.json { vec![serde_json::json!(report).to_string()] } else { report.lines() };
-            lines.iter().try_for_each(|line| writeln!(console, "{}", printable(line)))?;
+            lines.iter().try_for_each(|line| writeln!(console, "{}", printable::line(line)))?;
         }
         doubts.iter().for_each(|doubt| warn(doubt));
         match (events.is_empty(), doubts.is_empty()) {

@@ -11,6 +11,7 @@ use crate::config::{Environment, environment};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TableName;
 use crate::operations::connect;
+use crate::printable::Printable;
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost config import";
@@ -58,7 +59,8 @@ impl ImportArgs {
 /// Returns the tables of the database, or `None` unless walpost's own settings name a database. The connection settings
 /// in the connector's file are never used.
 async fn read_catalog(cli: &ParsedArguments, environment: &Environment) -> Fallible<Option<Vec<CatalogTable>>> {
-    let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut std::io::stderr()))?;
+    let loaded =
+        config::load(cli, environment).map_err(|errors| config::report(&errors, &mut Printable(std::io::stderr())))?;
     if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {
         return Ok(None);
     }

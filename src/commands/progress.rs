@@ -10,3 +10,11 @@ pub(super) fn bar(what: &'static str, length: u64) -> ProgressBar {
     bar.set_prefix(what);
     bar
 }
+
+/// Returns a counter for work whose end is not known in advance.
+pub(super) fn counter(what: &'static str) -> ProgressBar {
+    let counter = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+    counter.set_style(ProgressStyle::with_template("{prefix}: {human_pos}").expect("the template is valid"));
+    counter.set_prefix(what);
+    counter
+}

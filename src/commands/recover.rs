@@ -4,17 +4,20 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::Console;
+use super::console::warn;
 use super::relay_settings::{self, NO_EVIDENCE};
-use crate::config::Settings;
+use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
-use crate::operations::{connect, shards};
+use crate::operations::{connect, outbox, shards};
+use crate::postgres::SqlSession;
 use crate::recovery::{
     self, FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
 };
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
 use crate::table::added_entries::{self, Acceptor};
+use crate::table::polling_relay::{self, HeldRows};
 
 mod gaps;
 mod replaced;
@@ -128,6 +131,9 @@ impl RecoveryCommand {
         if self.join_replacements(&session, config, console).await? {
             return Ok(());
         }
+        if self.kind.is_backfill() {
+            self.warn_about_polling_relay(&session, config).await;
+        }
         drop(session);
         for config in &shards::each(config).await {
             let mut recovery = Recovery::connect(config, self.kind).await?;
@@ -142,6 +148,16 @@ impl RecoveryCommand {
             self.recover_slot(&recovery, &mut sink, console).await?;
         }
         Ok(())
+    }
+
+    /// Warns about what walpost does differently from the polling relay, while the operator can still react.
+    async fn warn_about_polling_relay(&self, session: &SqlSession, config: &Outbox) {
+        polling_relay::unmarked_rows(session, config).await.inspect(|warning| warn(&warning.to_string()));
+        for config in config.sample_tables().iter().filter(|_| self.dry_run || !self.yes) {
+            let Ok(table) = outbox::find_table(session, config).await else { continue };
+            let Some(held) = HeldRows::count(session, config, &table).await else { continue };
+            held.failures().iter().for_each(|warning| warn(&format!("{}: {warning}", table.sql())));
+        }
     }
 
     async fn recover_slot(&self, recovery: &Recovery<'_>, sink: &mut KafkaSink, console: &mut Console<'_>) -> Fallible {
@@ -178,6 +194,9 @@ impl RecoveryCommand {
         match result? {
             Work::Nothing { reason } => self.print_nothing_to_do(config, &reason, console),
             Work::Rows(done) => {
+                if self.kind.is_backfill() {
+                    recovery.store_settings().await;
+                }
                 self.print_result(config, &done.plan, &done.tally, done.new_epoch, console)?;
                 tokio::select! {
                     () = shutdown.asked() => Err(Failure::new(FailureKind::Temporary, "interrupted", "")),

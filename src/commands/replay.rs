@@ -10,13 +10,13 @@ use serde_json::json;
 
 use crate::catalog;
 use crate::commands::Console;
-use crate::commands::console::printable;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
 use crate::commands::selection::{OPTIONS, SelectionArgs};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::check_topic_name;
 use crate::operations::{connect, outbox};
+use crate::printable;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::RowCounts;
 use crate::table::replay::SkippedRowCounts;
@@ -112,7 +112,12 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, ou
     out.dialog(args.json, |out| {
         for (index, TableToReplay { config, outbox, rows, .. }) in chosen.tables.iter().enumerate() {
             if index == 0 || !rows.ids.is_empty() || !config.is_pattern_match() {
-                writeln!(out, "{} of {}{with}", counted(rows.ids.len() as u64, "row"), printable(&outbox.table.sql()))?;
+                writeln!(
+                    out,
+                    "{} of {}{with}",
+                    counted(rows.ids.len() as u64, "row"),
+                    printable::line(&outbox.table.sql())
+                )?;
             }
         }
         print_left_out(chosen.left_out(), &RowCounts::default(), out)?;

@@ -401,6 +401,9 @@ impl Setup<'_> {
         {
             plan.notes.retain(|note| *note != setup_plan::replication_note(&quote_ident(role)));
         }
+        if database.schema_version.is_none() {
+            plan.notes.extend(neighbors::schema_tool_note(self.client).await?.map(str::to_owned));
+        }
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =
             checkpoint.map(|checkpoint| following(checkpoint, &config.postgres.publication, &table, database.version));

@@ -156,6 +156,9 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
     if let Some(section) = status.runbook_section() {
         line("see", &format!("{runbook}#{section}"))?;
     }
+    for warning in &status.warnings {
+        line("warning", &format!("{}; {}", warning.reason, warning.remedy))?;
+    }
     for (label, value) in facts(status) {
         // Without a relay, most values are unknown, so their lines are omitted.
         if status.state != State::NotRunning || value.is_some() {

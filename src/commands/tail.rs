@@ -1,6 +1,7 @@
 //! `walpost tail` prints the records that a relay with the same settings would publish for new rows. It publishes
 //! nothing, and reads from a temporary slot that the server drops when the connection closes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
@@ -28,7 +29,7 @@ use crate::units::{Lsn, counted, human_bytes};
 
 mod compare;
 mod print;
-mod records;
+pub(super) mod records;
 mod view;
 
 use compare::{MarkComparison, MarkComparisonReport};
@@ -131,6 +132,7 @@ impl TailArgs {
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,
+            scheduled: None,
             waiting: None,
             comparison: if self.compare {
                 MarkComparison::begin(&control, &config.first(), table, self.records).await?
@@ -214,6 +216,8 @@ struct TailSession {
     /// Every row before this position has been shown.
     confirmed: Lsn,
     shown: u64,
+    /// The column that schedules rows, and the number of rows that were not yet due.
+    scheduled: Option<(Arc<str>, u64)>,
     /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
     comparison: Option<MarkComparison>,
@@ -298,7 +302,11 @@ impl TailSession {
                     self.shown += 1;
                     self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
                     self.records.iter_mut().for_each(|records| records.add(&view));
-                    self.waiting = (!args.compare).then(|| if args.json { view.json() } else { view.line() });
+                    if let Some(column) = &view.scheduled_by {
+                        self.scheduled.get_or_insert_with(|| (column.clone(), 0)).1 += 1;
+                    }
+                    let line = || if args.json { view.json() } else { view.line(self.previewer.token_header()) };
+                    self.waiting = (!args.compare).then(line);
                 }
                 Some(SourceEvent::Ignored(_)) | None => {}
             }
@@ -325,11 +333,18 @@ impl TailSession {
         if args.compare && args.json {
             let mut json = marks.as_ref().map_or_else(|| json!({}), |marks| json!(marks));
             records.iter().for_each(|records| json["records"] = json!(records));
+            json["scheduled"] = json!(self.scheduled.as_ref().map_or(0, |(_, rows)| *rows));
             self.printer.print_all(format!("{json}\n")).await;
         } else if args.compare {
-            self.printer
-                .print_all(marks.iter().map(|it| it.text()).chain(records.iter().map(|it| it.text())).collect())
-                .await;
+            let scheduled = self.scheduled.iter().map(|(column, rows)| {
+                format!(
+                    "{column} lies in the future for {}. The old relay waits for that time, but walpost would publish \
+                     at once. Make the application insert each row when it is due.\n",
+                    counted(*rows, "message")
+                )
+            });
+            let reports = marks.iter().map(|it| it.text()).chain(records.iter().map(|it| it.text()));
+            self.printer.print_all(reports.chain(scheduled).collect()).await;
         }
         Ok(marks.is_none_or(|marks| marks.is_equal()) && records.is_none_or(|records| records.is_equal()))
     }

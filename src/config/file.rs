@@ -19,8 +19,8 @@ use crate::files::SETTINGS_BYTES_MAX;
 
 mod layout;
 
-/// A file with more syntax errors than this is probably not a configuration file.
-const SYNTAX_ERRORS_MAX: usize = 20;
+/// A file with more problems than this is probably not a configuration file, and each suggestion takes time.
+const PROBLEMS_MAX: usize = 20;
 
 /// The assignments and the table sections of a file.
 #[derive(Default)]
@@ -53,6 +53,10 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     if errors.is_empty() {
         let mut walk = TomlVisitor { line_ends: &line_ends, path, entries: Vec::new(), tables: Vec::new(), problems };
         walk.table("", table.get_ref());
+        if walk.has_given_up() {
+            problems.push(problem(None, format!("was not checked beyond its first {PROBLEMS_MAX} problems")));
+            return None;
+        }
         return Some(FileSettings { entries: walk.entries, tables: walk.tables });
     }
     if let Some(format) = layout::other_format(text) {
@@ -63,7 +67,7 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
         problems.push(problem(None, text));
         return None;
     }
-    for error in errors.into_iter().take(SYNTAX_ERRORS_MAX) {
+    for error in errors.into_iter().take(PROBLEMS_MAX) {
         let line = error.span().map(|span| line(&line_ends, span.start));
         problems.push(problem(line, format!("not valid TOML: {}", error.message())));
     }
@@ -90,6 +94,10 @@ struct TomlVisitor<'a> {
 }
 
 impl TomlVisitor<'_> {
+    fn has_given_up(&self) -> bool {
+        self.problems.len() >= PROBLEMS_MAX
+    }
+
     fn table(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in in_file_order(table) {
             let key = join(prefix, name.get_ref());
@@ -99,6 +107,9 @@ impl TomlVisitor<'_> {
     }
 
     fn member(&mut self, key: String, value: &Spanned<DeValue<'_>>, source: SettingSource) {
+        if self.has_given_up() {
+            return;
+        }
         let section = section(&key);
         let exact = settings::find(&key);
         match (value.get_ref(), section) {
@@ -133,6 +144,9 @@ impl TomlVisitor<'_> {
     /// Reads the sections of additional tables, such as `[tables."billing.outbox_messages"]`.
     fn additional_tables(&mut self, tables: &DeTable<'_>) {
         for (name, value) in in_file_order(tables) {
+            if self.has_given_up() {
+                return;
+            }
             let source = self.source(name.span().start);
             let name = name.get_ref();
             match value.get_ref() {
@@ -185,6 +199,9 @@ impl TomlVisitor<'_> {
     }
 
     fn property(&mut self, name: &str, key: &str, value: &DeValue<'_>, source: SettingSource) {
+        if self.has_given_up() {
+            return;
+        }
         if let DeValue::Table(table) = value {
             self.properties(name, table);
         } else if let Some(property) = kafka::canonical(name) {
@@ -337,6 +354,16 @@ mod tests {
             let problems = problems_of(text);
             let [problem] = problems.as_slice() else { panic!("{text:?}: {problems:?}") };
             assert!(problem.starts_with(place) && problem.contains(right), "{text:?}: {problem}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_problems_are_reported() {
+        for section in ["", "[kafka.properties]\n", "[tables]\n", "[tables.a]\n"] {
+            let keys = (0..1_000).map(|number| format!("key{number} = 1\n"));
+            let problems = problems_of(&String::from_iter([section.to_owned()].into_iter().chain(keys)));
+            assert_eq!(problems.len(), PROBLEMS_MAX + 1, "{section}");
+            assert!(problems[PROBLEMS_MAX].contains("was not checked"), "{problems:?}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! A command takes from the stored settings each one that it was not given, so that it produces the relay's records in
 //! any shell. The relay itself never does, because a setting could then not be removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -91,6 +91,16 @@ impl fmt::Display for SettingDifference {
     }
 }
 
+impl SettingDifference {
+    /// Describes the difference as a change from the stored value. A `given` null means that the setting was removed.
+    pub fn as_change(&self) -> String {
+        let text =
+            |value: Option<&Value>| value.filter(|it| !it.is_null()).map_or("unset".to_owned(), Value::to_string);
+        let key = full_key(self.table.as_deref(), &self.key);
+        format!("{key} was {} and is now {}", text(self.stored.as_ref()), text(Some(&self.given)))
+    }
+}
+
 fn full_key(table: Option<&str>, key: &str) -> String {
     table.map_or_else(|| key.to_owned(), |table| format!("{}.{key}", tables::section(table)))
 }
@@ -131,6 +141,28 @@ impl RecordSettings {
     /// Returns whether no value decides a record.
     pub fn is_default(&self) -> bool {
         self.tables.is_empty() && !self.values.keys().any(|key| is_among(&DECIDING, key))
+    }
+
+    /// Returns whether a setting was given outside of `[tables]`.
+    pub fn is_given(&self, key: &str) -> bool {
+        self.values.contains_key(key)
+    }
+
+    /// Returns the values that were given outside of `[tables]`.
+    pub fn values(&self) -> &BTreeMap<String, Value> {
+        &self.values
+    }
+
+    /// Returns the value that applies to a table, which may be inherited or a default.
+    fn effective(&self, table: Option<&str>, key: &str) -> Option<Value> {
+        let given = table.and_then(|table| self.of_table(table)?.get(key)).or_else(|| self.values.get(key));
+        let default = || {
+            let mut config = Settings::default();
+            apply(&self.values, &mut config).ok()?;
+            Some(serde_json::json!(defaults::default_value(settings::find(key)?, &config)?))
+        };
+        let is_empty = |value: &Value| [serde_json::json!([]), serde_json::json!({})].contains(value);
+        given.cloned().or_else(default).filter(|value| !is_empty(value))
     }
 
     /// Leaves a setting out.
@@ -218,6 +250,24 @@ impl Settings {
         Ok(config)
     }
 
+    /// Returns the settings with which this process produces other records than `earlier` did, including removed ones.
+    pub fn changes_since(&self, earlier: &RecordSettings) -> Vec<SettingDifference> {
+        let own = &self.record_settings.own;
+        let tables = own.tables.iter().filter_map(|(name, now)| Some((Some(&**name), now, earlier.of_table(name)?)));
+        let mut changes = Vec::new();
+        for (table, now, before) in [(None, &own.values, &earlier.values)].into_iter().chain(tables) {
+            let keys = BTreeSet::from_iter(now.keys().chain(before.keys()).filter(|key| is_among(&DECIDING, key)));
+            for key in keys {
+                let (given, stored) = (own.effective(table, key), earlier.effective(table, key));
+                if given != stored {
+                    let (table, key) = (table.map(str::to_owned), key.clone());
+                    changes.push(SettingDifference { table, key, given: given.unwrap_or_default(), stored });
+                }
+            }
+        }
+        changes
+    }
+
     /// Returns the given values with which this process produces other records than the relay.
     pub fn differences_from_relay(&self) -> &[SettingDifference] {
         self.record_settings.comparison.as_ref().map_or(&[], |comparison| &comparison.differences)
@@ -247,6 +297,25 @@ mod tests {
             assert_eq!(text(completed(given)), text(loaded(RELAY).unwrap()));
             assert_eq!(completed(given).differences_from_relay(), []);
         }
+    }
+
+    #[test]
+    fn a_removed_setting_is_a_change_and_a_default_that_is_spelled_out_is_none() {
+        let changes = |before: &str, now: &str| {
+            let changes = loaded(now).unwrap().changes_since(&loaded(before).unwrap().record_settings.own);
+            Vec::from_iter(changes.iter().map(SettingDifference::as_change))
+        };
+        assert_eq!(changes(RELAY, RELAY), [""; 0]);
+        assert_eq!(
+            changes("after_publish = \"mark\"", "route.partitioner = \"murmur2\"\nheaders.id = \"id\""),
+            [""; 0]
+        );
+        assert_eq!(
+            changes("route.topic = \"orders\"", ""),
+            [r#"route.topic was "orders" and is now "outbox.event.{aggregate_type}""#]
+        );
+        let moved = changes(RELAY, &RELAY.replace("bills", "invoices"));
+        assert_eq!(moved, [r#"tables."billing.outbox".route.topic was "bills" and is now "invoices""#]);
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub(super) struct TableSection {
     pub entries: Vec<Assignment>,
 }
 
-pub(super) fn is_per_table(setting: &Setting) -> bool {
+pub(crate) fn is_per_table(setting: &Setting) -> bool {
     // The message id is taken from the headers of a record without knowing its table, so all tables share one format.
     setting.key != "connect.headers"
         && PER_TABLE.iter().any(|key| setting.key == *key || key.ends_with(['.', '_']) && setting.key.starts_with(key))

@@ -23,7 +23,7 @@ pub(crate) mod tests;
 mod whole_row;
 
 pub use describe::{EscapedText, QuotedBytes, object_json, row_json};
-pub use due::{is_ahead, is_history, is_schedule};
+pub use due::{is_ahead, is_delayed, is_history, is_schedule};
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::Mapping;
@@ -32,7 +32,8 @@ pub use mark::{MARK, PublishedMark};
 pub use poison::{PoisonError, PoisonReason};
 pub use reader::FieldReader;
 
-pub(crate) use filters::base64;
+pub(crate) use field::plain as plain_name;
+pub(crate) use filters::{base64, last_part};
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
 pub(crate) use poison::REPLACE_ROW;
 

@@ -132,6 +132,7 @@ enum StartWarning {
     RowFilter,
     NoReceipts,
     LeftRows,
+    UnmarkedRows,
     /// A warning about the columns of the table with this OID.
     Columns(u32),
 }

@@ -18,8 +18,8 @@ use super::recent::EventStatus;
 /// Beyond this number, the oldest events are discarded.
 const EVENTS_MAX: usize = 20;
 
-/// A call site keeps events for at most this many topics, so that it cannot displace all other events.
-const TOPICS_PER_CALLSITE_MAX: usize = 10;
+/// A call site keeps at most this many events, so that it cannot displace all other events.
+const EVENTS_PER_CALLSITE_MAX: usize = 10;
 
 /// Longer texts are truncated, because a log line may quote an error of any length.
 const TEXT_BYTES_MAX: usize = 1000;
@@ -42,7 +42,7 @@ struct EventLog {
     failed: BTreeMap<String, u64>,
 }
 
-/// Either one change of state, or all lines that one call site has logged about one topic.
+/// Either one change of state, or all lines that one call site has logged about one topic, in the same [`wording`].
 struct EventGroup {
     /// `None` for a change of state.
     callsite: Option<Identifier>,
@@ -101,12 +101,15 @@ impl<S: Subscriber> Layer<S> for Events {
 }
 
 impl EventLog {
-    /// An event replaces the previous one from the same call site about the same topic.
+    /// An event replaces the previous one from the same call site about the same topic, unless it says something else.
     fn add(&mut self, callsite: Option<Identifier>, topic: Option<String>, level: Level, text: String) {
         let same_callsite = |group: &EventGroup| callsite.is_some() && group.callsite == callsite;
-        let same = self.events.iter().position(|group| same_callsite(group) && group.topic == topic);
+        let is_same = |group: &EventGroup| {
+            same_callsite(group) && group.topic == topic && wording(&group.text).eq(wording(&text))
+        };
+        let same = self.events.iter().position(is_same);
         let times = 1 + same.and_then(|index| self.events.remove(index)).map_or(0, |group| group.times);
-        if self.events.iter().filter(|group| same_callsite(group)).count() >= TOPICS_PER_CALLSITE_MAX
+        if self.events.iter().filter(|group| same_callsite(group)).count() >= EVENTS_PER_CALLSITE_MAX
             && let Some(oldest) = self.events.iter().position(same_callsite)
         {
             self.events.remove(oldest);
@@ -126,6 +129,12 @@ impl EventLog {
         let name = if self.failed.len() < TOPICS_MAX || self.failed.contains_key(topic) { topic } else { OTHER };
         *self.failed.entry(name.to_owned()).or_default() += 1;
     }
+}
+
+/// Returns the words of a text without its numbers and quoted values, which differ between occurrences of one problem.
+fn wording(text: &str) -> impl Iterator<Item = &str> {
+    let unquoted = text.split('"').step_by(2);
+    unquoted.flat_map(str::split_whitespace).filter(|word| !word.contains(|it: char| it.is_ascii_digit()))
 }
 
 /// The fields of a log line that make up an event. A payload is logged in another field, and is never included.
@@ -218,6 +227,16 @@ mod tests {
     }
 
     #[test]
+    fn different_errors_of_one_call_site_are_listed_separately() {
+        let events = seen(|_| {
+            for (key, error) in [("a", "the key is NULL"), ("b", "the payload is NULL"), ("c", "the key is NULL")] {
+                tracing::error!(topic = "orders", "parked {key:?}: {error}");
+            }
+        });
+        assert_eq!(texts(&events), ["parked \"c\": the key is NULL", "parked \"b\": the payload is NULL"]);
+    }
+
+    #[test]
     fn each_topic_has_its_own_event_and_many_topics_do_not_evict_other_events() {
         let events = seen(|_| {
             tracing::warn!("once");
@@ -228,7 +247,7 @@ mod tests {
         let newest = events.newest();
         assert_eq!((newest[0].text.as_str(), newest[0].times), ("t99 has a single replica", 2));
         assert_eq!((newest[1].text.as_str(), newest[1].times), ("t98 has a single replica", 1));
-        assert_eq!(newest[TOPICS_PER_CALLSITE_MAX].text, "once");
+        assert_eq!(newest[EVENTS_PER_CALLSITE_MAX].text, "once");
     }
 
     #[test]

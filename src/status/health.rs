@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::failover::{PhantomStatus, RecoveryStatus};
 use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
+use super::warnings::WarningStatus;
 use crate::units::Lsn;
 
 /// A relay whose main loop has been blocked for this long is not live. This is twice the longest wait in an iteration.
@@ -112,6 +113,9 @@ pub struct Status {
     /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
+    /// Likely mistakes of the operator, which do not stop the relay.
+    #[serde(default)]
+    pub warnings: Vec<WarningStatus>,
     /// The last automatic recovery that this process has completed.
     pub last_recovery: Option<RecoveryStatus>,
     /// The records whose transactions were lost in the last failover.
@@ -357,7 +361,7 @@ mod tests {
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
             "producers": { "count": null, "throttled": null },
-            "cleanup_error": null, "last_recovery": null, "phantoms": null,
+            "cleanup_error": null, "warnings": [], "last_recovery": null, "phantoms": null,
             "leader": null, "database": null, "table": null,
             "version": null,
             "recent": null,

@@ -6,11 +6,13 @@ use std::io::{self, Write};
 use serde::Serialize;
 use serde_json::ser::{Formatter, PrettyFormatter, Serializer};
 
+use crate::printable;
+
 /// Formats a value as JSON, without a trailing newline.
 pub fn json_text(value: &impl Serialize) -> serde_json::Result<String> {
     let mut text = Vec::new();
     value.serialize(&mut Serializer::with_formatter(&mut text, InlineArrayFormatter(PrettyFormatter::new())))?;
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    Ok(printable::lines(&String::from_utf8_lossy(&text)).into_owned())
 }
 
 /// A pretty formatter that does not break lines between the elements of an array.

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::health::{ParkedStatus, State};
+use super::warnings::WarningStatus;
 
 /// The field `leader` of the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,11 +18,13 @@ pub struct LeaderStatus {
     pub state: Option<State>,
     pub reason: Option<String>,
     pub remedy: Option<String>,
-    /// A standby shows these two in the fields of its own status.
+    /// A standby shows these three in the fields of its own status.
     #[serde(skip_serializing)]
     pub parked: ParkedStatus,
     #[serde(skip_serializing)]
     pub cleanup_error: Option<String>,
+    #[serde(skip_serializing)]
+    pub warnings: Vec<WarningStatus>,
 }
 
 impl LeaderStatus {

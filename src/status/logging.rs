@@ -19,7 +19,9 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 use super::Events;
+use super::log_fields::PrettyFields;
 use crate::config::{Log, LogFormat};
+use crate::printable::Printable;
 
 /// The capacity of the queue, which is about ten thousand lines. An empty queue also accepts one larger line.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -98,7 +100,12 @@ pub(crate) fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
     let format = log.format.unwrap_or(if terminal { LogFormat::Pretty } else { LogFormat::Json });
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let color = terminal && !set("NO_COLOR");
-    let queue = LogQueue::start(io::stderr()).map_err(LoggingError::Thread)?;
+    let queue = match format {
+        // These lines may have colors, so their fields are escaped instead.
+        LogFormat::Pretty => LogQueue::start(io::stderr()),
+        LogFormat::Json => LogQueue::start(Printable(io::stderr())),
+    };
+    let queue = queue.map_err(LoggingError::Thread)?;
     let lines = subscriber(queue.clone(), filter, format, color);
     lines.with(events).try_init().map_err(LoggingError::Twice)?;
     // This cannot fail, because `try_init` succeeds only once.
@@ -163,7 +170,7 @@ fn subscriber(
         .log_internal_errors(false)
         .with_ansi(color);
     match format {
-        LogFormat::Pretty => Box::new(builder.with_target(false).finish()),
+        LogFormat::Pretty => Box::new(builder.with_target(false).fmt_fields(PrettyFields).finish()),
         LogFormat::Json => {
             let builder = builder.json().flatten_event(true).with_current_span(false).with_span_list(false);
             Box::new(builder.finish())
@@ -326,6 +333,14 @@ mod tests {
     fn a_pretty_line_has_no_color_codes_if_color_is_disabled() {
         let text = logged(LogFormat::Pretty, || tracing::info!(slot = "walpost", "streaming"));
         assert!(text.contains(" INFO streaming slot=\"walpost\"\n") && !text.contains('\u{1b}'), "{text:?}");
+    }
+
+    #[test]
+    fn a_pretty_line_says_nothing_twice_and_has_no_control_characters() {
+        let text = logged(LogFormat::Pretty, || {
+            tracing::info!(topic = "x", partitions = 8, bytes = 1, "the topic \"x\" has 8 of 12\n\u{202e}");
+        });
+        assert!(text.ends_with(" the topic \"x\" has 8 of 12\\u000a\\u202e bytes=1\n"), "{text:?}");
     }
 
     #[test]

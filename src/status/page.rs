@@ -9,8 +9,11 @@ use openssl::{base64, sha::sha256};
 use super::describe::{facts, or_unknown};
 use super::health::{ShardStatus, SlotStatus, Status};
 use super::recent::{EventStatus, RecentActivity, TopicStatus};
-use super::summary::{Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
-use crate::units::{ago, human_bytes, human_count, human_rate};
+use super::summary::{
+    Severity, needs_attention, outbox_title, overall_severity, readiness, severity, state_title, summaries,
+};
+use crate::printable;
+use crate::units::{ago, human_bytes, human_count, human_rate, human_seconds};
 
 mod chart;
 
@@ -64,6 +67,7 @@ pub(crate) fn main(status: &Status) -> String {
 fn state(page: &mut String, status: &Status) {
     let (class, sign) = match overall_severity(status) {
         Severity::Good => ("good", "✓"),
+        Severity::Busy if needs_attention(status) => ("busy", "!"),
         Severity::Busy => ("busy", "…"),
         Severity::Bad => ("bad", "✕"),
     };
@@ -81,6 +85,10 @@ fn state(page: &mut String, status: &Status) {
     if let Some(section) = status.runbook_section() {
         *page += &format!("<p>See <a href=\"runbook#{section}\">the runbook</a>.</p>\n");
     }
+    for warning in &status.warnings {
+        let text = with_code(&escaped(&format!("{}; {}", warning.reason, warning.remedy)));
+        *page += &format!("<p class=\"remedy\"><b>Warning:</b> {text}</p>\n");
+    }
     if let Some(recovery) = &status.last_recovery {
         *page += &format!("<p><b>Last recovery:</b> {}</p>\n", escaped(&recovery.to_string()));
     }
@@ -96,7 +104,8 @@ fn numbers(page: &mut String, status: &Status) {
     for answer in summaries(status) {
         let alarming = if answer.alarming { " class=\"alarming\"" } else { "" };
         let value = escaped(&answer.value);
-        let detail = with_code(&escaped(&answer.detail));
+        let detail =
+            with_code(&escaped(&answer.detail)).replace(" &lt; ", "&nbsp;&lt;&nbsp;").replace(" ms", "&nbsp;ms");
         *page += &format!("<div{alarming}><dt>{}</dt><dd>{value} <small>{detail}</small></dd></div>\n", answer.label);
     }
     *page += "</dl>\n";
@@ -107,7 +116,7 @@ fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
     let lag = status.lag_history();
     *page += "<div class=\"charts\">\n";
     let lag_text = |bytes: f64| human_bytes(bytes as u64);
-    chart(page, "Lag", &lag, LAG_LEAST, lag_text, history.interval_seconds);
+    chart(page, "Unconfirmed WAL", &lag, LAG_LEAST, lag_text, history.interval_seconds);
     if status.published.is_some() {
         chart(page, "Published", &history.published_per_second, RATE_LEAST, human_rate, history.interval_seconds);
     }
@@ -133,7 +142,7 @@ fn shards(page: &mut String, status: &Status) {
         let reason = shard.reason.as_deref().filter(|_| is_bad).map(|reason| format!(": {}", escaped(reason)));
         let cells = [
             (if is_bad { "failed" } else { "" }, state_title(shard.state) + &reason.unwrap_or_default()),
-            ("number", or_unknown(shard.lag_bytes.map(human_bytes))),
+            ("number", or_unknown(shard.oldest_unconfirmed_seconds.map(human_seconds))),
             ("number", or_unknown(shard.published.map(human_count))),
         ];
         table_row(&slot_name(&shard.slot), cells)
@@ -219,7 +228,12 @@ pub(super) fn with_code(escaped: &str) -> String {
 }
 
 pub(super) fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace('\'', "&#39;")
+    printable::lines(text)
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
+        .replace('\'', "&#39;")
 }
 
 #[cfg(test)]

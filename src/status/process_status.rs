@@ -16,7 +16,9 @@ use super::health::{
 use super::metrics::add;
 use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
+use super::warnings::{self, WarningKind};
 use super::{CleanupMetrics, Metrics, Telemetry};
+use crate::diagnosis::Diagnosis;
 
 /// The status of the whole process, which the admin server and systemd report.
 pub struct ProcessStatus {
@@ -82,6 +84,13 @@ impl ProcessStatus {
         let mut relays = self.relays.write().unwrap_or_else(PoisonError::into_inner);
         if relays.len() > 1 {
             relays.retain(|relay| !Arc::ptr_eq(relay, ended));
+        }
+    }
+
+    /// Shows a warning about the whole outbox, if this process is streaming.
+    pub fn warn(&self, kind: WarningKind, diagnosis: &Diagnosis) {
+        if let Some(relay) = self.relays().iter().find(|relay| relay.status().reads_rows()) {
+            relay.warn(kind, diagnosis);
         }
     }
 
@@ -161,7 +170,8 @@ impl ProcessStatus {
         let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
         // The process metrics are the same for every relay.
         let common = relays.first().map(|relay| relay.metrics.process.gather()).unwrap_or_default();
-        let common = [common, self.info.gather(), self.cleanup.registry.gather(), self.certificates.gather()]
+        let warnings = warnings::metric(&self.now().warnings);
+        let common = [common, warnings, self.info.gather(), self.cleanup.registry.gather(), self.certificates.gather()]
             .into_iter()
             .flatten();
         for mut family in common.chain(relays.iter().flat_map(|relay| relay.families())) {
@@ -208,9 +218,11 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
         let ends = || shards.iter().map(of);
         ends().find(|end| end.connected != Some(true)).or_else(|| ends().next()).cloned().unwrap_or_default()
     };
+    let warnings = BTreeMap::from_iter(shards.iter().flat_map(|status| &status.warnings).map(|it| (&it.name, it)));
     let slots = || shards.iter().map(|status| &status.slot);
     Status {
         cleanup_error: None,
+        warnings: warnings.into_values().cloned().collect(),
         last_recovery: shards.iter().filter_map(|s| s.last_recovery.as_ref()).max_by_key(|last| &last.at).cloned(),
         phantoms: shards.iter().filter_map(|s| s.phantoms.as_ref()).max_by_key(|last| &last.at).cloned(),
         leader: worst.leader.clone(),

@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::recent::SAMPLE_EVERY;
 use super::{ProcessStatus, json_text, page, runbook};
 use crate::config::Http;
+use crate::printable;
 use connection::BoundedListener;
 use guard::AccessGuard;
 use tls::{Tls, TlsFileError};
@@ -208,7 +209,7 @@ async fn readyz(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
         text += more;
         text.push('\n');
     }
-    plain(code, text)
+    plain(code, printable::lines(&text).into_owned())
 }
 
 async fn metrics(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {

@@ -44,13 +44,14 @@ pub fn severity(state: State) -> Severity {
     }
 }
 
-/// Returns the severity of the whole status, which is not good while a key is blocked or cleanup fails.
+/// Returns the severity of the whole status, which is not good while a key is blocked, cleanup fails or there is a warning.
 pub fn overall_severity(status: &Status) -> Severity {
     if needs_attention(status) { Severity::Busy } else { severity(status.outbox_state()) }
 }
 
-fn needs_attention(status: &Status) -> bool {
-    status.outbox_state().is_ready() && (status.parked.messages > Some(0) || status.cleanup_error.is_some())
+pub(super) fn needs_attention(status: &Status) -> bool {
+    let has_problem = status.parked.messages > Some(0) || status.cleanup_error.is_some() || !status.warnings.is_empty();
+    status.outbox_state().is_ready() && has_problem
 }
 
 /// Names the database, table and slot of the relay, so that two deployments can be told apart.
@@ -66,7 +67,8 @@ pub fn readiness(status: &Status) -> &'static str {
     match status.state {
         state if state.is_ready() && !status.outbox_state().is_ready() => "ready, but the leader is not",
         _ if needs_attention(status) && status.cleanup_error.is_some() => "ready, but cleanup is failing",
-        _ if needs_attention(status) => "ready, but messages are parked",
+        _ if needs_attention(status) && status.parked.messages > Some(0) => "ready, but messages are parked",
+        _ if needs_attention(status) => "ready, with a warning",
         state if state.is_ready() => "ready",
         _ => "not ready",
     }
@@ -81,15 +83,18 @@ fn normal(label: &'static str, value: String, detail: String) -> KeyFigure {
     KeyFigure { label, value, detail, alarming: false }
 }
 
+/// The lag is a time if the relay reads the slot. Otherwise, only the amount of WAL is known.
 fn lag(status: &Status) -> KeyFigure {
-    let detail = match (status.in_flight.messages, status.oldest_unconfirmed_seconds) {
-        _ if status.lag_bytes.is_none() => String::new(),
-        _ if !status.reads_rows() => "waiting rows are unknown".to_owned(),
-        (Some(0), _) => "no row is in flight".to_owned(),
-        (_, Some(seconds)) => format!("of WAL; oldest row waiting {}", human_seconds(seconds)),
-        _ => String::new(),
+    let wal = status.lag_bytes.map(human_bytes);
+    let (value, detail) = match (status.oldest_unconfirmed_seconds.filter(|_| status.reads_rows()), wal) {
+        (Some(seconds), wal) => {
+            let value = if seconds < 0.001 { "0 s".to_owned() } else { human_seconds(seconds) };
+            (value, wal.map(|wal| format!("{wal} of WAL")).unwrap_or_default())
+        }
+        (None, Some(wal)) => (wal, "of WAL; waiting rows are unknown".to_owned()),
+        (None, None) => ("unknown".to_owned(), String::new()),
     };
-    normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), status.staleness().map_or(detail, str::to_owned))
+    normal("Lag", value, status.staleness().map_or(detail, str::to_owned))
 }
 
 fn latency(status: &Status) -> KeyFigure {
@@ -210,6 +215,18 @@ mod tests {
         assert!(room(&status).2);
         status.slot.safe_wal_bytes = Some(-1);
         assert_eq!((room(&status).0.as_str(), room(&status).2), ("none", true));
+    }
+
+    #[test]
+    fn the_lag_is_a_time_while_the_relay_reads_rows() {
+        let mut status = Status {
+            lag_bytes: Some(3 << 20),
+            oldest_unconfirmed_seconds: Some(42.0),
+            ..Status::of(State::CatchingUp)
+        };
+        assert_eq!(answer(&status, "Lag"), ("42.0 s".into(), "3.0 MiB of WAL".into(), false));
+        status.state = State::Standby;
+        assert_eq!(answer(&status, "Lag").0, "3.0 MiB");
     }
 
     #[test]

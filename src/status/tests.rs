@@ -181,6 +181,7 @@ fn every_documented_metric_exists_from_the_start() {
         ("walpost_leader", "gauge"),
         ("walpost_connected", "gauge"),
         ("walpost_connectors_restarted", "gauge"),
+        ("walpost_warning", "gauge"),
         ("walpost_outbox_rows", "gauge"),
         ("walpost_spill_bytes_total", "counter"),
         ("walpost_streamed_transactions_total", "counter"),

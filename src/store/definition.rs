@@ -31,7 +31,7 @@ mod sweep;
 pub(crate) use joined::{JoinRecord, retire, was_served};
 pub(crate) use list::{refresh, store_all};
 use settings::StoredSettings;
-pub(crate) use settings::{complete, store_settings};
+pub(crate) use settings::{changed_settings, complete, store_settings};
 use sweep::FinishedSweep;
 pub(crate) use sweep::{set_swept_to, swept_to};
 
@@ -43,6 +43,8 @@ const IS_JSON: u32 = 160_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DefinitionWriter {
     Setup,
+    /// A backfill stores only its settings.
+    Backfill,
     Relay,
     /// The table has just been created, and later steps of its migration may still add columns.
     Join,

@@ -14,6 +14,7 @@ pub(crate) struct LeaderReport {
     pub remedy: Option<String>,
     pub parked: serde_json::Value,
     pub cleanup_error: Option<String>,
+    pub warnings: serde_json::Value,
 }
 
 /// Reads the leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`].

@@ -1,15 +1,25 @@
-//! Notices before the first run that a polling relay has published rows that the slot would send again.
+//! Finds the traces of a polling relay in a table: its marks, and the rows that it has left. These only lead to advice, so
+//! a table that cannot be read quickly is assumed to have none.
 
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use super::newest_rows;
 use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
-use crate::catalog::{InspectedTable, columns, row_moves};
-use crate::config::{AfterPublish, Outbox};
+use crate::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
+use crate::config::{AfterPublish, Outbox, Table};
 use crate::diagnosis::Diagnosis;
-use crate::names::quote_ident;
+use crate::message::outbox::{Field, Mapping, QuotedBytes, is_ahead, is_schedule, plain_name};
+use crate::names::{TableName, quote_ident};
+use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::{Client, query};
+use crate::sql::fill;
 use crate::store::{backlog, interval, shard_layout};
+use crate::units::counted;
 
-/// Returns a diagnosis if the switch from a polling relay lacks its backfill. A table that cannot be read quickly is
-/// assumed to have no such relay.
+const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeout = '200ms'";
+
+/// Returns a diagnosis if the switch from a polling relay lacks its backfill.
 pub(crate) async fn skipped_backfill(
     client: &Client,
     config: &Outbox,
@@ -59,3 +69,174 @@ async fn has_marked_rows(client: &Client, table: &InspectedTable, checkpoint: &C
     );
     query::read(client, &name).one_with("SET LOCAL statement_timeout = '5s'", &statement, &[]).await.ok()
 }
+
+/// Looks for marks among the newest rows of a table.
+#[derive(Clone, Debug)]
+pub(crate) struct MarkProbe {
+    table: String,
+    newest_rows: String,
+    /// The next look ignores the marks of transactions before this one.
+    since: Option<u64>,
+}
+
+impl MarkProbe {
+    /// Returns `None` if the table has no mark, or if its rows are marked from the start.
+    pub(crate) fn of(config: &Table, table: &TableFacts) -> Option<MarkProbe> {
+        let mapping = columns::mapping(config, table).ok()?;
+        let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(table))?;
+        let newest_rows = newest_rows::query(table, &mapping, &format!("xmin, {} IS NOT NULL AS marked", mark.value));
+        Some(MarkProbe { table: table.sql(), newest_rows, since: None })
+    }
+
+    /// Returns whether a row was marked since the previous look, or at any time if this is the first.
+    pub(crate) async fn look(&mut self, client: &Client) -> Option<bool> {
+        let is_new = self.since.map_or("true".to_owned(), super::recovery::written_since);
+        let words = [("is_marked", &*format!("marked AND {is_new}")), ("newest_rows", &self.newest_rows)];
+        let statement = fill(statement!(polling_relay, has_marks), &words);
+        let (has_marks, next): (bool, String) =
+            query::read(client, &self.table).one_with(QUICKLY, &statement, &[]).await.ok()?;
+        self.since = next.parse().ok();
+        Some(has_marks)
+    }
+
+    pub(crate) fn has_looked(&self) -> bool {
+        self.since.is_some()
+    }
+}
+
+/// Describes the marks that another program sets while walpost is streaming.
+pub(crate) fn still_running(table: &str) -> Diagnosis {
+    Diagnosis::new(
+        format!(
+            "another program marks the new rows of {table} as published. If it is a polling relay, events are \
+             published twice"
+        ),
+        "stop that relay, and disable whatever restarts it",
+    )
+}
+
+/// Proposes `after_publish = "mark"` if a polling relay has marked recent rows, and that setting was not given.
+pub(crate) async fn unmarked_rows(client: &Client, config: &Outbox) -> Option<Diagnosis> {
+    if config.record_settings.own.is_given("after_publish") {
+        return None;
+    }
+    for config in config.sample_tables().iter().filter(|table| table.own.after_publish == AfterPublish::Keep) {
+        let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
+        let Some(table) = lookup.found() else { continue };
+        let Some(mut probe) = MarkProbe::of(config, table) else { continue };
+        if probe.look(client).await == Some(true) {
+            let column = quote_ident(&backlog::mark(config, table)?.column);
+            return Some(Diagnosis::new(
+                format!(
+                    "earlier rows of {} are marked in {column}, but walpost will not mark new ones, so an alert or a \
+                     cleanup job that reads this column stops working",
+                    table.sql()
+                ),
+                "set after_publish = \"mark\", or set it to \"keep\" if nothing reads the column",
+            ));
+        }
+    }
+    None
+}
+
+/// The columns by which a polling relay decides when to send a row, as indexes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RetryColumns {
+    pub due: Option<usize>,
+    /// The number of failed attempts.
+    pub attempts: Option<usize>,
+    /// The time at which the relay gave up.
+    failed_at: Option<usize>,
+}
+
+impl RetryColumns {
+    pub(crate) fn of(table: &TableFacts, mapping: &Mapping) -> RetryColumns {
+        const ATTEMPTS: [&str; 6] = ["attempts", "attemptcount", "retries", "retrycount", "tries", "failures"];
+        const FAILED_AT: [&str; 4] = ["failedat", "deadat", "deadletteredat", "abandonedat"];
+        let named = |names: &[&str]| table.columns.iter().position(|it| names.contains(&&*plain_name(&it.name)));
+        let mark = mapping.mark().map(|mark| &mark.column);
+        let schedule = table.columns.iter().position(|it| is_schedule(&it.name) && Some(&it.name) != mark);
+        RetryColumns {
+            due: mapping.column(Field::AvailableAt).or(schedule),
+            attempts: named(&ATTEMPTS).filter(|index| INTEGERS.contains(&table.columns[*index].value_type_oid)),
+            failed_at: named(&FAILED_AT),
+        }
+    }
+}
+
+/// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes at once.
+#[derive(Debug, Default)]
+pub(crate) struct HeldRows {
+    due_column: String,
+    /// The rows that are not yet due, and have not failed.
+    pub scheduled: u64,
+    /// The rows that wait for another attempt, or that the relay has given up on.
+    failed: u64,
+    /// If the mark is one value of a status column, the rows with each other value.
+    statuses: BTreeMap<String, u64>,
+}
+
+impl HeldRows {
+    pub(crate) async fn count(client: &Client, config: &Table, table: &TableFacts) -> Option<HeldRows> {
+        let mapping = columns::mapping(config, table).ok()?;
+        let mark = mapping.mark()?;
+        let RetryColumns { due, attempts, failed_at } = RetryColumns::of(table, &mapping);
+        let name = |index: usize| quote_ident(&table.columns[index].name);
+        let failures = [attempts.map(|it| name(it) + " > 0"), failed_at.map(|it| name(it) + " IS NOT NULL")];
+        let has_failed = Vec::from_iter(failures.into_iter().flatten().chain(["false".to_owned()])).join(" OR ");
+        let due_column = due.map_or("NULL".to_owned(), name);
+        let status = if mark.is_status() { quote_ident(&mark.column) } else { "NULL".to_owned() };
+        let filter = if config.own.row_filter.is_empty() { "true" } else { &config.own.row_filter };
+        let is_unmarked = format!("{} IS NULL AND ({filter})", mark.value);
+        let table = table.sql();
+        let words = [
+            ("row_due", &*due_column),
+            ("has_failed", &has_failed),
+            ("row_status", &status),
+            ("outbox_messages", &table),
+            ("is_unmarked", &is_unmarked),
+        ];
+        let statement = fill(statement!(polling_relay, unmarked), &words);
+        let groups: Vec<(Option<String>, bool, Option<String>, i64)> =
+            query::read(client, &table).all_with("SET LOCAL statement_timeout = '10s'", &statement, &[]).await.ok()?;
+        let mut held = HeldRows { due_column, ..HeldRows::default() };
+        for (due, has_failed, status, rows) in groups {
+            let rows = rows.unsigned_abs();
+            if has_failed {
+                held.failed += rows;
+            } else if due.is_some_and(|due| is_ahead(due.as_bytes(), SystemTime::now())) {
+                held.scheduled += rows;
+            }
+            if let Some(status) = status {
+                *held.statuses.entry(status).or_default() += rows;
+            }
+        }
+        Some(held)
+    }
+
+    /// Describes the rows that the polling relay has failed to send or may have set aside.
+    pub(crate) fn failures(&self) -> Vec<Diagnosis> {
+        const STATUSES_SHOWN: usize = 5;
+        const WAITING: [&str; 5] = ["pending", "new", "created", "ready", "unsent"];
+        let remedy = "mark or delete the rows that must not be sent";
+        let mut kinds = Vec::new();
+        if self.failed > 0 {
+            kinds.push(format!("the polling relay has failed to send {}", counted(self.failed, "row")));
+        }
+        let unusual = self.statuses.iter().filter(|(status, _)| !WAITING.contains(&&*status.to_lowercase()));
+        kinds.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {
+            format!("the status is {} for {}", QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"))
+        }));
+        kinds.into_iter().map(|kind| Diagnosis::new(kind + ", which the backfill publishes at once", remedy)).collect()
+    }
+
+    /// Describes the scheduled rows, if there are any.
+    pub(crate) fn schedule(&self) -> Option<Diagnosis> {
+        let reason = format!("{} lies in the future for {}", self.due_column, counted(self.scheduled, "unmarked row"));
+        (self.scheduled > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
+    }
+}
+
+/// The remedy for scheduled rows.
+pub(crate) const INSERT_WHEN_DUE: &str = "walpost never delays a row, so keep scheduled events elsewhere, such as in \
+                                          a delayed job, and insert each one when it is due";

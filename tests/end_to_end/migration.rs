@@ -7,4 +7,6 @@ mod formats;
 mod earlier_release;
 mod existing_slot;
 mod polling_relay;
+mod slips;
 mod take_over;
+mod verdict;

@@ -28,7 +28,9 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     assert_eq!(database.doctor(&settings).await, []);
     let mut out = Vec::new();
     let kafka = async { vec![CheckResult::ok("kafka.brokers", "three")].into() };
-    assert!(doctor::run(&settings, &DoctorArgs { json: true }, kafka, &mut out).await.unwrap());
+    assert!(
+        doctor::run(&settings, &DoctorArgs { json: true, ..DoctorArgs::default() }, kafka, &mut out).await.unwrap()
+    );
     let json: serde_json::Value = serde_json::from_slice(&out).unwrap();
     assert_eq!(
         (&json["ok"], json["checks"].as_array().unwrap().last().unwrap()["name"].as_str()),

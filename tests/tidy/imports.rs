@@ -4,7 +4,7 @@
 use crate::{RepositoryFile, assert_no_violations, code_lines, files, production_code, words};
 
 /// Top-level modules, lowest first.
-const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names config token pgoutput message \
+const LAYERS: &str = "injected_bug diagnosis units printable files subprocess sql names config token pgoutput message \
                       postgres catalog store table kafka status failure relay operations recovery cleanup commands \
                       allocator main lib";
 

@@ -245,7 +245,7 @@ fn end_relays(cluster: &mut TortureCluster, good: bool) {
 /// Counts selected messages in the relays' logs.
 fn counted() -> Vec<(&'static str, usize)> {
     let texts = [
-        "streaming resumes after",
+        "the relay streams the rows that commit after",
         "a new epoch begins",
         "walpost has replaced slot",
         "walpost reconnects with streaming",

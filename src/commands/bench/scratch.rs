@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::commands::Console;
+use crate::commands::console::LineEditor;
 use crate::commands::setup::{Setup, SetupArgs};
 use crate::commands::teardown::TeardownArgs;
 use crate::config::{OnPoison, Outbox, Preset, Settings, TopicsCreate};
@@ -73,12 +74,14 @@ impl ScratchOutbox {
         &self.config.postgres.slot
     }
 
-    /// Creates the table, the publication and the slot. Progress goes to standard error, because creating a slot can
-    /// wait for other transactions.
+    /// Creates the table, the publication and the slot. It prints only that the slot is waiting for other
+    /// transactions.
     pub(crate) async fn make(&self, connector: &Connector) -> Fallible {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
-        let created = Setup { client: &session, args, out: &mut std::io::stderr() }
+        let waiting = format!("slot {}: waiting", self.name());
+        let only_waiting = |line: &str| if line.starts_with(&waiting) { line.to_owned() } else { String::new() };
+        let created = Setup { client: &session, args, out: &mut LineEditor::new(std::io::stderr(), only_waiting) }
             .one_slot(&Outbox::declared(&self.config), None)
             .await;
         created.map_err(|error| error.context("the temporary table, slot and publication could not be created"))

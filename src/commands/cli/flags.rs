@@ -46,11 +46,13 @@ impl SettingFlags {
         let settings = FLAGS.map(|(key, value_name)| {
             let setting = settings::find(key).expect("every flag belongs to a setting");
             let argument = Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret);
-            argument.help(setting.summary()).long_help(long_help(setting))
+            let is_common = ["postgres.url", "postgres.table", "kafka.brokers"].contains(&key);
+            argument.help(setting.summary()).long_help(long_help(setting)).hide_short_help(!is_common)
         });
         let kafka = Arg::new("kafka").short('X').long("kafka").value_name("NAME=VALUE").value_parser(property);
         let kafka = kafka
             .action(ArgAction::Append)
+            .hide_short_help(true)
             .help("A librdkafka property; can be repeated [env: WALPOST_KAFKA_<NAME>] [file: kafka.properties]");
         let config =
             Arg::new("config").short('c').long("config").value_name("FILE").value_parser(value_parser!(PathBuf));
@@ -79,7 +81,7 @@ pub struct PropertyFlag {
     pub value: Secret,
 }
 
-/// Returns the description of a flag for `--help`, which also names its variables, its key and its default.
+/// Returns the description of a flag for `walpost help`, which also names its variables, its key and its default.
 fn long_help(setting: &settings::Setting) -> String {
     let mut variables = vec![setting.variable().into_owned()];
     if setting.is_secret() {

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use clap::Command;
+use clap::{Arg, ArgAction, Command};
 
 /// The groups of commands on the main page, in the order of `docs/commands.md`.
 const GROUPS: [(&str, &[&str]); 6] = [
@@ -44,6 +44,11 @@ pub(super) const EXAMPLES: [&str; 25] = [
     "completions bash",
 ];
 
+/// Returns the flag `--help`. With [`ArgAction::Help`], `-h` prints a shorter page.
+pub(super) fn flag(action: ArgAction) -> Arg {
+    Arg::new("help").short('h').long("help").action(action).help("Print help")
+}
+
 /// Returns the text that follows the options of a command.
 pub(super) fn after_options(command: &Command, ending: &str) -> String {
     let own = EXAMPLES.iter().filter(|example| example.split(' ').next() == Some(command.get_name()));
@@ -52,8 +57,8 @@ pub(super) fn after_options(command: &Command, ending: &str) -> String {
 }
 
 pub(super) const AFTER_SHORT_HELP: &str = "\
-Run `walpost COMMAND --help` for the options of a command, and `walpost --help` for variables, examples and exit \
-codes.";
+Run `walpost COMMAND --help` for the options of a command, and `walpost help` for all global settings, examples \
+and exit codes.";
 
 pub(super) const AFTER_LONG_HELP: &str = "\
 Run `walpost COMMAND --help` for the options of a command.
@@ -91,7 +96,7 @@ Exit codes:
 
 /// Ends the help of each command.
 pub(super) const SEE_MAIN_HELP: &str =
-    "Run `walpost --help` for the global settings, such as --database-url, --brokers and --config.";
+    "Run `walpost help` for the global settings, such as --database-url, --brokers and --config.";
 
 /// Ends the manual page of each command.
 pub(super) const SEE_MAIN_PAGE: &str =

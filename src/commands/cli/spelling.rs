@@ -134,8 +134,8 @@ pub(crate) fn without_secrets(mut error: clap::Error, command: &clap::Command) -
             && !name.ends_with(".toml")
             && let Some(example) = example_for(&error)
         {
-            let tip = format!("a value must follow an option, such as 'walpost {example}'");
-            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+            let text = format!("each value needs an option that says what it is, such as 'walpost {example}'\n");
+            return clap::Error::raw(ErrorKind::UnknownArgument, text);
         }
     }
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {

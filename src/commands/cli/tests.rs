@@ -139,7 +139,7 @@ fn an_invalid_command_line_is_a_usage_error() {
 #[test]
 fn the_help_contains_the_essential_information() {
     // Whitespace is normalized, because clap wraps lines at the terminal's width.
-    let long = help_of("--help").split_ascii_whitespace().collect::<Vec<_>>().join(" ");
+    let long = help_of("help").split_ascii_whitespace().collect::<Vec<_>>().join(" ");
     for line in [
         "Relays a transactional outbox from Postgres to Kafka",
         "Usage: walpost",
@@ -156,6 +156,7 @@ fn the_help_contains_the_essential_information() {
     ] {
         assert!(long.contains(line), "{line}: {long}");
     }
+    assert!(help_of("--help").lines().count() < 55, "{}", help_of("--help"));
     let demo = help_of("demo --help");
     assert!(demo.starts_with("Run a demonstration") && demo.contains("PG_BINDIR"), "{demo}");
     for wrong in
@@ -178,7 +179,7 @@ fn command_paths(command: &clap::Command) -> Vec<String> {
 
 #[test]
 fn the_main_help_lists_every_command_once_under_its_task() {
-    for help in [help_of("-h"), help_of("--help")] {
+    for help in [help_of("--help"), help_of("help")] {
         let (commands, _) = help.split_once("Global settings").unwrap();
         for command in ParsedArguments::command().get_subcommands() {
             let name = command.get_name();
@@ -197,7 +198,7 @@ fn the_main_help_lists_every_command_once_under_its_task() {
 fn global_settings_are_listed_once_and_accepted_by_every_command() {
     let flags = SettingFlags::arguments().map(|argument| format!("--{}", argument.get_long().unwrap()));
     let flags = Vec::from_iter(flags);
-    let main_help = help_of("--help");
+    let main_help = help_of("help");
     for flag in &flags {
         assert_eq!(main_help.matches(&format!("{flag} <")).count(), 1, "{flag}: {main_help}");
     }
@@ -206,7 +207,7 @@ fn global_settings_are_listed_once_and_accepted_by_every_command() {
         // clap rejects an unknown flag before it reaches `--help`.
         let help = help_of(&format!("{path} {all_flags} --help"));
         assert!(flags.iter().all(|flag| !help.contains(&format!("{flag} <"))), "{help}");
-        assert!(help.contains("Run `walpost --help`"), "{help}");
+        assert!(help.contains("Run `walpost help`"), "{help}");
     }
     assert!(help_of("run --help").contains("--until-caught-up"));
 }
@@ -272,5 +273,5 @@ fn every_example_is_valid_and_a_bare_value_gets_a_tip() {
         assert!(parsed.is_ok(), "{example}: {parsed:?}");
     }
     let error = ParsedArguments::try_parse_from(["walpost", "find", "4711"]).unwrap_err().to_string();
-    assert!(error.contains("such as 'walpost find --key 4711 --since 2h'"), "{error}");
+    assert!(error.contains("such as 'walpost find --key 4711 --since 2h'") && !error.contains("not shown"), "{error}");
 }

@@ -1,5 +1,6 @@
 //! Checks that the brokers respond, and that the topics accept records and store them durably.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, ServerCheckResults};
@@ -22,16 +23,16 @@ const TOPICS_MAX: usize = 20;
 /// One producer writes to all topics, so a few of them show how it assigns keys to partitions.
 const READ_MAX: usize = 3;
 
-/// Runs the Kafka checks on a separate thread, because each request blocks.
-pub(crate) async fn look(config: &Settings) -> ServerCheckResults {
+/// Runs the Kafka checks on a separate thread, because each request blocks. `in_use` has the topics of recent rows.
+pub(crate) async fn look(config: &Settings, in_use: BTreeSet<Arc<str>>) -> ServerCheckResults {
     let config = config.clone();
-    let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
+    let looked = tokio::task::spawn_blocking(move || check_cluster(&config, &in_use)).await;
     looked.unwrap_or_else(|error| {
         vec![CheckResult::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
     })
 }
 
-fn check_cluster(config: &Settings) -> ServerCheckResults {
+fn check_cluster(config: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerCheckResults {
     let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
     // A check must not create a topic.
     let mut asked = config.clone();
@@ -78,7 +79,7 @@ fn check_cluster(config: &Settings) -> ServerCheckResults {
         ));
     }
     if cluster.unreachable.len() < cluster.identity.brokers {
-        checks.extend(topics(config, &cluster.topics, &admin));
+        checks.extend(topics(config, &cluster.topics, in_use, &admin));
     } else {
         // Each request would time out, and librdkafka would reconnect without a pause until then.
         checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
@@ -141,14 +142,24 @@ impl TopicCheckKafkaCalls for AdminClient {
     }
 }
 
-fn topics(config: &Settings, existing: &[Arc<str>], brokers: &impl TopicCheckKafkaCalls) -> Vec<CheckResult> {
-    let template = config.main.topic.as_str();
-    let prefix = template.split_once('{').map_or(template, |(before, _)| before);
+fn topics(
+    config: &Settings,
+    existing: &[Arc<str>],
+    in_use: &BTreeSet<Arc<str>>,
+    brokers: &impl TopicCheckKafkaCalls,
+) -> Vec<CheckResult> {
+    let mut template = config.main.topic.as_str();
+    let mut prefix = template.split_once('{').map_or(template, |(before, _)| before);
+    if !in_use.is_empty() && !in_use.iter().any(|topic| topic.starts_with(prefix)) {
+        // The rows name their topics, so those of the template are somebody else's.
+        (template, prefix) = ("{topic}", "");
+    }
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
     let fits = |topic: &&Arc<str>| {
         if names.is_literal { &***topic == prefix } else { topic.starts_with(prefix) && !prefix.is_empty() }
     };
-    let ours: Vec<&Arc<str>> = existing.iter().filter(fits).collect();
+    let mut ours: Vec<&Arc<str>> = existing.iter().filter(|topic| fits(topic) || in_use.contains(*topic)).collect();
+    ours.sort_by_key(|topic| !in_use.contains(*topic));
     let future = if names.is_literal { prefix.to_owned() } else { format!("{prefix}{}", access::SAMPLE) };
     let may_be_created = config.topics.create != TopicsCreate::Never && (!names.is_literal || ours.is_empty());
     let obstacle = || brokers.validate_creation(&future, config.topics.create).err();
@@ -161,6 +172,9 @@ fn topics(config: &Settings, existing: &[Arc<str>], brokers: &impl TopicCheckKaf
             return vec![check];
         }
         let saw = match prefix {
+            "" if !in_use.is_empty() => {
+                format!("the topics of the rows do not exist yet, such as {}", in_use.first().map_or("", |it| it))
+            }
             "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
             _ => format!("no topic that walpost's principal can see matches {template} yet"),
         };
@@ -329,7 +343,7 @@ mod tests {
         let unclean = TopicInfo { unclean_election: true, ..info(3, Some(2)) };
         let brokers = ScriptedTopicRequests { info: unclean, ..brokers(TopicAccess::Unknown) };
         let warnings = |config: &Settings, existing: &[&str]| {
-            let checks = topics(config, &cluster(existing), &brokers).into_iter();
+            let checks = topics(config, &cluster(existing), &[].into(), &brokers).into_iter();
             checks.filter(|check| check.outcome == CheckSeverity::Warn && check.saw.contains("unclean")).count()
         };
         let mut config = Settings::default();
@@ -344,9 +358,16 @@ mod tests {
     fn only_topics_that_match_the_template_are_checked() {
         let config = Settings::default();
         let there = cluster(&["outbox.event.order", "payments", "__consumer_offsets"]);
-        let checks = topics(&config, &there, &brokers(TopicAccess::Unknown));
+        let checks = topics(&config, &there, &[].into(), &brokers(TopicAccess::Unknown));
         assert_eq!(checks.len(), 1);
         assert!(checks.iter().all(|check| check.saw.starts_with("outbox.event.order")), "{checks:?}");
+    }
+
+    #[test]
+    fn the_topics_that_the_rows_name_are_checked_instead_of_those_of_the_template() {
+        let there = cluster(&["outbox.event.other", "payments", "refunds"]);
+        let checks = topics(&Settings::default(), &there, &["payments".into()].into(), &brokers(TopicAccess::Unknown));
+        assert!(checks.len() == 1 && checks[0].saw.starts_with("payments: "), "{checks:?}");
     }
 
     #[test]
@@ -354,7 +375,7 @@ mod tests {
         let mut config = Settings::default();
         for template in ["orders", "orders.{aggregate_type}"] {
             config.main.topic = template.into();
-            let checks = topics(&config, &cluster(&[]), &brokers(TopicAccess::Hidden));
+            let checks = topics(&config, &cluster(&[]), &[].into(), &brokers(TopicAccess::Hidden));
             assert_eq!(checks.len(), 1, "{checks:?}");
             assert_eq!(checks[0].outcome, CheckSeverity::Fail);
             assert!(checks[0].remedy.contains("--operation Write"), "{checks:?}");
@@ -379,8 +400,9 @@ mod tests {
     #[test]
     fn the_check_of_a_missing_topic_reports_how_it_would_be_created() {
         let mut config = Settings::default();
-        let outcome =
-            |config: &Settings| topics(config, &cluster(&[]), &brokers(TopicAccess::Missing)).remove(0).outcome;
+        let outcome = |config: &Settings| {
+            topics(config, &cluster(&[]), &[].into(), &brokers(TopicAccess::Missing)).remove(0).outcome
+        };
         assert_eq!(outcome(&config), CheckSeverity::Warn);
         config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
         assert_eq!(outcome(&config), CheckSeverity::Ok);

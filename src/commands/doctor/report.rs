@@ -5,6 +5,7 @@ use std::io::Write;
 
 use serde::Serialize;
 
+use super::switch;
 use crate::diagnosis::Diagnosis;
 use crate::units::counted;
 
@@ -117,12 +118,47 @@ impl DoctorReport {
         serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
     }
 
-    /// Writes the report as text. Failures come last, so that they stay on the screen.
-    pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+    /// Puts failures and the verdict last, so that they stay on the screen.
+    fn sorted(&self) -> DoctorReport {
         let mut sorted = self.clone();
         let order = [CheckSeverity::Ok, CheckSeverity::Skip, CheckSeverity::Warn, CheckSeverity::Fail];
-        sorted.checks.sort_by_key(|check| order.iter().position(|outcome| *outcome == check.outcome));
-        sorted.lines(out)?;
+        sorted
+            .checks
+            .sort_by_key(|it| (it.name == switch::NAME, order.iter().position(|outcome| *outcome == it.outcome)));
+        sorted
+    }
+
+    /// Writes all checks as text.
+    pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+        self.sorted().lines(out)?;
+        self.summary(out)
+    }
+
+    /// Writes only the problems and the verdict, with their sentences wrapped at `width`.
+    pub fn problems(&self, width: usize, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+        let mut shown = self.sorted();
+        let is_problem = |check: &CheckResult| matches!(check.outcome, CheckSeverity::Warn | CheckSeverity::Fail);
+        shown.checks.retain(|check| is_problem(check) || check.name == switch::NAME);
+        for group in shown.groups() {
+            let CheckResult { name, outcome, why, .. } = group[0];
+            writeln!(out, "{:<4}  {name}", outcome.as_str())?;
+            for line in distinct_lines(group.iter().map(|check| check.saw.as_str())).lines() {
+                let (label, text) = line.strip_prefix("- ").map_or(("", line), |item| ("- ", item));
+                wrap(label, text, width, out)?;
+            }
+            wrap("why: ", why, width, out)?;
+            let mut seen = HashSet::new();
+            for check in group.iter().filter(|check| seen.insert(&check.remedy)) {
+                let (sentence, script) = check.remedy.split_once('\n').unwrap_or((&check.remedy, ""));
+                wrap("do: ", sentence, width, out)?;
+                script.lines().try_for_each(|line| writeln!(out, "{}", format!("{:10}{line}", "").trim_end()))?;
+            }
+            writeln!(out)?;
+        }
+        self.summary(out)
+    }
+
+    fn summary(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let [ok, warn, fail, skip] =
             [CheckSeverity::Ok, CheckSeverity::Warn, CheckSeverity::Fail, CheckSeverity::Skip].map(|o| self.count(o));
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
@@ -162,6 +198,30 @@ impl DoctorReport {
     }
 }
 
+/// Writes a paragraph below the name of a check. A command is never broken, so that it can be copied.
+fn wrap(label: &str, text: &str, width: usize, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+    const INDENT: usize = 6;
+    let mut words: Vec<String> = Vec::new();
+    let mut is_bare_command = false;
+    for word in text.split(' ').filter(|_| !text.is_empty()) {
+        match words.last_mut() {
+            Some(last) if is_bare_command || last.matches('`').count() % 2 == 1 => *last += &format!(" {word}"),
+            _ => words.push(word.to_owned()),
+        }
+        let is_sql = words.len() == 1 && ["ALTER", "CREATE", "GRANT", "BEGIN;", "SELECT"].contains(&word);
+        is_bare_command |= is_sql || word.ends_with(".sh") && !word.starts_with('(');
+    }
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => *line += &format!(" {word}"),
+            Some(_) => lines.push(format!("{:1$}{word}", "", INDENT + label.len())),
+            None => lines.push(format!("{:INDENT$}{label}{word}", "")),
+        }
+    }
+    lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+}
+
 fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {
     let mut seen = HashSet::new();
     texts.filter(|text| seen.insert(*text)).collect::<Vec<_>>().join("\n")
@@ -169,7 +229,9 @@ fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {
 
 /// Indents every line except the first.
 fn indented(text: &str, by: usize) -> String {
-    text.replace('\n', &format!("\n{:by$}", ""))
+    let mut lines = text.split('\n');
+    let first = lines.next().unwrap_or_default().to_owned();
+    lines.fold(first, |all, line| if line.is_empty() { all + "\n" } else { format!("{all}\n{:by$}{line}", "") })
 }
 
 #[cfg(test)]
@@ -224,6 +286,35 @@ warn  topic  a
              do: add replicas
 fail  slot   lost
 1 ok, 2 warnings, 1 failed, 0 skipped
+";
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_terminal_gets_only_the_problems_and_whole_commands() {
+        let mut report = report();
+        report.checks.push(CheckResult::fail(
+            "slot",
+            "the slot is lost for good",
+            "",
+            "now run `walpost recover --yes`",
+        ));
+        let mut out = Vec::new();
+        report.problems(30, &mut out).unwrap();
+        let expected = "\
+warn  server.wal_cap
+      no bound
+      why: the disk may fill
+      do: ALTER SYSTEM
+          SET x
+
+fail  slot
+      the slot is lost for
+      good
+      do: now run
+          `walpost recover --yes`
+
+1 ok, 1 warning, 1 failed, 1 skipped
 ";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

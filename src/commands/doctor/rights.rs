@@ -99,7 +99,9 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> CheckR
                 grants,
             ),
         },
-        Some(error @ QueryError::NotSetUp { .. }) => CheckResult::warn(name, error.text(), off, "run `walpost setup`"),
+        Some(QueryError::NotSetUp { .. }) => {
+            CheckResult::warn(name, "there is no walpost.checkpoint in this database", off, "run `walpost setup`")
+        }
         Some(error @ QueryError::NotPermitted { .. }) => CheckResult::warn(
             name,
             error.text(),

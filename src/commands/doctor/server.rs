@@ -201,13 +201,10 @@ fn wal_cap(input: &ServerInput<'_>) -> CheckResult {
         None => CheckResult::warn(
             name,
             "max_slot_wal_keep_size = -1: no limit",
-            "while Kafka or the relay is down, WAL accumulates until the database's disk is full; with a limit, \
-             Postgres gives up the WAL instead, and the relay catches up from the table by itself if slot.recovery \
-             passes",
+            "while Kafka or the relay is down, WAL accumulates until the disk is full. At a limit, which applies to \
+             every slot on the server, Postgres invalidates the slot instead, and the relay catches up from the table",
             format!(
-                "{} (well below the free space, and also for every standby), and keep rows in the table for longer \
-                 than any outage. The limit applies to every slot on the server, including those of standbys and \
-                 other programs. A slot that is further behind is invalidated at the next checkpoint{lost_now}",
+                "{}, with a limit well below the free space, on every standby too{lost_now}",
                 server.provider().setting("max_slot_wal_keep_size", PROPOSED.0)
             ),
         ),

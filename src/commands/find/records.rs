@@ -17,6 +17,8 @@ type Digest = Option<[u8; 32]>;
 #[derive(Clone, Debug)]
 pub(super) struct Content {
     value: Digest,
+    /// The digest of a JSON value without its formatting.
+    json: Digest,
     headers: Vec<(String, Digest)>,
 }
 
@@ -35,17 +37,30 @@ impl Content {
         let headers = headers.filter(|(name, _)| !varying.contains(name));
         Content {
             value: value.map(sha256),
+            json: value.and_then(json_digest),
             headers: headers.map(|(name, value)| (name.to_owned(), value.map(sha256))).collect(),
         }
     }
 
-    /// A header that only one of the two has is ignored, because the settings may have changed.
-    fn agrees_with(&self, other: &Content) -> bool {
+    /// A header that only one of the two has is ignored, because the settings may have changed. Another relay may have
+    /// formatted the same JSON differently.
+    fn agrees_with(&self, other: &Content, is_of_other_relay: bool) -> bool {
         let differs = |header: &(String, Digest)| {
             other.headers.iter().any(|(name, _)| *name == header.0) && !other.headers.contains(header)
         };
-        self.value == other.value && !self.headers.iter().any(differs)
+        let is_same_json = is_of_other_relay && self.json.is_some() && self.json == other.json;
+        (self.value == other.value || is_same_json) && !self.headers.iter().any(differs)
     }
+}
+
+fn json_digest(value: &[u8]) -> Digest {
+    const PARSED_BYTES_MAX: usize = 4 << 20;
+    if value.len() > PARSED_BYTES_MAX {
+        return None;
+    }
+    let mut json: serde_json::Value = serde_json::from_slice(value).ok()?;
+    json.sort_all_objects();
+    Some(sha256(json.to_string().as_bytes()))
 }
 
 /// How a record relates to an event.
@@ -130,7 +145,7 @@ impl<'a> Candidate<'a> {
         if !is_in_topic || event.key.as_deref() != self.record.key.as_deref() {
             return Likeness::Unrelated;
         }
-        let is_equal = event.content.as_ref().is_some_and(|content| content.agrees_with(&self.content));
+        let is_equal = event.content.as_ref().is_some_and(|it| it.agrees_with(&self.content, !self.has_own_headers()));
         let is_older = self.record.timestamp.is_some_and(|time| time < event.not_before_ms);
         match &self.id {
             Some(id) if event.message_id.as_ref() != Some(id) => Likeness::Unrelated,

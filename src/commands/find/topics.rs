@@ -16,7 +16,7 @@ use super::event::{ASK_CONSUMERS, Event};
 use super::records::{Candidate, UNIQUE_ID_BYTES, plain_header};
 use super::{EVENTS_MAX, FindArgs};
 use crate::commands::console::warn;
-use crate::commands::progress::bar;
+use crate::commands::progress::counter;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::reading::consumer::ConsumedRecord;
@@ -56,7 +56,7 @@ pub(super) fn search(config: &Settings, args: &FindArgs, found: &mut Findings) {
         args,
         found,
         kafka,
-        progress: bar("searched", args.max_records),
+        progress: counter("records searched"),
         printed_at: Instant::now(),
         complete: BTreeMap::new(),
         later_records: 0,

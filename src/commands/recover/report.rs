@@ -9,6 +9,7 @@ use crate::failure::Fallible;
 use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
+use crate::table::cleanup::CleanupMode;
 use crate::units::counted;
 
 /// The text output lists this many topics, and only counts the rest.
@@ -181,11 +182,12 @@ impl RecoveryCommand {
                 counted(tally.early, "row")
             )?;
         }
-        if self.kind.is_backfill() {
+        let mut cleanup = plan.tables().flat_map(|rows| CleanupMode::asked_for(&rows.config));
+        if self.kind.is_backfill() && cleanup.any(|mode| mode != CleanupMode::Mark) {
             writeln!(
                 out,
-                "note: cleanup applies to the rows that the backfill publishes. Rows that the polling relay has marked \
-                 stay in the table until you delete them with `walpost prune --include-earlier`"
+                "note: walpost's cleanup keeps the rows that the polling relay has marked, until you delete them with \
+                 `walpost prune --include-earlier`"
             )?;
         }
         for rows in plan.tables().filter(|_| self.kind.filtered_rows() != Some(FilteredRowsPolicy::Publish)) {

@@ -12,6 +12,7 @@ use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::{checkpoint, interval};
 use crate::table::days;
+use crate::table::polling_relay::unmarked_rows;
 
 impl Setup<'_> {
     /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
@@ -53,7 +54,7 @@ impl Setup<'_> {
             return Ok(());
         }
         let config = &definition::apply(self.client, config).await?;
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(unmarked_rows(self.client, config).await.map(|it| it.to_string()));
         let findings = continuity::check_tables(self.client, config).await;
         let refusal = continuity::decide(config, findings, |difference| warnings.push(difference.to_string()));
         warnings

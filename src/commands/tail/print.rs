@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::failure::Fallible;
 use crate::operations::background;
+use crate::printable::Printable;
 
 /// The capacity of the queue.
 const LINES: usize = 1_000;
@@ -26,7 +27,7 @@ impl Printer {
         let (lines, mut queue) = mpsc::channel::<String>(LINES);
         let written = background::spawn("output", || async move {
             while let Some(line) = queue.recv().await {
-                io::stdout().write_all(line.as_bytes())?;
+                Printable(io::stdout()).write_all(line.as_bytes())?;
             }
             Ok(())
         })?;

@@ -19,7 +19,7 @@ use crate::relay::continuity::compare::is_own;
 use crate::units::{counted, human_count};
 
 mod difference;
-mod matching;
+pub(crate) mod matching;
 
 use difference::RecordDifference;
 
@@ -41,10 +41,13 @@ pub(super) struct RecordComparer {
 }
 
 /// The record that walpost would write for a row.
-struct ExpectedRecord {
-    message_id: Bytes,
-    record: Record,
-    seen_at: Instant,
+pub(crate) struct ExpectedRecord {
+    pub message_id: Bytes,
+    pub record: Record,
+    /// When the row was read from the WAL, or `None` if it was read from the table.
+    pub seen_at: Option<Instant>,
+    /// Whether the row is not yet due, which explains a missing record.
+    pub is_scheduled: bool,
 }
 
 /// The result of comparing the records.
@@ -83,7 +86,12 @@ impl RecordComparer {
         }
         let (Some(record), Some(message_id)) = (preview.record().cloned(), preview.message_id.clone()) else { return };
         self.bytes += size(&record);
-        self.rows.push_back(ExpectedRecord { message_id, record, seen_at: Instant::now() });
+        self.rows.push_back(ExpectedRecord {
+            message_id,
+            record,
+            seen_at: Some(Instant::now()),
+            is_scheduled: preview.scheduled_by.is_some(),
+        });
         while self.rows.len() > ROWS_MAX || self.bytes > BYTES_MAX {
             self.bytes -= self.rows.pop_front().map_or(0, |row| size(&row.record));
             self.report.not_looked_at += 1;
@@ -128,7 +136,8 @@ impl RecordComparer {
                 match theirs.map(|theirs| difference::first(row, theirs, sample.partitions)) {
                     Some(None) => self.report.same += 1,
                     Some(Some(difference)) => differences.push((*position, difference)),
-                    None if row.seen_at + GRACE_PERIOD > began => self.report.too_recent += 1,
+                    None if row.seen_at.is_some_and(|at| at + GRACE_PERIOD > began) => self.report.too_recent += 1,
+                    None if row.is_scheduled => self.report.without_record += 1,
                     None => {
                         let missing = if sample.partitions == 0 { ", which does not exist" } else { "" };
                         let first = format!("{} in the topic {topic}{missing}", QuotedBytes(&row.message_id));
@@ -147,9 +156,9 @@ impl RecordComparer {
 }
 
 impl RecordReport {
-    /// Returns whether all records are equal. A comparison without any record has not passed.
+    /// Returns whether all records are equal, apart from the formatting of JSON. A comparison without any record has not passed.
     pub(crate) fn is_equal(&self) -> bool {
-        self.same > 0 && self.same_json + self.different + self.without_record + self.unsendable == 0
+        self.same + self.same_json > 0 && self.different + self.without_record + self.unsendable == 0
     }
 
     pub(crate) fn text(&self) -> String {

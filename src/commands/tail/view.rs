@@ -1,6 +1,7 @@
 //! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -9,11 +10,12 @@ use serde_json::{Map, json};
 
 use crate::config::{OnPoison, Outbox};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{EscapedText, PoisonError, PoisonReason, row_json};
+use crate::message::outbox::{EscapedText, Field, PoisonError, PoisonReason, is_ahead, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
+use crate::printable::is_control;
 use crate::relay::session::{KnownTables, StreamMappings};
 use crate::units::Lsn;
 
@@ -38,6 +40,8 @@ pub(super) struct RowPreview {
     pub is_of_main_table: bool,
     /// The partition, or `None` if the topic's number of partitions is unknown.
     partition: Option<u32>,
+    /// The column that schedules the row for a later time, if one does.
+    pub scheduled_by: Option<Arc<str>>,
 }
 
 /// Whether the relay would publish a row, skip it, or treat it as unsendable.
@@ -66,6 +70,10 @@ pub(super) struct Previewer {
 }
 
 impl Previewer {
+    pub(crate) fn token_header(&self) -> &str {
+        &self.config.headers.token
+    }
+
     pub(crate) fn new(
         config: &Outbox,
         tables: KnownTables,
@@ -97,12 +105,22 @@ impl Previewer {
         }
         let is_of_main_table = relation.oid != MESSAGES_OID
             && config.of_table(&relation.schema, &relation.name).own.name == config.first().own.name;
-        let preview =
-            |outcome, message_id| RowPreview { place, outcome, message_id, is_of_main_table, partition: None };
+        let preview = |outcome, message_id| RowPreview {
+            place,
+            outcome,
+            message_id,
+            is_of_main_table,
+            partition: None,
+            scheduled_by: None,
+        };
+        let mut schedule = None;
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
         let message = match self.mappings.of(row, place.commit_lsn, config, &mut self.router) {
             Ok(None) => return Ok(None),
-            Ok(Some(mapping)) => mapping.message(row),
+            Ok(Some(mapping)) => {
+                schedule = mapping.found(Field::AvailableAt).map(|column| column.name().clone());
+                mapping.message(row)
+            }
             Err(problem) => match self.mappings.bad_table_policy(row, config, config.on_poison) {
                 OnPoison::Stop => return Err(problem),
                 _ => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
@@ -119,6 +137,8 @@ impl Previewer {
             Err(poison) => poisoned(poison),
         };
         let mut preview = preview(outcome, Some(message.message_id));
+        preview.scheduled_by =
+            schedule.filter(|_| message.available_at.is_some_and(|due| is_ahead(&due, place.committed_at)));
         preview.partition =
             preview.record().and_then(|it| it.partition_hash.checked_rem(*self.partitions.get(&*it.topic)?));
         Ok(Some(preview))
@@ -138,12 +158,14 @@ impl RowPreview {
         }
     }
 
-    /// Formats the topic, partition, key, headers and payload as one line.
-    pub(crate) fn line(&self) -> String {
+    /// Formats the topic, partition, key, payload and headers as one line. It omits the header `token`, whose value the
+    /// relay decides.
+    pub(crate) fn line(&self, token: &str) -> String {
         match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
                 let headers: Vec<String> = headers
                     .iter()
+                    .filter(|header| *header.name != *token)
                     .map(|header| {
                         format!("{}={}", EscapedText(&header.name), plain(header.value.as_ref(), VALUE_CHARS))
                     })
@@ -151,10 +173,12 @@ impl RowPreview {
                 let key = plain(key.as_ref(), VALUE_CHARS);
                 let value = plain(value.as_ref(), VALUE_CHARS);
                 let partition = self.partition.map(|partition| format!(" [{partition}]")).unwrap_or_default();
-                format!("{topic}{partition}  {key}  {}  {value}\n", headers.join(" "))
+                format!("{topic}{partition}  key={key}  {value}  {}\n", headers.join(" "))
             }
             RoutingOutcome::Skip { reason, row } => format!("(skipped: {reason})  {row}\n"),
-            RoutingOutcome::Poison { poison, row } => format!("(cannot be sent: {poison})  {row}\n"),
+            RoutingOutcome::Poison { poison, row } => {
+                format!("(cannot be sent: {})  {row}\n", EscapedText(&poison.sentence))
+            }
         }
     }
 
@@ -191,7 +215,7 @@ impl RowPreview {
 fn plain(bytes: Option<&Bytes>, chars_max: usize) -> String {
     let Some(bytes) = bytes else { return "NULL".to_owned() };
     let text = String::from_utf8_lossy(bytes.get(..chars_max * 4).unwrap_or(bytes));
-    let mut plain: String = text.chars().take(chars_max).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let mut plain: String = text.chars().take(chars_max).map(|c| if is_control(c) { ' ' } else { c }).collect();
     if plain.len() < bytes.len() && text.chars().nth(chars_max).is_some() {
         plain += &format!("… ({} bytes)", bytes.len());
     }

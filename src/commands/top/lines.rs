@@ -1,5 +1,6 @@
 //! Lays out the screen of `walpost top` for a terminal of any size. It performs no I/O.
 
+use crate::printable;
 use crate::status::client::{RequestError, StatusResponse};
 use crate::status::{
     RecentActivity, Severity, Status, outbox_title, overall_severity, readiness, severity, state_title, summaries,
@@ -70,7 +71,7 @@ impl ScreenBuilder {
     fn add(&mut self, style: LineStyle, text: &str) {
         let is_unicode = self.terminal.is_unicode;
         let shown = |character: char| match character {
-            character if character.is_control() => ' ',
+            character if printable::is_control(character) => ' ',
             character if !is_unicode && !character.is_ascii() => '?',
             character => character,
         };
@@ -120,6 +121,9 @@ impl ScreenBuilder {
         if let Some(remedy) = &status.remedy {
             self.wrapped(&format!("What to do: {remedy}"));
         }
+        for warning in &status.warnings {
+            self.wrapped(&format!("Warning: {}; {}", warning.reason, warning.remedy));
+        }
         self.add(LineStyle::Plain, "");
         for answer in summaries(status) {
             let style = if answer.alarming { LineStyle::Bad } else { LineStyle::Plain };
@@ -145,7 +149,7 @@ impl ScreenBuilder {
         let minutes = (lag.len() as u64 * history.interval_seconds).div_ceil(60);
         self.heading(&format!("Last {minutes} min"));
         for (name, values, text) in [
-            ("Lag", &lag, (|bytes| human_bytes(bytes as u64)) as fn(f64) -> String),
+            ("Unconfirmed WAL", &lag, (|bytes| human_bytes(bytes as u64)) as fn(f64) -> String),
             ("Published", &history.published_per_second, human_rate),
         ] {
             let most = values.iter().flatten().copied().fold(0.0, f64::max);

@@ -7,6 +7,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::{OutboxMessage, column_bytes};
 use crate::pgoutput::Row;
+use crate::printable::is_control;
 
 /// The number of characters of a key or topic that a log line shows.
 const SHOWN_CHARS: usize = 64;
@@ -67,9 +68,9 @@ pub struct EscapedText<'a>(pub &'a str);
 
 impl fmt::Display for EscapedText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for part in self.0.split_inclusive(char::is_control) {
-            match part.char_indices().next_back().filter(|(_, last)| last.is_control()) {
-                Some((at, control)) => write!(f, "{}{}", &part[..at], control.escape_debug())?,
+        for part in self.0.split_inclusive(is_control) {
+            match part.char_indices().next_back().filter(|(_, last)| is_control(*last)) {
+                Some((at, control)) => write!(f, "{}{}", &part[..at], control.escape_default())?,
                 None => f.write_str(part)?,
             }
         }

@@ -20,6 +20,12 @@ pub fn is_ahead(text: &[u8], now: SystemTime) -> bool {
     unix_seconds(text).is_some_and(|seconds| seconds > i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
 }
 
+/// Returns whether a row was due more than a minute after its creation. Both times must be in the same zone.
+pub fn is_delayed(due: &[u8], created: &[u8]) -> bool {
+    let created = unix_seconds(created).and_then(|seconds| u64::try_from(seconds).ok());
+    created.is_some_and(|seconds| is_ahead(due, UNIX_EPOCH + Duration::from_secs(seconds)))
+}
+
 /// Returns whether a timestamp is more than a day before `now`.
 pub fn is_history(text: &[u8], now: SystemTime) -> bool {
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 /// Returns the last part of a qualified type name in any common programming language.
-pub(super) fn last_part(text: &str) -> &str {
+pub(crate) fn last_part(text: &str) -> &str {
     // Assembly names, type parameters and query strings follow the name, as in `Shop.Placed, Shop.Contracts`,
     // `Event<Placed>` and `rabbitmq://host/placed?durable=true`.
     let end = text.find([',', '`', '<', '[', '?']).unwrap_or(text.len());

@@ -30,6 +30,11 @@ impl PublishedMark {
             && self.unmarked.is_none_or(|it| it.as_bytes() != text)
     }
 
+    /// Returns whether the mark is one of several values that its column can have.
+    pub fn is_status(&self) -> bool {
+        self.marked.as_deref().is_some_and(|value| !matches!(value, "t" | "f"))
+    }
+
     /// Resolves the setting `texts`. If it is empty, the mark is the column `published_at`, provided that it exists.
     pub fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
         let column = |name: &str| {

@@ -9,7 +9,7 @@ use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
     Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes,
-    table_name,
+    last_part, table_name,
 };
 use crate::pgoutput::Row;
 
@@ -103,11 +103,26 @@ pub(super) fn topic_name(
         Err(why) => {
             let setting =
                 if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
-            let sentence =
-                format!("{} is not a valid topic name: {why}; {REPLACE_ROW}, or change {setting}", QuotedBytes(name));
+            let remedy = match qualified_part(binding, row).filter(|_| setting == "route.topic") {
+                Some(column) => {
+                    format!("write {{{column}|last}} in route.topic to use only the last part of that name")
+                }
+                None => format!("{REPLACE_ROW}, or change {setting}"),
+            };
+            let sentence = format!("{} is not a valid topic name: {why}; {remedy}", QuotedBytes(name));
             Err(PoisonError::new(PoisonReason::BadTopic, sentence))
         }
     }
+}
+
+/// Returns a column of the template whose value is a qualified name, such as `App\Models\Order`, with a valid last part.
+fn qualified_part<'a>(binding: &'a RelationRouting, row: &Row) -> Option<&'a str> {
+    binding.topic.iter().find_map(|part| {
+        let ResolvedTemplatePart::Field(reader) = part else { return None };
+        let value = reader.text(row).ok()??;
+        let last = last_part(str::from_utf8(&value).ok()?);
+        (topic::first_bad_byte(&value).is_some() && topic::check(last.as_bytes()).is_ok()).then(|| &**reader.name())
+    })
 }
 
 fn no_topic_part(template: &Template, column: &str, empty: bool) -> PoisonError {

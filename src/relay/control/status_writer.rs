@@ -30,6 +30,7 @@ impl StatusWriter {
             remedy: status.remedy,
             parked: serde_json::json!(status.parked),
             cleanup_error: status.cleanup_error,
+            warnings: serde_json::json!(status.warnings),
         };
         // These two states remain from before the session, until its loop first reports.
         if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
@@ -50,6 +51,7 @@ impl StatusWriter {
                     reason: state.meaning().to_owned(),
                     remedy: None,
                     cleanup_error: None,
+                    warnings: serde_json::json!([]),
                     ..report.clone()
                 };
                 leader::write(client, slot, &self.holder, &report).await?;

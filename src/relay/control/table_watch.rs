@@ -7,20 +7,25 @@ use tokio::time::Instant;
 
 use crate::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
+use crate::status::{Telemetry, WarningKind};
+use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess};
-use crate::store::{backlog, interval};
+use crate::table::polling_relay::{INSERT_WHEN_DUE, MarkProbe, still_running};
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);
-const POLLER_WARNING_EVERY: Duration = Duration::from_secs(600);
 
 /// Watches the tables of one session, in round-robin order.
 pub struct TableWatch {
     tables: Vec<WatchedTable>,
     next_poll: Instant,
+    telemetry: Arc<Telemetry>,
+    /// The number of rows that were published before they were due, at the previous poll.
+    early_rows: u64,
 }
 
 /// A table, with the observations from its earlier polls.
@@ -29,7 +34,8 @@ struct WatchedTable {
     name: String,
     kind: RelationKind,
     is_marked: bool,
-    has_mark: bool,
+    /// It is `None` if walpost itself marks rows, in which case cleanup notices the marks of others.
+    marks: Option<MarkProbe>,
     /// The numbers and names of the columns by which cleanup finds its rows.
     key: Vec<(i16, String)>,
     policy: Option<Arc<ReceiptPolicy>>,
@@ -37,12 +43,18 @@ struct WatchedTable {
     updates: Option<i64>,
     /// The partitions that existed before they were attached, or None before the first poll.
     attached: Option<Vec<u32>>,
-    warned_of_updates_at: Option<Instant>,
+    has_warned_of_updates: bool,
 }
 
 impl TableWatch {
-    pub fn new(config: &Outbox, tables: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
-        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now() };
+    pub fn new(
+        config: &Outbox,
+        tables: &[InspectedTable],
+        policies: &[Arc<ReceiptPolicy>],
+        telemetry: Arc<Telemetry>,
+    ) -> TableWatch {
+        let early_rows = telemetry.metrics.messages_early.get();
+        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, early_rows };
         watch.update(config, tables, policies);
         watch
     }
@@ -56,12 +68,12 @@ impl TableWatch {
                 name: facts.sql(),
                 kind: facts.kind,
                 is_marked: config.own.after_publish == AfterPublish::Mark,
-                has_mark: backlog::mark(config, facts).is_some(),
+                marks: MarkProbe::of(config, facts).filter(|_| config.own.after_publish != AfterPublish::Mark),
                 key: key_of(config, facts),
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
-                warned_of_updates_at: None,
+                has_warned_of_updates: false,
             }
         }));
     }
@@ -92,7 +104,12 @@ impl TableWatch {
 
     pub(super) async fn poll(&mut self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
-        table.check_updates(client).await?;
+        let early_rows = self.telemetry.metrics.messages_early.get();
+        if early_rows > std::mem::replace(&mut self.early_rows, early_rows) {
+            let warning = Diagnosis::new("rows were published before their available_at", INSERT_WHEN_DUE);
+            self.telemetry.show_warning(WarningKind::EarlyRows, &warning);
+        }
+        table.check_updates(client, &self.telemetry).await?;
         if table.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
             table.check_partitions(client, config.postgres.outbox()).await?;
         }
@@ -110,20 +127,25 @@ fn key_of(config: &Table, table: &TableFacts) -> Vec<(i16, String)> {
 }
 
 impl WatchedTable {
-    async fn check_updates(&mut self, client: &Client) -> Result<(), QueryError> {
+    async fn check_updates(&mut self, client: &Client, telemetry: &Telemetry) -> Result<(), QueryError> {
         let (inserted, updated) = catalog::row_activity(client, self.oid).await?;
+        let is_first = self.updates.is_none();
         let before = self.updates.replace(updated).unwrap_or(updated);
         // Marking rows as published also causes about one update per row.
         let is_updated = updated > before && (!self.is_marked || updated > inserted + inserted / 2);
-        let is_due = self.warned_of_updates_at.is_none_or(|at| self.has_mark && at.elapsed() >= POLLER_WARNING_EVERY);
-        if is_updated && is_due {
-            self.warned_of_updates_at = Some(Instant::now());
-            let poller = "If a polling relay is marking them, each event is published twice, so stop that relay. ";
+        if let Some(marks) = self.marks.as_mut().filter(|_| is_updated || is_first) {
+            // The first look also finds the marks from before the switch.
+            let has_looked = marks.has_looked();
+            if marks.look(client).await == Some(true) && has_looked {
+                telemetry.warn(WarningKind::PollingRelay, &still_running(&self.name));
+                return Ok(());
+            }
+        }
+        if is_updated && !std::mem::replace(&mut self.has_warned_of_updates, true) {
             tracing::warn!(
-                "rows of {} are being updated. {}walpost publishes each row as it was inserted, even if the same \
-                 transaction updates it",
-                self.name,
-                if self.has_mark { poller } else { "" }
+                "rows of {} are being updated. walpost publishes each row as it was inserted, even if the same \
+                 transaction updates it, and does not send a row again if its mark is removed; `walpost replay` does",
+                self.name
             );
         }
         Ok(())

@@ -87,7 +87,7 @@ impl SessionStarter {
             ListWatch::new(self.config.clone(), recorded, joiner.clone(), store.access == ReceiptAccess::Writable)
                 .with_gaps(gaps)
         });
-        let watch = TableWatch::new(&self.config, &plan.tables, &policies);
+        let watch = TableWatch::new(&self.config, &plan.tables, &policies, self.telemetry.clone());
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
         let config = self.config.clone();
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());

@@ -59,7 +59,7 @@ impl SessionStarter {
                 "the slot {slot:?} is used for the first time: it streams the rows that committed after \
                  {streams_from}; earlier rows in the table are not published"
             ),
-            _ => tracing::info!(from = %confirmed, "streaming resumes after {confirmed}"),
+            _ => tracing::info!(from = %confirmed, "the relay streams the rows that commit after {confirmed}"),
         }
         self.resume_state.begin(&AcquiredSlot {
             identity,

@@ -7,17 +7,19 @@ use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{InspectedTable, Inspection, columns};
 use crate::config::TableState;
-use crate::diagnosis::ErrorChainText as _;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError, grants_command};
 use crate::relay::continuity::TopicGate;
 use crate::relay::joiner::JoinAttempts;
 use crate::relay::receipts::ReceiptPolicy;
+use crate::status::WarningKind;
 use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition;
 use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
 use crate::store::table_list::{self, Watches};
+use crate::table::polling_relay::unmarked_rows;
 
 impl SessionStarter {
     /// Logs the warnings about each table. Of the matches of a pattern, only the first is checked.
@@ -70,6 +72,10 @@ impl SessionStarter {
         if receipts::create_if_missing(client, &self.config).await? != ReceiptAccess::Writable {
             return Ok(());
         }
+        let is_unused = inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
+        if let Some(changes) = definition::changed_settings(client, &self.config, is_unused).await? {
+            self.telemetry.warn(WarningKind::SettingsChanged, &changes);
+        }
         definition::store_all(client, &self.config, tables)
             .await?
             .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
@@ -97,7 +103,12 @@ impl SessionStarter {
             inspection.table().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused))
             && let Some(rows) = backlog::of_slot(client, &self.config.first(), table).await?
         {
-            tracing::warn!("{rows}; {}", backlog::REMEDY);
+            self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
+        }
+        if self.warned.insert(StartWarning::UnmarkedRows)
+            && let Some(warning) = unmarked_rows(client, &self.config).await
+        {
+            self.telemetry.warn(WarningKind::UnmarkedRows, &warning);
         }
         if self.warned.insert(StartWarning::LeftRows)
             && let Some(warning) = table_list::undecided_warning(client, &self.config).await?

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 use super::{DefinitionWriter, ProgressWhenCheckFailed, StoredTableDefinition, WHAT};
 use crate::catalog;
 use crate::config::{Outbox, RecordSettings, SettingDifference, Settings, SettingsComparison, StoredSettingsUse};
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::TableName;
 use crate::postgres::ErrorKind;
@@ -21,6 +22,9 @@ pub(super) struct StoredSettings {
     settings: RecordSettings,
     /// Whether a relay has stored them. `setup` stores its settings only until one has.
     by_relay: bool,
+    /// Whether a backfill has published rows with them, before any relay has stored its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    by_backfill: bool,
     /// See [`SettingsComparison::pruned`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pruned: Vec<String>,
@@ -34,8 +38,10 @@ pub(crate) async fn store_settings(
 ) -> Result<(), QueryError> {
     let own = &config.record_settings;
     let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
+    let by_backfill = writer == DefinitionWriter::Backfill;
     // A relay of an earlier release may be running with settings that this process was not given.
-    if !by_relay && own.own.is_default() && !config.kind().tables_can_change()
+    let is_telling = by_backfill || !own.own.is_default();
+    if !by_relay && !is_telling && !config.kind().tables_can_change()
         || receipts::access(client).await? != ReceiptAccess::Writable
     {
         return Ok(());
@@ -45,12 +51,47 @@ pub(crate) async fn store_settings(
         query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox, &name]).await?;
     let pruned = config.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
     let pruned = pruned.map(|entry| entry.settings.name.clone()).collect();
-    let new = StoredSettings { settings: own.own.clone(), by_relay, pruned };
-    if stored.is_none_or(|stored| stored != new && (by_relay || !stored.by_relay && !own.own.is_default())) {
+    let new = StoredSettings { settings: own.own.clone(), by_relay, by_backfill, pruned };
+    if stored.is_none_or(|stored| stored != new && (by_relay || !stored.by_relay && is_telling)) {
         let json = serde_json::json!(new).to_string();
         query::write(client, WHAT).execute(statement!(definition, write_settings), &[&outbox, &name, &json]).await?;
     }
     Ok(())
+}
+
+/// Describes how a starting relay's records would differ from those of the previous relay or of the backfill. Call it
+/// before the relay stores its definitions. `is_unused` says that nothing has been published from the slot.
+pub(crate) async fn changed_settings(
+    client: &Client,
+    config: &Outbox,
+    is_unused: bool,
+) -> Result<Option<Diagnosis>, QueryError> {
+    const SHOWN: usize = 5;
+    let rows: Vec<DefinitionRow> =
+        query::read(client, WHAT).all(statement!(definition, all), &[&config.postgres.outbox()]).await?;
+    let with_settings = rows.iter().find_map(|(.., Json(it))| Some((it, it.settings.as_ref()?)));
+    let Some((definition, stored)) = with_settings.filter(|_| !config.is_development) else { return Ok(None) };
+    let mut changes = config.changes_since(&stored.settings);
+    changes.retain(|change| !names_inferred_column(change, definition, &rows));
+    let whose = match (stored.by_relay, stored.by_backfill) {
+        // The user is correcting a relay that has published nothing.
+        (true, _) if is_unused => return Ok(None),
+        (true, _) => "the previous relay",
+        (false, true) => "the backfill",
+        (false, false) => {
+            // `setup` need not be given every setting.
+            changes.retain(|change| change.stored.is_some() && stored.settings.is_given(&change.key));
+            "the setup"
+        }
+    };
+    let listed = Vec::from_iter(changes.iter().take(SHOWN).map(SettingDifference::as_change)).join(", ");
+    Ok((!changes.is_empty()).then(|| {
+        Diagnosis::new(
+            format!("this relay's settings for records differ from those of {whose}: {listed}"),
+            "if that is not intended, restart it with the right settings (-c FILE), and use `walpost replay --since` \
+             for the rows that were published with the wrong ones",
+        )
+    }))
 }
 
 /// One row of `walpost.definitions`, as the table's name in the settings, its OID and its definition.
@@ -90,7 +131,7 @@ pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Setti
             Some(SettingsComparison { unknown: unknown.collect(), ..Default::default() });
         return Ok(config);
     };
-    let StoredSettings { mut settings, by_relay, pruned } = stored;
+    let StoredSettings { mut settings, by_relay, pruned, .. } = stored;
     if !is_following {
         // `setup --adopt` gives the checkpoint the command's own name.
         settings.remove("name");

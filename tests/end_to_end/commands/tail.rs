@@ -52,8 +52,8 @@ fn tail_shows_each_message_and_publishes_nothing() {
 
     let output = tail(&fixture, "tail -n 3", insert);
     assert_eq!(output.stdout.lines().count(), 3, "{}", output.stdout);
-    assert!(output.stdout.starts_with(&format!("outbox.event.{kind}  a  id=")), "{}", output.stdout);
-    assert!(output.stdout.contains("(cannot be sent: "), "{}", output.stdout);
+    assert!(output.stdout.starts_with(&format!("outbox.event.{kind}  key=a  {{\"n\": 1}}  id=")), "{}", output.stdout);
+    assert!(output.stdout.contains("(cannot be sent: ") && !output.stdout.contains("token="), "{}", output.stdout);
     assert_eq!(kafka.count(&[&format!("outbox.event.{kind}")]), 0);
 }
 
@@ -125,13 +125,19 @@ fn control_characters_of_a_row_reach_no_terminal() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     kafka.create_topic(&format!("outbox.event.{}", fixture.name), 1, &[("max.message.bytes", "2000")]);
-    let text = "E'\\x1b[31mred\\u009b0m\\nstate streaming'";
+    let text = "E'\\x1b[31mred\\u009b0m\\u202e\\nstate streaming'";
     let insert = format!(
         "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, headers)
          values ('{}', {text}, {text}, to_jsonb({text} || repeat('x', 5000)), jsonb_build_object({text}, {text}))",
         fixture.name
     );
     let mut printed = vec![("tail", tail(&fixture, "tail -n 1", |sql| sql.execute(&insert)).stdout)];
+    printed.push(("tail --json", tail(&fixture, "tail -n 1 --json", |sql| sql.execute(&insert)).stdout));
+    let unsendable = format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ({text}, 'k', {text}, '{{}}')"
+    );
+    printed.push(("tail of an unsendable row", tail(&fixture, "tail -n 1", |sql| sql.execute(&unsendable)).stdout));
+    printed.push(("doctor", fixture.walpost("doctor").output(seconds(60)).stdout));
 
     // Without its own headers, the relay describes a record by those of the row.
     let stopping = fixture.walpost("run").env("WALPOST_ON_POISON", "stop");
@@ -141,14 +147,14 @@ fn control_characters_of_a_row_reach_no_terminal() {
     printed.push(("status", status.output(seconds(30)).stdout));
     relay.stop();
 
-    fixture.catch_up(seconds(60));
-    let id = fixture.sql().value("select id from walpost.parked_messages");
+    printed.push(("the log", fixture.walpost("run --until-caught-up").succeeds(seconds(60)).stderr));
+    let id = fixture.sql().value("select min(id) from walpost.parked_messages where reason = 'too_large'");
     printed.push(("parked list", fixture.walpost("parked list").succeeds(seconds(30)).stdout));
     printed.push(("parked show", fixture.walpost("parked show").arg(id).succeeds(seconds(30)).stdout));
     for (command, output) in printed {
         assert!(output.contains("[31mred"), "{command} does not show the row: {output}");
         assert!(
-            !output.contains(['\u{1b}', '\u{9b}']) && !output.contains("\nstate streaming"),
+            !output.contains(['\u{1b}', '\u{9b}', '\u{202e}']) && !output.contains("\nstate streaming"),
             "{command}: {output:?}"
         );
     }

@@ -50,6 +50,8 @@ fn a_huge_value_is_parked_by_reference_and_retried_from_the_outbox() {
         let bytes = outbox.sql.number("select sum(value_bytes) from walpost.parked_messages");
         assert!(kept < 1_000_000 && bytes < 10_000, "{kept} bytes on disk, {bytes} counted");
         let of_k = listed(&outbox)[0]["id"].as_i64().expect("an id");
+        let is_huge = |message: &Value| message["value_bytes"].as_u64() >= Some(LARGE as u64);
+        assert_eq!(Vec::from_iter(listed(&outbox).iter().map(is_huge)), [true, false, true, true]);
         let shown = outbox.fixture.walpost(&format!("parked show {of_k} --json")).succeeds(seconds(20));
         let shown: Value = serde_json::from_str(&shown.stdout).expect("JSON");
         assert_eq!(shown["row"]["in_table"]["column"], "payload", "{shown}");

@@ -139,7 +139,7 @@ fn the_leader_keeps_the_slot_through_a_fallback_and_returns_to_streaming() {
     assert_eq!(outcomes(&leader), [1, 0, 1]);
     assert_eq!(leader.metric("walpost_retries_total", "reason=\"session\""), Some(0.0));
     assert!(!leader.log().contains("is held by"), "{}", leader.log());
-    assert!(!standby.log().contains("streaming resumes"), "{}", standby.log());
+    assert!(!standby.log().contains("the relay streams the rows"), "{}", standby.log());
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn the_manual_shows_the_current_output() {
     );
     outbox.wait_horizon();
     for (page, command) in
-        [("find.md", "find --key 4711 --since 2h"), ("monitoring.md", "status"), ("production.md", "doctor")]
+        [("find.md", "find --key 4711 --since 2h"), ("monitoring.md", "status"), ("production.md", "doctor --all")]
     {
         let output = outbox.walpost(command).env("WALPOST_HTTP", &address).output(seconds(60)).stdout;
         let printed = masked(&output.replace(&outbox.name, "orders"));

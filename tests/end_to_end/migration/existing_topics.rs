@@ -161,5 +161,5 @@ fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
     assert!(code == 0 && report.contains("20 with the same record"), "{report}");
     let first = outbox.records().into_iter().find(|record| record.key.as_deref() == Some(b"key-1")).expect("a record");
     let (_, lines) = tail(&outbox, "tail");
-    assert!(lines.contains(&format!("{} [{}]  key-1  ", outbox.name, first.partition)), "{lines}");
+    assert!(lines.contains(&format!("{} [{}]  key=key-1  ", outbox.name, first.partition)), "{lines}");
 }

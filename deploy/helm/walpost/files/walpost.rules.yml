@@ -352,6 +352,22 @@ groups:
           runbook: docs/alerts.md#walpostcleanupfailing
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostcleanupfailing'
 
+      - alert: WalpostOldRelayRunning
+        expr: >-
+          max by (cluster, namespace, job, database, slot) (
+            (walpost_warning{name="polling_relay"} == 1 or walpost_connectors_restarted > 0)
+            * ignoring (database, slot, name, shard) group_left (database, slot) walpost_relay_info
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Another relay seems to publish the outbox of {{ $labels.slot }} in {{ $labels.database }}"
+          description: >-
+            The polling relay or the connector that walpost has replaced is running again, so events are published
+            twice. Stop it.
+          runbook: docs/alerts.md#walpostoldrelayrunning
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostoldrelayrunning'
+
       # Short-lived certificates are renewed late by design, so less than a fifth of the lifetime must remain too.
       - alert: WalpostCertificateEnds
         expr: >-

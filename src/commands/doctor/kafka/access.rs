@@ -68,7 +68,10 @@ pub(crate) fn of_topics(
             outcome: right.outcome,
             saw: format!("walpost's principal lacks the ACL {} on {}", right.operation, lacking.join(", ")),
             why: right.why.to_owned(),
-            remedy: commands.grant(&[right.operation], names.prefix, !names.is_literal),
+            remedy: match lacking.iter().find(|topic| names.prefix.is_empty() || !topic.starts_with(names.prefix)) {
+                Some(topic) => commands.grant(&[right.operation], topic, false),
+                None => commands.grant(&[right.operation], names.prefix, !names.is_literal),
+            },
         })
     };
     REQUIRED_ACLS.iter().filter_map(lacks).collect()

@@ -10,7 +10,7 @@ use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::router::plain_key;
 
 /// An id of at least this length identifies a message wherever it appears. A shorter id could be any number.
-const UNIQUE_ID_BYTES: usize = 16;
+pub(crate) const UNIQUE_ID_BYTES: usize = 16;
 /// The maximum time by which the old relay's clock may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(10);
 
@@ -26,7 +26,7 @@ enum MatchKey {
 }
 
 /// Returns the record of each row. Each record is matched with at most one row.
-pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord]) -> Vec<Option<&'a ConsumedRecord>> {
+pub(crate) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord]) -> Vec<Option<&'a ConsumedRecord>> {
     let mut by_match_key: HashMap<MatchKey, Vec<usize>> = HashMap::new();
     for (index, record) in records.iter().enumerate() {
         let key = plain(record.key.as_deref());
@@ -58,8 +58,10 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
     };
     if found.iter().all(Option::is_none) && !records.iter().flat_map(|it| &it.headers).any(|(name, _)| is_id(name)) {
         // Equal content is weak evidence, so the record must also be recent, unless its timestamp comes from a column.
-        let since =
-            rows.first().filter(|row| row.record.timestamp.is_none()).map(|row| row.seen_at.elapsed() + CLOCK_SKEW);
+        let since = rows
+            .first()
+            .filter(|row| row.record.timestamp.is_none())
+            .and_then(|row| Some(row.seen_at?.elapsed() + CLOCK_SKEW));
         let since = since.and_then(|age| UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok());
         matcher.is_taken = Vec::from_iter(records.iter().map(|record| record.timestamp < since));
         matcher.take_last(&mut found, |row| MatchKey::KeyAndValue(keys[row].clone(), values[row].clone()));
@@ -147,7 +149,7 @@ mod tests {
         let headers = vec![Header { name: "id".into(), value: Some(id.into()) }];
         let record =
             Record { topic: "t".into(), key, value: Some(value.into()), headers, partition_hash: 0, timestamp: None };
-        ExpectedRecord { message_id: id.into(), record, seen_at: Instant::now() }
+        ExpectedRecord { message_id: id.into(), record, seen_at: Some(Instant::now()), is_scheduled: false }
     }
 
     fn record(id: Option<&str>, value: &str, age_seconds: i64) -> ConsumedRecord {

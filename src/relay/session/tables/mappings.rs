@@ -231,7 +231,7 @@ impl StreamMappings {
         let config = &config.of_row(relation.oid, &relation.schema, &relation.name);
         let mapping = Mapping::of_stream(relation, config).map_err(unreadable)?;
         router.bind(relation, &mapping).map_err(unreadable)?;
-        tracing::info!(table = name, "rows of {name} are read with its current columns");
+        tracing::debug!(table = name, "rows of {name} are read with its current columns");
         if !mapping.lacking().is_empty() {
             let columns = mapping.lacking().join(", ");
             tracing::warn!(

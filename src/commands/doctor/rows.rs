@@ -1,0 +1,188 @@
+//! Converts the newest rows of each table to records, and reports those that walpost would park or publish early.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::{CheckResult, CheckSeverity};
+use crate::catalog::{TableFacts, columns};
+use crate::config::{OnPoison, Settings, Table};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{
+    EscapedText, Field, Mapping, OutboxMessage, PoisonError, is_ahead, is_delayed, plain_name,
+};
+use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
+use crate::names::quote_ident;
+use crate::operations::{connect, outbox};
+use crate::pgoutput::Row;
+use crate::pgoutput::oid::{BOOL, TIMES};
+use crate::postgres::{Connector, SqlSession};
+use crate::store::{checkpoint, definition, shard_layout};
+use crate::table::newest_rows;
+use crate::table::polling_relay::{HeldRows, INSERT_WHEN_DUE, RetryColumns};
+use crate::units::counted;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const SCHEDULE: &str = "table.schedule";
+
+/// The newest rows of one table.
+pub(super) struct TableSample {
+    pub config: Table,
+    pub table: TableFacts,
+    pub mapping: Mapping,
+    pub rows: Vec<SampledRow>,
+    /// Whether walpost has yet to publish from this outbox.
+    pub is_before_switch: bool,
+    /// The column that seems to be the published mark, if the settings name none.
+    pub guessed_mark: Option<String>,
+    /// The unmarked rows of the whole table. They are counted only before the switch.
+    pub held: HeldRows,
+}
+
+/// A row, and what walpost would make of it.
+pub(super) struct SampledRow {
+    pub row: Row,
+    pub is_marked: bool,
+    /// It is `None` if the row's fields cannot be read.
+    pub message: Option<OutboxMessage>,
+    /// It is `Ok(None)` if the settings skip the row.
+    pub record: Result<Option<Record>, PoisonError>,
+}
+
+impl SampledRow {
+    pub(super) fn record(&self) -> Option<&Record> {
+        self.record.as_ref().ok()?.as_ref()
+    }
+}
+
+/// Reads one table of each entry. Other checks report why a table cannot be read.
+pub(super) async fn read(config: &Settings) -> Vec<TableSample> {
+    let Ok((connector, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
+    let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
+    let is_before_switch = is_before_switch(&session, &config).await;
+    let mut samples = Vec::new();
+    for table in config.sample_tables() {
+        samples.extend(read_table(&connector, &session, table, is_before_switch).await);
+    }
+    samples
+}
+
+async fn is_before_switch(session: &SqlSession, config: &Settings) -> bool {
+    let outbox = config.postgres.outbox();
+    let layout = shard_layout::read(session, outbox).await.unwrap_or_default();
+    let shard = layout.in_state(shard_layout::ShardState::Open).next();
+    match checkpoint::read(session, shard.map_or(outbox, |shard| &shard.slot)).await {
+        Ok(checkpoint) => checkpoint.is_none_or(|checkpoint| checkpoint.is_unused()),
+        Err(error) => error.is_absent(),
+    }
+}
+
+async fn read_table(
+    connector: &Connector,
+    session: &SqlSession,
+    mut config: Table,
+    is_before_switch: bool,
+) -> Option<TableSample> {
+    let table = outbox::find_table(session, &config).await.ok()?;
+    let has_mark = columns::mapping(&config, &table).ok()?.mark().is_some();
+    let guessed_mark = likely_mark(&table).filter(|_| !has_mark);
+    config.own.columns.published_at.extend(guessed_mark.clone());
+    let mapping = columns::mapping(&config, &table).ok()?;
+    let relation = Arc::new(table.relation());
+    let mut router = Router::of_table(&config).ok()?;
+    router.bind(&relation, &mapping).ok()?;
+    let mark =
+        mapping.mark().and_then(|mark| Some((mark, table.columns.iter().position(|it| it.name == mark.column)?)));
+    let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, &config, &table, &mapping, relation)).await;
+    let sampled = |row: Row| {
+        let message = mapping.message(&row);
+        let routed = message.clone().and_then(|it| router.route_from_table(&it, &row, TableReadingCommand::Backfill));
+        let record = routed.map(|routed| match routed {
+            PublishOrSkip::Publish(record) => Some(record),
+            PublishOrSkip::Skip(_) => None,
+        });
+        let is_marked = mark.is_some_and(|(mark, index)| row.text(index).is_some_and(|text| mark.is_set(&text)));
+        SampledRow { row, is_marked, message: message.ok(), record }
+    };
+    let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
+    let held = if is_before_switch { HeldRows::count(session, &config, &table).await } else { None };
+    Some(TableSample { config, table, mapping, rows, is_before_switch, guessed_mark, held: held.unwrap_or_default() })
+}
+
+fn likely_mark(table: &TableFacts) -> Option<String> {
+    const VERBS: [&str; 6] = ["published", "processed", "sent", "dispatched", "delivered", "relayed"];
+    let is_mark = |name: &str| {
+        let name = plain_name(name);
+        let mut endings = VERBS.iter().filter_map(|verb| name.trim_start_matches("is").strip_prefix(verb));
+        endings.any(|ending| ["", "at", "on", "onutc", "date"].contains(&ending))
+    };
+    let mut columns =
+        table.columns.iter().filter(|it| it.type_oid == BOOL || TIMES.contains(&it.type_oid) && !it.not_null);
+    columns.find(|column| is_mark(&column.name)).map(|column| column.name.clone())
+}
+
+/// Returns the topics to which the rows go.
+pub(super) fn topics(samples: &[TableSample]) -> BTreeSet<Arc<str>> {
+    samples.iter().flat_map(|sample| &sample.rows).filter_map(|row| Some(row.record()?.topic.clone())).collect()
+}
+
+impl TableSample {
+    pub(super) fn checks(&self) -> Vec<CheckResult> {
+        let unsendable = self.unsendable();
+        let why = match self.config.on_poison {
+            OnPoison::Park => "such a row is parked, and blocks the later rows with its key",
+            OnPoison::DeadLetter => "such a row goes to the dead-letter topic",
+            OnPoison::Stop => "such a row stops the relay",
+            OnPoison::Skip => "such a row is skipped",
+        };
+        let mut checks =
+            Vec::from_iter(unsendable.iter().map(|it| CheckResult::warn("table.rows", &it.reason, why, &it.remedy)));
+        if self.rows.iter().all(|row| row.record.is_ok()) && !self.rows.is_empty() {
+            let rows = counted(self.rows.len() as u64, "recent row");
+            checks.push(CheckResult::ok("table.rows", format!("{rows} of {} can be sent", self.table.sql())));
+        }
+        let why = "walpost publishes a row when it commits, which would be too early";
+        checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
+        checks
+    }
+
+    /// Describes the rows that cannot be sent, by their reason. After the switch, the relay has dealt with a few such
+    /// rows, so only a reason that applies to most rows is reported.
+    pub(super) fn unsendable(&self) -> Vec<Diagnosis> {
+        let mut by_reason = BTreeMap::new();
+        for poison in self.rows.iter().filter_map(|row| row.record.as_ref().err()) {
+            by_reason.entry(poison.reason).or_insert((poison, 0)).1 += 1;
+        }
+        by_reason.retain(|_, (_, rows)| self.is_before_switch || *rows * 2 > self.rows.len());
+        let describe = |(poison, rows): (&PoisonError, usize)| {
+            let sample = counted(self.rows.len() as u64, "recent row");
+            let reason = format!("{rows} of {sample} of {} cannot be sent ({})", self.table.sql(), poison.reason);
+            Diagnosis::new(reason, EscapedText(&poison.sentence).to_string())
+        };
+        by_reason.into_values().map(describe).collect()
+    }
+
+    /// Describes the rows that the application has scheduled. A row that has failed only waits for its next attempt.
+    pub(super) fn schedule(&self) -> Option<Diagnosis> {
+        if let Some(waiting) = self.held.schedule() {
+            return Some(waiting);
+        }
+        let RetryColumns { due, attempts, .. } = RetryColumns::of(&self.table, &self.mapping);
+        let due = due?;
+        let type_of = |index: usize| self.table.columns[index].value_type_oid;
+        let created = self.mapping.column(Field::CreatedAt).filter(|created| type_of(*created) == type_of(due));
+        let is_scheduled = |row: &Row| {
+            let text = |index: Option<usize>| -> Option<Bytes> { row.text(index?) };
+            let has_failed = text(attempts).is_some_and(|attempts| attempts != "0");
+            let was_delayed = |due: &[u8]| text(created).is_some_and(|created| is_delayed(due, &created));
+            !has_failed && text(Some(due)).is_some_and(|due| is_ahead(&due, SystemTime::now()) || was_delayed(&due))
+        };
+        let rows = self.rows.iter().filter(|it| is_scheduled(&it.row)).count() as u64;
+        let column = quote_ident(&self.table.columns[due].name);
+        let reason = format!("{column} has scheduled {} for a later time", counted(rows, "recent row"));
+        (rows > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
+    }
+}

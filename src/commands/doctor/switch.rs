@@ -1,0 +1,115 @@
+//! The verdict on a table that a polling relay publishes: what walpost would do differently with its rows, and the
+//! settings with which it writes the same records. The verdict never fails `doctor`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::CheckResult;
+use super::rows::TableSample;
+use crate::config::{AfterPublish, Settings, is_per_table, settings};
+use crate::diagnosis::Diagnosis;
+use crate::names::quote_ident;
+use crate::units::counted;
+
+mod inference;
+mod old_records;
+
+pub(super) const NAME: &str = "switch";
+
+/// What the comparison with the polling relay has found.
+#[derive(Debug, Default)]
+struct Findings {
+    /// The differences that `settings` remove.
+    corrected: Vec<String>,
+    settings: BTreeMap<&'static str, Value>,
+    /// The differences that need a decision.
+    open: Vec<Diagnosis>,
+}
+
+impl Findings {
+    fn propose(&mut self, key: &'static str, value: impl Into<Value>, difference: String) {
+        self.settings.insert(key, value.into());
+        self.corrected.push(difference);
+    }
+}
+
+/// Returns the verdict on the first table in which a polling relay has marked rows. It blocks while it reads Kafka.
+pub(super) fn verdict(samples: &[TableSample]) -> Option<CheckResult> {
+    let sample =
+        samples.iter().find(|sample| sample.is_before_switch && sample.rows.iter().any(|row| row.is_marked))?;
+    let mut findings = Findings::default();
+    let column = quote_ident(&sample.mapping.mark()?.column);
+    if let Some(mark) = &sample.guessed_mark {
+        findings.propose("columns.published_at", &**mark, format!("it would not know that {column} marks sent rows"));
+    }
+    let is_chosen = sample.config.record_settings.own.is_given("after_publish");
+    if sample.config.own.after_publish == AfterPublish::Keep && !is_chosen {
+        let difference = format!("it would not set {column}, which your alert or your cleanup job may read");
+        findings.propose("after_publish", "mark", difference);
+    }
+    let pairs = old_records::find(sample).unwrap_or_else(|problem| {
+        findings.open.push(problem);
+        Vec::new()
+    });
+    inference::compare(sample, &pairs, &mut findings);
+    // Another topic template may make a row sendable.
+    if !findings.settings.contains_key("route.topic") {
+        findings.open.extend(sample.unsendable());
+    }
+    findings.open.extend(sample.schedule());
+    findings.open.extend(sample.held.failures());
+    Some(result(sample, pairs.len(), findings))
+}
+
+fn result(sample: &TableSample, compared: usize, Findings { corrected, settings, open }: Findings) -> CheckResult {
+    let table = sample.table.sql();
+    let records = counted(compared as u64, "record");
+    if corrected.is_empty() && open.is_empty() {
+        let saw = format!("walpost can replace the polling relay of {table} with these settings ({records} compared)");
+        return CheckResult::ok(NAME, saw);
+    }
+    let differences = corrected.iter().cloned().chain(open.iter().map(ToString::to_string));
+    let differences = String::from_iter(differences.map(|difference| format!("\n- {difference}")));
+    let saw = format!("walpost would differ from the polling relay of {table} ({records} compared):{differences}");
+    let remedy = match settings.is_empty() {
+        true => "decide about each difference before you stop the polling relay".to_owned(),
+        false => format!(
+            "use these settings in addition to those of the connections, and run this command again:\n{}",
+            settings_file(&sample.config, &sample.config.own.name, &sample.config.own.row_filter, settings)
+        ),
+    };
+    CheckResult::warn(NAME, saw, "", remedy)
+}
+
+/// Writes the given settings for records and the `proposed` ones as TOML.
+fn settings_file(config: &Settings, table: &str, row_filter: &str, proposed: BTreeMap<&str, Value>) -> String {
+    let mut values = config.record_settings.own.values().clone();
+    values.insert("postgres.table".to_owned(), json!(config.main.name));
+    if !row_filter.is_empty() && table == config.main.name {
+        values.insert("route.row_filter".to_owned(), json!(row_filter));
+    }
+    let mut file = toml::Table::new();
+    for (key, value) in &values {
+        insert(&mut file, key.split('.'), value);
+    }
+    for (key, value) in &proposed {
+        let is_of_other_table = table != config.main.name && settings::find(key).is_some_and(is_per_table);
+        let section = ["tables", table].into_iter().filter(|_| is_of_other_table);
+        insert(&mut file, section.chain(key.split('.')), value);
+    }
+    file.to_string().trim_end().to_owned()
+}
+
+fn insert<'a>(table: &mut toml::Table, mut path: impl Iterator<Item = &'a str>, value: &Value) {
+    let mut table = table;
+    let mut name = path.next().unwrap_or_default();
+    for next in path {
+        let section = table.entry(name).or_insert_with(|| toml::Table::new().into());
+        let Some(section) = section.as_table_mut() else { return };
+        (table, name) = (section, next);
+    }
+    if let Ok(value) = toml::Value::try_from(value) {
+        table.insert(name.to_owned(), value);
+    }
+}
