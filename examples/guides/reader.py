@@ -61,12 +61,12 @@ class Reader:
             "AWS_EC2_METADATA_DISABLED": "true",
         }
 
-    def follow(self, blocks: list[Block]) -> str:
+    def follow(self, blocks: list[Block], is_localized: bool = False) -> str:
         """Returns everything that the commands have printed."""
         output = ""
         for block in blocks:
             if block.language == "sh":
-                output += self._run(self._localize(block.text))
+                output += self._run(block.text if is_localized else self._localize(block.text))
             else:
                 self._save(block.text)
         return output

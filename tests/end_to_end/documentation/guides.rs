@@ -20,6 +20,11 @@ fn the_delivery_recipes_work_as_written() {
 }
 
 #[test]
+fn the_switch_from_a_polling_relay_and_back_works_as_written() {
+    follow(&["polling"]);
+}
+
+#[test]
 #[ignore = "builds an application; run with `make examples`"]
 fn the_laravel_guide_works_as_written() {
     follow(&["laravel"]);
@@ -34,12 +39,15 @@ fn the_django_guide_works_as_written() {
 fn follow(scenarios: &[&str]) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let binary = binary();
+    let topic = format!("shop{}.order", unique());
+    kafka.create_topic(&topic, 6, &[]);
     for scenario in scenarios {
         let output = Command::new(repository().join("examples/guides/run"))
             .arg(&binary)
             .arg(scenario)
             .env("DATABASE_URL", postgres.url("postgres"))
             .env("KAFKA_BOOTSTRAP_SERVERS", kafka.bootstrap())
+            .env("GUIDE_TOPIC", &topic)
             .stdin(Stdio::null())
             .output()
             .expect("the script starts");
