@@ -1,6 +1,6 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18 19
 
@@ -149,12 +149,21 @@ combinations: ## cleanup with random features, faults and commands (range=1..100
 # The commits of the releases whose stored data must stay usable.
 first_release := 715cab0
 previous_release := 858526a
-latest_release := 9be9139
+third_release := 9be9139
+latest_release := 8452a37
 upgrade: ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
 	first=$$(scripts/previous-release $(first_release)) && previous=$$(scripts/previous-release $(previous_release)) && \
+	  third=$$(scripts/previous-release $(third_release)) && \
 	  latest=$$(scripts/previous-release $(latest_release)) && $(MAKE) --no-print-directory binary && \
-	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous WALPOST_TEST_LATEST=$$latest \
+	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous WALPOST_TEST_THIRD=$$third WALPOST_TEST_LATEST=$$latest \
 	  $(cargo_test) --test end_to_end -- --ignored --test-threads $(jobs) earlier_release::
+
+# The walsender of this version can go on using a publication that has changed.
+old_minor := 17.4
+old-postgres: ## the tests of publication changes on an old minor version of Postgres; needs micromamba
+	bindir=$$(scripts/tools postgres $(old_minor)) && $(MAKE) --no-print-directory binary && \
+	  WALPOST_TEST_MAJOR_BINDIR=$$bindir $(cargo_test) --test end_to_end -- --test-threads $(jobs) \
+	  postgres::publication:: omitted_rows:: readable_slot:: tables::foreign:: tables::added::
 
 torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
 	SEED=$(SEED) MINUTES=$(MINUTES) $(cargo_test) --test torture -- --nocapture no_row

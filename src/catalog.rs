@@ -11,6 +11,7 @@ pub(crate) mod connector;
 pub mod fingerprint;
 pub mod history;
 mod inspection;
+pub mod lineage;
 pub(crate) mod members;
 pub(crate) mod message_ids;
 pub(crate) mod neighbors;
@@ -38,6 +39,13 @@ pub use table::*;
 pub const COLUMN_LISTS: u32 = 150_000;
 /// The first Postgres version that can publish stored generated columns.
 pub const GENERATED_COLUMNS: u32 = 180_000;
+
+/// Returns whether a walsender can go on using the old publication after it has decoded a transaction that was open
+/// during `ALTER PUBLICATION`. It then omits rows for as long as it runs.
+pub(crate) fn keeps_outdated_publications(version: u32) -> bool {
+    const FIXED_IN: [u32; 4] = [140_018, 150_013, 160_009, 170_005];
+    FIXED_IN.into_iter().any(|fixed| version / 10_000 == fixed / 10_000 && version < fixed)
+}
 
 /// Returns the server's version as a number, such as 170011 for 17.11.
 pub async fn server_version(client: &Client) -> Result<u32, QueryError> {

@@ -50,7 +50,8 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 --
 -- moving_columns lists the partition key columns that an UPDATE may change, which would move the row to another
 -- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
--- are assumed never to change, as are times and range keys that every row has from the start.
+-- are assumed never to change, as are the times and ids that every row has from the start. A range key counts as an id
+-- if it is generated, or if it is a bigint or a UUID without a default. Any other may be a status.
 'ancestors', (
     SELECT coalesce(jsonb_agg(jsonb_build_object(
                'oid', a.relid::oid::int8, 'schema', an.nspname, 'name', ac.relname)), '[]')
@@ -84,11 +85,14 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
         AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0
             AND d.deptype = 'i'
     JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
-    WHERE p.partstrat <> 'h'
-      AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
-               AND (a.attnotnull OR pg_get_expr((SELECT f.adbin FROM pg_attrdef f
-                        WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = ''), 0)
-                        NOT LIKE 'NULL::%') IS TRUE)),
+    CROSS JOIN LATERAL (
+        SELECT (SELECT pg_get_expr(f.adbin, 0) FROM pg_attrdef f
+                WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = '') AS expression) initial
+    WHERE p.partstrat <> 'h' AND (
+        (a.attnotnull OR initial.expression NOT LIKE 'NULL::%')
+        AND (a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype)
+             OR p.partstrat = 'r' AND (a.attidentity <> '' OR coalesce(
+                 initial.expression ~ '\w\(', a.atttypid IN ('int8'::regtype, 'uuid'::regtype))))) IS NOT TRUE),
 
 -- name: tree
 -- The FROM item that `family` needs.
@@ -180,6 +184,18 @@ WHERE p.pubname = $1::text
 EXISTS (
         SELECT FROM pg_publication_namespace s JOIN pg_namespace n ON n.oid = s.pnnspid
         WHERE s.pnpubid = p.oid AND n.nspname = $2::text)
+
+-- name: lineage
+-- $1 the oid of a relation that may no longer exist. A system column's catalog row is written once, whereas DETACH
+-- PARTITION and NO INHERIT write those of all other columns.
+WITH RECURSIVE ancestors AS (
+    SELECT inhparent FROM pg_inherits WHERE inhrelid = $1::oid
+    UNION SELECT i.inhparent FROM ancestors JOIN pg_inherits i ON i.inhrelid = ancestors.inhparent)
+SELECT json_build_object(
+    'ancestors', ARRAY(SELECT inhparent::int8 FROM ancestors),
+    'is_orphan', NOT EXISTS (TABLE ancestors) AND NOT EXISTS (
+        SELECT FROM pg_attribute creation JOIN pg_attribute a USING (attrelid)
+        WHERE attrelid = $1::oid AND creation.attnum = -1 AND a.attnum > 0 AND a.xmin = creation.xmin))::text
 
 -- name: identity
 -- Identifies the WAL history that this connection sees, as IDENTIFY_SYSTEM does.

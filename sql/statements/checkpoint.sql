@@ -139,6 +139,13 @@ UPDATE walpost.checkpoint
 SET fingerprint = $3::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering'
 
+-- name: request_recovery
+-- $1 slot, $2 the holder, $3 the holder if no relay has streamed, and so none would recover by itself.
+UPDATE walpost.checkpoint
+SET state = 'recovering', holder = CASE WHEN notes ? 'recovery' THEN $2::text ELSE $3::text END,
+    notes = jsonb_set(notes, '{recovery,attempts}', '["publication_changed", 0]'), updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND state <> 'recovering'
+
 -- name: look
 -- Checks that the checkpoint still belongs to this epoch and that its fingerprint still matches. $1 publication, $2
 -- schema and $3 name of the table, $4 slot, $5 epoch. Returns one row with the same columns as `record`.

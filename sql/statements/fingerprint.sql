@@ -29,6 +29,12 @@ concat_ws(' ',
          UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
      SELECT 'children=' || left(md5(string_agg(inhrelid::text, ',' ORDER BY inhrelid)), 8)
      FROM heirs WHERE inhrelid NOT IN (SELECT prrelid FROM named)),
+    -- The rows of a partition are streamed as those of its topmost published ancestor.
+    (SELECT 'ancestor=' || min(r.prrelid::int8)
+     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, pg_partition_ancestors(c.oid) a (relid),
+          pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+     WHERE n.nspname = $2::text AND c.relname = $3::text AND c.relispartition
+       AND p.pubname = $1::text AND p.pubviaroot AND r.prrelid = a.relid AND r.prrelid <> c.oid),
     'schemas=' || {schemas},
     'table=' || coalesce(
         (SELECT c.oid::text || '/' || CASE WHEN EXISTS (

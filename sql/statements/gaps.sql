@@ -25,3 +25,8 @@ WHERE id = $1::int8 AND state = 'parked' AND (reason, error) <> ('gap', $3::text
 -- The relay removes the message, and then publishes the queue. $1 id.
 UPDATE walpost.parked_messages SET state = 'discard', message_id = 'closed gap', updated_at = clock_timestamp()
 WHERE id = $1::int8 AND state <> 'discard'
+
+-- name: queue
+-- Returns the ids of the messages in one queue. $1 slot, $2 topic, $3 key.
+SELECT id FROM walpost.parked_messages
+WHERE slot_name = $1::text AND topic = $2::text AND md5(key) = md5($3::bytea) AND key = $3::bytea

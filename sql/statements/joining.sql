@@ -64,6 +64,17 @@ SELECT r.prrelid::regclass::text FROM pg_publication_rel r JOIN pg_publication p
 WHERE p.pubname = $1::text AND r.prrelid = $2::oid
 
 -- name: is_unclaimed
--- Returns whether a table is younger than a publication, and no other one lists it. $1 publication, $2 the table's oid.
-SELECT EXISTS (SELECT FROM pg_publication p WHERE p.pubname = $1::text AND p.oid < $2::oid
-               AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = $2::oid AND prpubid <> p.oid))
+-- Returns whether a table is younger than a publication, and no other one contains it, an ancestor or a partition. $1
+-- publication, $2 the table's oid.
+WITH RECURSIVE tree AS (SELECT $2::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid),
+     family AS (TABLE tree UNION SELECT relid::oid FROM pg_partition_ancestors($2::oid) AS a (relid))
+SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1::text AND oid < $2::oid) AND NOT EXISTS (
+    SELECT FROM pg_publication other
+    WHERE other.pubname <> $1::text
+      AND (other.puballtables OR {in_schema}
+           OR EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = other.oid AND prrelid IN (TABLE family))))
+
+-- name: in_schema
+-- A part of `is_unclaimed` that needs Postgres 15 or later.
+EXISTS (SELECT FROM pg_publication_namespace s JOIN pg_class c ON c.relnamespace = s.pnnspid
+        WHERE s.pnpubid = other.oid AND c.oid IN (TABLE family))

@@ -66,20 +66,31 @@ CASE WHEN r.prqual IS NOT NULL THEN coalesce((
 
 -- name: compare
 -- Returns the recorded and the current state of the publication from one snapshot. $1 publication, $2 schema and $3 name
--- of postgres.table, $4 slot.
+-- of postgres.table, $4 slot, $5 the oid of postgres.table, $6 outbox.
+WITH RECURSIVE heirs AS (
+    SELECT inhrelid FROM pg_inherits WHERE inhparent = $5::oid
+    UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid
+), relatives AS MATERIALIZED (
+    TABLE heirs UNION SELECT relid::oid FROM pg_partition_ancestors($5::oid) AS a (relid) WHERE relid <> $5::oid
+), outbox AS (SELECT $6::text AS name)
 SELECT json_build_object(
-    'recorded', own.fingerprint, 'current', {fingerprint}, 'stored', {stored},
+    'recorded', own.fingerprint, 'current', {fingerprint}, 'last', {last},
     'members', (
         SELECT coalesce(json_agg(json_build_object(
             'oid', c.oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace), 'name', c.relname,
             'version', r.oid || '/' || r.xmin::text,
+            'is_relative', c.oid IN (TABLE relatives), 'was_served', c.oid = own.table_oid OR {was_served},
             'is_behind_horizon', (age(r.xmin) NOT BETWEEN -100000000 AND age(own.horizon::xid)) IS TRUE)), '[]')
         FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid JOIN pg_class c ON c.oid = r.prrelid
         WHERE p.pubname = $1::text))::text
 FROM walpost.checkpoint own WHERE own.slot_name = $4::text
 
 -- name: stored_members
-(SELECT members FROM walpost.table_lists WHERE outbox = own.slot_name AND fingerprint = own.fingerprint)
+(SELECT json_build_array(members, fingerprint IS NOT DISTINCT FROM own.fingerprint) FROM walpost.table_lists
+ WHERE outbox = own.slot_name AND members IS NOT NULL)
+
+-- name: was_served
+c.oid IN (SELECT table_oid FROM walpost.definitions WHERE outbox = (SELECT name FROM outbox))
 
 -- name: last_members
 -- $1 slot.
@@ -110,19 +121,20 @@ FROM pg_current_snapshot() s
 -- $1 a table's oid.
 SELECT xmin::text::oid FROM pg_attribute WHERE attrelid = $1::oid AND attnum = -1
 
+-- name: entered_by
+-- Returns the transaction that has added a table to the publication. $1 publication, $2 the table's oid.
+SELECT r.xmin::text::oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+WHERE p.pubname = $1::text AND r.prrelid = $2::oid
+
 -- name: read_watches
 -- $1 outbox.
 SELECT watches::text FROM walpost.table_lists WHERE outbox = $1::text
 
 -- name: write_watches
--- $1 outbox, $2 the watches.
-INSERT INTO walpost.table_lists (outbox, watches) VALUES ($1::text, $2::text::jsonb)
-ON CONFLICT (outbox) DO UPDATE SET watches = excluded.watches
-
--- name: add_watches
--- $1 outbox, $2 some watches.
+-- Leaves the other watches as they are, because a standby may have just announced one. $1 outbox, $2 some watches, $3
+-- the keys to remove.
 INSERT INTO walpost.table_lists AS stored (outbox, watches) VALUES ($1::text, $2::text::jsonb)
-ON CONFLICT (outbox) DO UPDATE SET watches = stored.watches || excluded.watches
+ON CONFLICT (outbox) DO UPDATE SET watches = (stored.watches - $3::text[]) || excluded.watches
 
 -- name: undecided
 -- $1 outbox.

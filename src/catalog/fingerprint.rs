@@ -80,12 +80,9 @@ impl StoredFingerprint {
         format!("{}{}{CHANGED}", self.text, newer_than_slot.map_or("", ObjectNewerThanSlot::suffix)).into()
     }
 
-    /// Returns the version of the only recorded entry, if the publication has gained others and nothing else differs.
-    pub(crate) fn entry_before_others(&self, now: &str) -> Option<&str> {
-        let (entry, entries) = (value(self, "tables")?, value(now, "tables")?);
-        // A long list is hashed, so the caller must look for the entry.
-        (!entry.contains(',') && entries != entry && value(now, "names").is_some() && only_entries_differ(self, now))
-            .then_some(entry)
+    /// Returns the versions of the recorded entries. A long list is hashed, and then names none that exists.
+    pub(super) fn entries(&self) -> Vec<&str> {
+        value(self, "tables").map_or_else(Vec::new, |entries| entries.split(',').collect())
     }
 
     /// Returns whether a change was recorded, which remains true after the change is reverted.
@@ -146,6 +143,8 @@ pub enum PublicationChange {
     TableNames,
     #[error("a table inherits from the outbox but is not in the publication")]
     Children,
+    #[error("the outbox has become a partition of another published table")]
+    Ancestor,
     #[error("the publication's schemas were changed")]
     Schemas,
     #[error("the table was dropped")]
@@ -187,13 +186,16 @@ pub fn difference(recorded: &StoredFingerprint, now: &str) -> FingerprintDiffere
         ("names", Some(_), Some(_)) => Some(PublicationChange::TableNames),
         ("names", ..) => Some(PublicationChange::TableCount),
         ("children", _, after) => after.map(|_| PublicationChange::Children),
+        ("ancestor", _, after) => after.map(|_| PublicationChange::Ancestor),
         ("schemas", ..) => Some(PublicationChange::Schemas),
         (_, _, None) => Some(PublicationChange::TableDropped),
         _ if same_oid(key) => Some(PublicationChange::Persistence),
         _ => Some(PublicationChange::TableReplaced),
     };
-    let changes: Vec<_> =
-        ["publication", "children", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
+    let changes: Vec<_> = ["publication", "children", "ancestor", "tables", "names", "schemas", "table"]
+        .into_iter()
+        .filter_map(change)
+        .collect();
     FingerprintDifference(match changes[..] {
         // A dropped table would have been removed from the publication. A publication for all tables lists none.
         [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
@@ -233,11 +235,11 @@ pub(super) fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
 /// Returns whether two fingerprints differ at most in the tables that the publication lists.
 pub(super) fn only_tables_differ(recorded: &StoredFingerprint, now: &str) -> bool {
     let is_unlogged = value(now, "table").is_some_and(|table| table.ends_with("/u"));
-    agree(recorded, now, &["publication", "children", "schemas"]) && !recorded.has_changed && !is_unlogged
+    agree(recorded, now, &["publication", "children", "ancestor", "schemas"]) && !recorded.has_changed && !is_unlogged
 }
 
 /// Like [`only_tables_differ`], but the first table must also be the same.
-pub(crate) fn only_entries_differ(recorded: &StoredFingerprint, now: &str) -> bool {
+pub(super) fn only_entries_differ(recorded: &StoredFingerprint, now: &str) -> bool {
     only_tables_differ(recorded, now) && agree(recorded, now, &["table"])
 }
 

@@ -378,7 +378,7 @@ fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
 /// table's rows.
 pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
     use PublicationChange::{
-        Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, Undone,
+        Ancestor, Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, Undone,
     };
     let first = match changes {
         [OtherTable] => return format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
@@ -386,6 +386,7 @@ pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
         _ if changes.contains(&TableReplaced) => return RECOVER_ALL.to_owned(),
         [PublicationDropped | NoTables, ..] => "first fix the publication with `walpost setup`, as its owner; then ",
         [Children, ..] => "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then ",
+        [Ancestor, ..] => "first remove that table from the publication; then ",
         [OtherTable | Persistence | Undone, ..] => "",
         _ => "if the publication omits the table's rows, first fix it with `walpost setup`; then ",
     };

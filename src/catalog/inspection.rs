@@ -8,7 +8,8 @@ use super::history::{self, ResumeFacts, ResumeVerdict};
 use super::setup_plan::{self, CurrentState, DesiredState};
 use super::slot::{self, SlotFacts};
 use super::{
-    DatabaseIdentity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable,
+    DatabaseIdentity, PublicationFacts, RelationName, TableFacts, TableLookup, TableProblem, columns, publication_age,
+    usable,
 };
 use crate::catalog::{self, InspectedTable, fingerprint, members, renaming, row_filter};
 use crate::config::{Outbox, Settings, Table};
@@ -32,6 +33,8 @@ pub struct Inspection {
     /// The name of the checkpoint's table, if the settings name no table and that one still exists.
     pub new_name: Option<TableName>,
     pub publication: Option<PublicationFacts>,
+    /// Some of the other tables in the publication, whose rows a relay skips.
+    pub foreign_tables: Vec<RelationName>,
     /// The current fingerprint.
     pub fingerprint: String,
     pub slot: Option<SlotFacts>,
@@ -60,7 +63,7 @@ impl Inspection {
         let postgres = &config.postgres;
         let version = catalog::server_version(client).await?;
         let lookup = catalog::table(client, name).await?;
-        let publication = catalog::publication_of(client, version, &config.outbox, lookup.found()).await?;
+        let mut publication = catalog::publication_of(client, version, &config.outbox, lookup.found()).await?;
         let recorded = match lookup.found() {
             Some(table) if !config.outbox.kind().tables_can_change() => table.clone(),
             _ => catalog::recorded_table(client, config).await?,
@@ -77,12 +80,22 @@ impl Inspection {
             Err(error) => (None, None, Some(error)),
         };
         // The checkpoint is shown as the next relay will update it.
-        if let Some(checkpoint) =
-            checkpoint.as_mut().filter(|it| config.outbox.shares_slot() && it.fingerprint != fingerprint)
+        if let Some(checkpoint) = checkpoint.as_mut().filter(|it| it.fingerprint != fingerprint)
             && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
+        }
+        // Other tables only keep a relay from its first start, or from dropping a table that it has served.
+        let mut foreign_tables = Vec::new();
+        if let Some(publication) = publication.as_mut().filter(|it| !it.other_tables.is_empty())
+            && checkpoint.is_some()
+            && let Some(change) = members::compare(client, version, &config.outbox, &recorded).await?
+        {
+            let omitted = change.members.into_iter().filter(|it| it.is_foreign && !it.is_skipped);
+            let omitted = Vec::from_iter(omitted.map(|it| RelationName { oid: 0, schema: it.schema, name: it.name }));
+            foreign_tables = std::mem::replace(&mut publication.other_tables, omitted);
+            foreign_tables.retain(|table| !publication.other_tables.contains(table));
         }
         let (mut was_partitioned, mut new_name) = (false, None);
         if let Some(checkpoint) = checkpoint.as_ref().filter(|checkpoint| checkpoint.table_oid != recorded.oid) {
@@ -95,6 +108,7 @@ impl Inspection {
         }
         Ok(Inspection {
             recorded,
+            foreign_tables,
             was_partitioned,
             new_name,
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.

@@ -74,9 +74,21 @@ pub(crate) struct Member {
     /// If this is true, the entry was already part of the recorded fingerprint.
     #[serde(default, skip_serializing)]
     is_behind_horizon: bool,
+    /// Whether it is an ancestor, a partition or a child of `postgres.table`.
+    #[serde(default, skip_serializing)]
+    is_relative: bool,
+    /// Whether a relay of this outbox has ever served it.
+    #[serde(default, skip_serializing)]
+    was_served: bool,
+    /// Whether the settings leave it out.
+    #[serde(skip)]
+    pub is_foreign: bool,
+    /// Whether a relay may have skipped some of its rows as foreign. This lasts until the table has a gap.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_skipped: bool,
 }
 
-/// Returns the members that the publication of a shared slot had when they were last stored.
+/// Returns the members that the publication of a slot had when they were last stored.
 pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
     if !super::has_current_format(client).await? {
         return Ok(Vec::new());
@@ -91,14 +103,22 @@ pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, Q
 pub(crate) struct MemberChange {
     pub recorded: StoredFingerprint,
     pub current: String,
-    /// The members that belong to `recorded`, unless an earlier release or a recovery has written it.
+    /// The members that were stored last, and whether they belong to `recorded`. They do not if an earlier release or a
+    /// recovery has written it.
+    #[serde(default)]
+    last: Option<(Vec<Member>, bool)>,
+    /// The members that belong to `recorded`, if they are known.
+    #[serde(skip)]
     pub stored: Option<Vec<Member>>,
+    /// Whether `stored` comes from `walpost.table_lists`.
+    #[serde(skip)]
+    pub is_stored: bool,
     pub members: Vec<Member>,
     #[serde(skip)]
     pub dropped: Vec<u32>,
 }
 
-/// Compares the publication of a shared slot with its checkpoint, if there is one.
+/// Compares the publication with its checkpoint, if there is one.
 pub(crate) async fn compare(
     client: &Client,
     version: u32,
@@ -106,25 +126,30 @@ pub(crate) async fn compare(
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
     let stores_members = super::has_current_format(client).await?;
-    let stored = if stores_members { statement!(table_list, stored_members) } else { "NULL" };
+    let (last, was_served) = match stores_members {
+        true => (statement!(table_list, stored_members), statement!(table_list, was_served)),
+        false => ("NULL", "true"),
+    };
     let statement = statement!(table_list, compare)
-        .replace("{stored}", stored)
+        .replace("{last}", last)
+        .replace("{was_served}", was_served)
         .replace("{fingerprint}", &fingerprint::expression(version));
-    let params: Params<'_> = &[&config.postgres.publication, &first.schema, &first.name, &config.postgres.slot];
-    let mut change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
-    // A relay of a single table stores no members, but its fingerprint names the only one.
-    if let Some(change) = change.as_mut().filter(|change| stores_members && change.stored.is_none())
-        && let Some(entry) = change.recorded.entry_before_others(&change.current)
-    {
-        change.stored = change.members.iter().find(|member| member.version == entry).map(|own| vec![own.clone()]);
-    }
-    Ok(change)
+    let params: Params<'_> = &[
+        &config.postgres.publication,
+        &first.schema,
+        &first.name,
+        &config.postgres.slot,
+        &first.oid,
+        &config.postgres.outbox(),
+    ];
+    let change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
+    Ok(change.map(|change| change.completed(config, first, stores_members)))
 }
 
 /// Returns the result of [`compare`], or `None` if rows may be missing from the stream.
 ///
-/// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings no
-/// longer select were removed. `joining` are new tables for whose earlier rows the current transaction provides.
+/// No row is missing if tables were dropped, if the matches of a pattern were renamed, or if tables that the settings do
+/// not select were added or removed. `joining` are new tables for whose earlier rows the current transaction provides.
 pub(crate) async fn harmless_change(
     client: &Client,
     version: u32,
@@ -133,6 +158,7 @@ pub(crate) async fn harmless_change(
     joining: &[u32],
 ) -> Result<Option<MemberChange>, QueryError> {
     let Some(mut change) = compare(client, version, config, first).await? else { return Ok(None) };
+    change.members.iter_mut().filter(|it| joining.contains(&it.oid)).for_each(|it| it.is_skipped = false);
     if change.recorded == change.current {
         return Ok(Some(change));
     }
@@ -145,8 +171,9 @@ pub(crate) async fn harmless_change(
     let existing = super::tables_with_oids(client, &left).await?;
     let may_leave = |table: &TableFacts| {
         let was = change.stored.iter().flatten().find(|was| was.oid == table.oid);
-        was.is_some_and(|was| !is_named(&config.list, was))
-            && entry_of(&config.list, first, table.oid, &table.schema, &table.name).is_none()
+        let is_selected = entry_of(&config.list, first, table.oid, &table.schema, &table.name).is_some();
+        let is_ancestor = first.ancestors.iter().any(|ancestor| ancestor.oid == table.oid);
+        was.is_some_and(|was| was.is_skipped || !is_named(&config.list, was) && !is_selected && !is_ancestor)
     };
     let is_harmless = existing.iter().all(may_leave);
     change.dropped = left.into_iter().filter(|oid| existing.iter().all(|table| table.oid != *oid)).collect();
@@ -158,19 +185,70 @@ fn is_named(list: &TableList, member: &Member) -> bool {
 }
 
 impl MemberChange {
-    /// Returns the tables that the publication has gained.
+    /// Derives the fields that the statement does not return.
+    fn completed(mut self, config: &Outbox, first: &TableFacts, stores_members: bool) -> MemberChange {
+        let last = self.last.take();
+        self.is_stored = matches!(last, Some((_, true)));
+        self.stored = match &last {
+            Some((members, true)) => Some(members.clone()),
+            _ => self.members_before_others().filter(|_| stores_members),
+        };
+        let previous = last.as_ref().map(|(members, _)| members).or(self.stored.as_ref());
+        let were_skipped: Option<HashMap<u32, bool>> =
+            previous.map(|members| members.iter().map(|was| (was.oid, was.is_skipped)).collect());
+        for member in &mut self.members {
+            member.is_foreign = !member.is_relative
+                && config.list.with_oid(member.oid).is_none()
+                && entry_of(&config.list, first, member.oid, &member.schema, &member.name).is_none();
+            let was_skipped = were_skipped.as_ref().map_or(Some(false), |all| all.get(&member.oid).copied());
+            member.is_skipped = match was_skipped {
+                // The rows of a table that replaces a single outbox take a recovery or an accepted gap.
+                Some(true) => member.oid != first.oid || config.kind().tables_can_change(),
+                // A table that has been served all along is more likely missing from the settings by mistake.
+                Some(false) => member.is_foreign && !member.was_served,
+                None => member.is_foreign,
+            };
+        }
+        self
+    }
+
+    /// Returns the members that the recorded fingerprint lists, if the publication has only gained others.
+    fn members_before_others(&self) -> Option<Vec<Member>> {
+        let entries = self.recorded.entries();
+        let kept = Vec::from_iter(self.members.iter().filter(|it| entries.contains(&&*it.version)).cloned());
+        let has_gained = kept.len() == entries.len() && kept.len() < self.members.len();
+        (has_gained && fingerprint::only_entries_differ(&self.recorded, &self.current)).then_some(kept)
+    }
+
+    /// Returns the tables that the publication has gained, apart from those that are skipped.
     pub(crate) fn added(&self) -> Vec<u32> {
         let Some(stored) = &self.stored else { return Vec::new() };
         let stored: HashSet<u32> = stored.iter().map(|member| member.oid).collect();
-        self.members.iter().map(|member| member.oid).filter(|oid| !stored.contains(oid)).collect()
+        self.members.iter().filter(|it| !it.is_skipped && !stored.contains(&it.oid)).map(|it| it.oid).collect()
+    }
+
+    /// Returns the tables whose rows were skipped, and that the settings now select.
+    pub(crate) fn named_late(&self) -> Vec<u32> {
+        self.members.iter().filter(|it| it.is_skipped && !it.is_foreign && !it.is_relative).map(|it| it.oid).collect()
+    }
+
+    /// Returns whether `walpost.table_lists` has exactly these members.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        let skipped =
+            |members: &[Member]| HashSet::<u32>::from_iter(members.iter().filter(|it| it.is_skipped).map(|it| it.oid));
+        self.is_stored
+            && self.recorded == self.current
+            && self.stored.as_deref().map(skipped) == Some(skipped(&self.members))
     }
 
     /// Returns the recorded tables that the publication no longer has, or `None` if it has changed in another way.
     fn tables_that_left(&self, list: &TableList, first: &TableFacts, joining: &[u32]) -> Option<Vec<u32>> {
         fingerprint::only_tables_differ(&self.recorded, &self.current).then_some(())?;
-        let mut kept = self.members.iter().filter(|member| !joining.contains(&member.oid));
+        let is_exempt = |member: &Member| member.is_skipped || joining.contains(&member.oid);
+        let mut kept = self.members.iter().filter(|member| !is_exempt(member));
         if let Some(stored) = &self.stored {
             let mut left: HashMap<u32, &Member> = stored.iter().map(|was| (was.oid, was)).collect();
+            self.members.iter().filter(|member| is_exempt(member)).for_each(|member| _ = left.remove(&member.oid));
             let is_unchanged = |now: &Member| {
                 left.remove(&now.oid).is_some_and(|was| {
                     was.version == now.version

@@ -1,4 +1,4 @@
-//! Reads the publication, and checks that it sends every row of a table and nothing that would be mistaken for one.
+//! Reads the publication, and checks that it sends every row of a table.
 
 use serde::Deserialize;
 
@@ -35,7 +35,7 @@ pub struct PublicationFacts {
     pub tables: Vec<RelationName>,
     /// Those of the table and its relatives whose rows are published.
     pub published: Vec<PublishedTable>,
-    /// Up to 100 unrelated tables that it contains, whose rows would be streamed along with the outbox's.
+    /// Up to 100 unrelated tables that it contains. An [`Inspection`](super::Inspection) moves most of them elsewhere.
     pub other_tables: Vec<RelationName>,
 }
 
@@ -81,8 +81,12 @@ impl PublicationFacts {
         self.published.iter().find_map(|table| table.row_filter.as_deref())
     }
 
-    /// Returns a diagnosis if it sends changes that would be mistaken for new outbox rows.
+    /// Returns a diagnosis if it is unsuitable for any outbox, or seems to belong to another one.
     pub fn unusable(&self) -> Option<Diagnosis> {
+        self.updates_problem().or_else(|| self.other_tables_problem())
+    }
+
+    fn updates_problem(&self) -> Option<Diagnosis> {
         let name = quote_ident(&self.name);
         if let (Some(filter), true) = (self.row_filter(), self.other_operations.updates) {
             return Some(Diagnosis::new(
@@ -98,6 +102,11 @@ impl PublicationFacts {
                 ),
             ));
         }
+        None
+    }
+
+    fn other_tables_problem(&self) -> Option<Diagnosis> {
+        let name = quote_ident(&self.name);
         let names: Vec<String> = self.other_tables.iter().map(RelationName::sql).collect();
         let first = names.first()?;
         let more = if names.len() > 1 { " and others" } else { "" };
@@ -114,8 +123,8 @@ impl PublicationFacts {
         }
         Some(Diagnosis::new(
             format!(
-                "the publication {name} contains {first}{more} in addition to the outbox, and walpost cannot \
-                 distinguish those rows from the outbox's rows"
+                "the publication {name} contains {first}{more} in addition to the outbox, and those rows would \
+                 not be published"
             ),
             remedy,
         ))
@@ -152,6 +161,9 @@ impl PublicationFacts {
 
     /// Returns a diagnosis if a relay must not stream `table` through it.
     pub fn problem(&self, table: &TableFacts) -> Option<Diagnosis> {
+        if let problem @ Some(_) = self.ancestor_problem(table) {
+            return problem;
+        }
         let name = quote_ident(&self.name);
         let table = table.sql();
         if !self.covers() {
@@ -165,7 +177,21 @@ impl PublicationFacts {
             let remedy = format!("alter publication {name} set (publish = 'insert')");
             return Some(Diagnosis::new(format!("the publication {name} does not publish inserts"), remedy));
         }
-        self.unusable()
+        self.updates_problem()
+    }
+
+    /// Returns a diagnosis if it sends the rows of `table` as those of an ancestor, among the rows of other partitions.
+    pub fn ancestor_problem(&self, table: &TableFacts) -> Option<Diagnosis> {
+        let is_listed = |ancestor: &RelationName| self.tables.iter().any(|listed| listed.sql() == ancestor.sql());
+        let ancestor = table.ancestors.iter().find(|it| self.via_root && (self.publishes(it) || is_listed(it)))?.sql();
+        let (name, table) = (quote_ident(&self.name), table.sql());
+        Some(Diagnosis::new(
+            format!("the publication {name} sends the rows of {table} as rows of its ancestor {ancestor}"),
+            format!(
+                "run ALTER PUBLICATION {name} DROP TABLE {ancestor}, and try again. If all rows of {ancestor} are \
+                 events, name that table in the settings instead"
+            ),
+        ))
     }
 
     /// Returns a diagnosis if `table` cannot share it with other tables. With several tables, each row's table is

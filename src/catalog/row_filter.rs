@@ -1,5 +1,7 @@
 //! Checks that a publication's row filter agrees with `route.row_filter` and with the message key.
 
+use std::fmt::Display;
+
 use super::setup_plan::alter_locked;
 use super::{PublicationFacts, TableFacts, columns};
 use crate::config::Table;
@@ -65,11 +67,27 @@ pub(crate) struct RowFilter {
     pub shard: Option<String>,
 }
 
+/// The fixed parts of a [`shard_term`], before and after its hash.
+const BEFORE_HASH: &str = "((COALESCE(";
+const AFTER_HASH: &str = ", 0) & 2147483647) % ";
+
+/// Returns the condition that passes the rows of one shard. It is written as Postgres prints it, apart from an outer pair
+/// of parentheses, so that [`RowFilter::parse`] finds it again. A mask removes the sign, because abs() fails for the
+/// smallest integer and the remainder of a negative number is negative.
+pub(crate) fn shard_term(hash: &str, index: impl Display, count: impl Display) -> String {
+    format!("{BEFORE_HASH}{hash}{AFTER_HASH}{count}) = {index}")
+}
+
+/// Returns the position at which the [`shard_term`] of a printed filter begins.
+fn start_of_shard_term(filter: &str) -> Option<usize> {
+    let start = filter.rfind(&format!("({BEFORE_HASH}"))?;
+    filter[start..].contains(AFTER_HASH).then_some(start)
+}
+
 impl RowFilter {
     pub(crate) fn parse(filter: Option<&str>) -> RowFilter {
         let Some(filter) = filter else { return RowFilter::default() };
-        let start = filter.rfind("(((COALESCE(").filter(|start| filter[*start..].contains("& 2147483647) %"));
-        let Some((own, shard)) = start.map(|start| filter.split_at(start)) else {
+        let Some((own, shard)) = start_of_shard_term(filter).map(|start| filter.split_at(start)) else {
             return RowFilter { own: Some(filter.to_owned()), shard: None };
         };
         match own.strip_suffix(" AND ").zip(shard.strip_suffix(')')) {

@@ -130,18 +130,14 @@ impl PublicationEntries {
         let mut publication = match &self.common {
             None if config.kind().tables_can_change() => return Ok(None),
             Some(common) if !common.all_tables && !common.in_schema => common.clone(),
-            _ => {
-                let publication = super::publication(client, version, &config.postgres.publication, table).await?;
-                return Ok(publication.map(|publication| without_held(publication, config)));
-            }
+            _ => return super::publication(client, version, &config.postgres.publication, table).await,
         };
         let relation = |it: &TableName| RelationName {
             oid: 0,
             schema: it.schema.clone().unwrap_or_default(),
             name: it.name.clone(),
         };
-        let is_refused = |name: &&TableName| config.list.held.values().all(|held| held != *name);
-        publication.tables = config.list.strangers.iter().filter(is_refused).take(50).map(relation).collect();
+        publication.tables = config.list.foreign.iter().take(50).map(relation).collect();
         publication.other_tables.clone_from(&publication.tables);
         if let Some((table, entry)) = table.and_then(|table| Some((table, self.entries.get(&table.oid)?))) {
             let sent = table.columns.iter().filter(|column| match &entry.columns {
@@ -159,10 +155,4 @@ impl PublicationEntries {
         }
         Ok(Some(publication))
     }
-}
-
-/// The rows of a held table cannot be mistaken for those of the outbox.
-fn without_held(mut publication: PublicationFacts, config: &Outbox) -> PublicationFacts {
-    publication.other_tables.retain(|other| !config.list.held.values().any(|held| held.is(&other.schema, &other.name)));
-    publication
 }

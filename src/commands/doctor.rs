@@ -240,6 +240,9 @@ async fn inspect(
         }
         None => checks.extend(publication_checks),
     }
+    if !inspection.foreign_tables.is_empty() {
+        checks.push(publication::foreign_tables(&inspection.foreign_tables));
+    }
     // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
     if is_whole && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
         let shard_count = match is_shard {

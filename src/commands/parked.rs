@@ -17,7 +17,7 @@ use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
 use crate::store::shards::is_slot_of;
-use crate::store::{definition, strangers};
+use crate::store::{definition, held_tables};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// `show` prints this much of each field.
@@ -107,7 +107,7 @@ impl ParkedCommand {
             }
             ParkedCommand::Discard { which, yes, json } => {
                 require_all(&session, slots, which).await?;
-                let which = &with_queues_of_strangers(&session, config, which).await?;
+                let which = &with_queues_of_held_tables(&session, config, which).await?;
                 if !yes {
                     let what = match which.all {
                         true => "all parked messages that need a decision".to_owned(),
@@ -149,7 +149,7 @@ async fn require_all(session: &SqlSession, slots: &[String], which: &ParkedSelec
 }
 
 /// Adds the rows behind the gap of a table that the relay does not serve, because it could publish none of them.
-async fn with_queues_of_strangers(
+async fn with_queues_of_held_tables(
     session: &SqlSession,
     config: &Settings,
     which: &ParkedSelection,
@@ -158,18 +158,13 @@ async fn with_queues_of_strangers(
     if which.all {
         return Ok(which);
     }
-    for stranger in strangers::list(session, &Outbox::declared(config)).await.map_err(missing)? {
-        if !which.ids.contains(&stranger.gap.id)
-            || !definition::apply(session, config).await?.list.held.contains_key(&stranger.oid())
-        {
-            continue;
+    let declared = held_tables::list(session, &Outbox::declared(config)).await.map_err(missing)?;
+    for gap in Vec::from_iter(declared.into_iter().filter(|gap| which.ids.contains(&gap.id))) {
+        let outbox = definition::apply(session, config).await?;
+        if held_tables::is_held(&gap, &outbox) {
+            let queue = held_tables::discardable(session, &outbox, &gap).await?;
+            which.ids.extend(queue.map_err(|why| Failure::diagnosed(FailureKind::Configuration, why))?);
         }
-        if stranger.is_published {
-            let reason = format!("nothing was discarded, because {} is still in the publication", stranger.name());
-            let remedy = format!("first run {}", stranger.removal(&config.postgres.publication));
-            return Err(Failure::new(FailureKind::Configuration, reason, remedy));
-        }
-        which.ids.extend(stranger.queue(session, &config.postgres.slot, i64::MAX).await?);
         which.ids.sort_unstable();
         which.ids.dedup();
     }

@@ -219,7 +219,7 @@ impl Setup<'_> {
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, config).await?;
         let config = &self.find_tables(config).await?;
-        let config = &self.accept_added_tables(config).await?;
+        self.accept_added_tables(config).await?;
         self.print_stored_settings(config)?;
         self.warn_about_side_effects(config).await?;
         match self.args.shards {

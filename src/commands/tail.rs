@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
+use crate::catalog::lineage;
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
@@ -15,13 +16,14 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reading::sample;
 use crate::names::TablePattern;
 use crate::operations::connect;
+use crate::pgoutput::Row;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, SqlSession};
-use crate::relay::session::KnownTables;
+use crate::relay::session::{KnownTables, RowKind};
 use crate::relay::shutdown::Shutdown;
 use crate::store::definition;
 use crate::store::shard_layout::{self, ShardState};
@@ -100,11 +102,7 @@ impl TailArgs {
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
         let tables = catalog::inspect_tables(&control, control.server_version(), config.tables()).await?;
-        // A table can be added to the publication while this command runs.
-        let mut list = config.list.clone();
-        list.is_shared =
-            tables.iter().all(|it| it.publication.as_ref().is_some_and(|p| p.sharing_problem(&it.facts).is_none()));
-        let tables = KnownTables::of(&config.with_list(list), tables.iter().map(|table| &table.facts));
+        let tables = KnownTables::published(config, &tables);
         let for_kafka = config.clone();
         let has_brokers = config.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {
@@ -134,6 +132,7 @@ impl TailArgs {
             shown: 0,
             scheduled: None,
             waiting: None,
+            unidentified: None,
             comparison: if self.compare {
                 MarkComparison::begin(&control, &config.first(), table, self.records).await?
             } else {
@@ -220,6 +219,8 @@ struct TailSession {
     scheduled: Option<(Arc<str>, u64)>,
     /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
+    /// The next row, with the OID of a relation that must be looked up first.
+    unidentified: Option<(Row, u32)>,
     comparison: Option<MarkComparison>,
     records: Option<RecordComparer>,
     printer: Printer,
@@ -238,6 +239,11 @@ impl TailSession {
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let drained = self.process(args)?;
+            if let Some((row, oid)) = self.unidentified.take() {
+                self.previewer.known().learn(oid, lineage::read(control, oid).await?);
+                self.show(row, args)?;
+                continue;
+            }
             if self.waiting.is_none() && args.messages.is_some_and(|messages| self.shown >= messages) {
                 return Ok(StopReason::MessageLimit);
             }
@@ -269,7 +275,8 @@ impl TailSession {
             if let Some(line) = self.waiting.take() {
                 self.waiting = self.printer.print(line);
             }
-            if self.waiting.is_some() || args.messages.is_some_and(|messages| self.shown >= messages) {
+            let is_blocked = self.waiting.is_some() || self.unidentified.is_some();
+            if is_blocked || args.messages.is_some_and(|messages| self.shown >= messages) {
                 return Ok(false);
             }
             let Some(frame) = self.stream.next()? else { return Ok(true) };
@@ -285,6 +292,9 @@ impl TailSession {
             let event = self.decoder.decode(data).map_err(|error| {
                 Failure::caused_by(FailureKind::Bug, error).context(format!("cannot decode the WAL at {start}"))
             })?;
+            if self.decoder.take_announced() {
+                self.previewer.known().on_announced();
+            }
             match event {
                 Some(SourceEvent::Begin { final_lsn, commit_time, .. }) => {
                     self.place = Some(RowPosition { commit_lsn: final_lsn, committed_at: commit_time, ordinal: 0 });
@@ -293,24 +303,37 @@ impl TailSession {
                     self.place = None;
                     self.confirmed = self.confirmed.max(end_lsn);
                 }
-                Some(SourceEvent::Row(row)) => {
-                    let Some(place) = &mut self.place else { continue };
-                    let view = self.previewer.view(&row, *place);
-                    place.ordinal += 1;
-                    let view = view.map_err(|problem| Failure::diagnosed(FailureKind::Configuration, problem))?;
-                    let Some(view) = view else { continue };
-                    self.shown += 1;
-                    self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
-                    self.records.iter_mut().for_each(|records| records.add(&view));
-                    if let Some(column) = &view.scheduled_by {
-                        self.scheduled.get_or_insert_with(|| (column.clone(), 0)).1 += 1;
-                    }
-                    let line = || if args.json { view.json() } else { view.line(self.previewer.token_header()) };
-                    self.waiting = (!args.compare).then(line);
-                }
+                Some(SourceEvent::Row(row)) => self.show(row, args)?,
                 Some(SourceEvent::Ignored(_)) | None => {}
             }
         }
+    }
+
+    fn show(&mut self, row: Row, args: &TailArgs) -> Fallible {
+        let Some(place) = &mut self.place else { return Ok(()) };
+        let view = match self.previewer.known().kind_of(&row.relation) {
+            RowKind::Event => self.previewer.view(&row, *place),
+            RowKind::Foreign | RowKind::Mixed => {
+                self.previewer.known().warn_of_foreign(&row.relation);
+                Ok(None)
+            }
+            RowKind::Unknown(oid) => {
+                self.unidentified = Some((row, oid));
+                return Ok(());
+            }
+        };
+        place.ordinal += 1;
+        if let Some(view) = view.map_err(|problem| Failure::diagnosed(FailureKind::Configuration, problem))? {
+            self.shown += 1;
+            self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
+            self.records.iter_mut().for_each(|records| records.add(&view));
+            if let Some(column) = &view.scheduled_by {
+                self.scheduled.get_or_insert_with(|| (column.clone(), 0)).1 += 1;
+            }
+            let line = || if args.json { view.json() } else { view.line(self.previewer.token_header()) };
+            self.waiting = (!args.compare).then(line);
+        }
+        Ok(())
     }
 
     async fn give_feedback(&mut self, control: &SqlSession) -> Fallible {

@@ -81,11 +81,6 @@ impl Outbox {
         if self.sections.is_empty() && !self.list.is_pattern(0) { OutboxKind::Single } else { OutboxKind::List }
     }
 
-    /// Returns whether the stream can contain the rows of several tables.
-    pub fn shares_slot(&self) -> bool {
-        self.kind() == OutboxKind::List || self.list.is_shared
-    }
-
     pub fn settings(&self) -> Arc<Settings> {
         self.settings.clone()
     }

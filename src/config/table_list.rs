@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{Columns, Settings, TableSettings};
 use crate::names::{TableName, TablePattern};
 
-/// A recovery locks all tables in one transaction, and Postgres's default lock table has no room for many more.
+/// The largest number of tables that one relay serves.
 pub const TABLES_MAX: usize = 2_000;
 
 /// A name or a pattern in the settings.
@@ -25,7 +25,7 @@ pub struct TableEntry {
 pub enum TableState {
     /// The table belongs in the publication.
     Served,
-    /// The table has appeared since the slot was set up, and has not joined the publication yet.
+    /// The table has appeared since the slot was set up. It has not joined the publication yet, or its rows were skipped.
     Waiting(TableOrigin),
     /// The settings name a table that has never existed.
     Missing,
@@ -67,12 +67,7 @@ pub struct TableList {
     by_oid: Arc<BTreeMap<u32, usize>>,
     by_name: Arc<BTreeMap<TableName, usize>>,
     /// The tables in the publication that belong to no entry.
-    pub strangers: Arc<[TableName]>,
-    /// The tables by OID that belong to no entry, and whose rows are parked: see `store::strangers`.
-    pub held: Arc<BTreeMap<u32, TableName>>,
-    /// Whether the publication has had several tables. Every row then has the OID of its own table, and the checkpoint's
-    /// fingerprint follows the tables that come and go, even if the settings name only one.
-    pub is_shared: bool,
+    pub foreign: Arc<[TableName]>,
     /// Identifies the state of the catalog in which the tables were found.
     pub digest: String,
 }

@@ -4,7 +4,7 @@
 //! and `Commit` when it commits. The decoder never guesses. A row that it cannot identify with certainty is an error,
 //! and a change that an insert-only outbox does not relay is returned as [`SourceEvent::Ignored`], to be counted.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -74,6 +74,13 @@ pub struct Subtransactions {
     pub xids: Vec<u32>,
 }
 
+/// A partition whose changes the server sends under the OID of an ancestor.
+#[derive(Clone, Debug)]
+pub struct Partition {
+    pub relation: Arc<Relation>,
+    pub sent_as: u32,
+}
+
 /// Decodes the messages of one replication connection. It cannot be reused for another connection, because the server
 /// sends all table definitions and uncommitted changes again.
 #[derive(Debug, Default)]
@@ -88,6 +95,10 @@ pub struct Decoder {
     /// The decoder of logical messages, or None if they are not published.
     messages: Option<LogicalMessages>,
     announced: bool,
+    /// The relation of the previous message, if that was a Relation message.
+    last_announced: Option<Arc<Relation>>,
+    /// See [`Decoder::take_partitions`].
+    partitions: HashMap<u32, Partition>,
     /// The streamed transactions that are in progress, or None with protocol version 1.
     held: Option<HeldTransactions>,
     /// The id of the current transaction, between Stream Start and Stream Stop.
@@ -119,6 +130,12 @@ impl Decoder {
     /// row of a table, and again whenever the table or the publication may have changed.
     pub fn take_announced(&mut self) -> bool {
         std::mem::take(&mut self.announced)
+    }
+
+    /// Returns the partitions whose changes have been sent as those of an ancestor since the last call. The only sign
+    /// of this is that the server announces the partition right before its first change.
+    pub fn take_partitions(&mut self) -> impl Iterator<Item = Partition> {
+        self.partitions.drain().map(|(_, partition)| partition)
     }
 
     /// Returns the outcome of the streamed transaction that has ended since the last call, if there is one.
@@ -157,6 +174,14 @@ impl Decoder {
     /// Decodes one XLogData payload. Returns None if the message produces no event at this point.
     pub fn decode(&mut self, data: Bytes) -> Result<Option<SourceEvent>, DecodeError> {
         let (xid, message) = parser::parse_in(&data, self.is_in_block()).map_err(|error| self.name_column(error))?;
+        if let Some(announced) = self.last_announced.take()
+            && let Message::Insert { relation_oid, .. }
+            | Message::Update { relation_oid }
+            | Message::Delete { relation_oid } = &message
+            && *relation_oid != announced.oid
+        {
+            self.partitions.insert(announced.oid, Partition { relation: announced, sent_as: *relation_oid });
+        }
         let event = match message {
             Message::Insert { relation_oid, values } => {
                 self.require_transaction("Insert")?;
@@ -260,6 +285,7 @@ impl Decoder {
         }
         self.relation_messages += 1;
         let relation = self.relations.share(relation);
+        self.last_announced = Some(relation.clone());
         let (Some(xid), Some(held)) = (self.block, &mut self.held) else {
             self.relations.insert(self.relation_messages, relation);
             self.announced = true;

@@ -152,11 +152,12 @@ impl AutomaticRecovery {
             Ok(Work::Nothing { .. }) => {}
             Ok(Work::Rows(recovered)) => {
                 let rows = recovered.tally.rows;
+                let action = if recovered.plan.drains_slot() { "recovered" } else { "replaced" };
                 telemetry.recovered(cause.as_str(), rows);
                 tracing::warn!(
                     cause = cause.as_str(),
                     rows,
-                    "walpost has replaced slot {slot}, and has published {} from the table, which may include duplicates",
+                    "walpost has {action} slot {slot}, and has published {} from the table, which may include duplicates",
                     counted(rows, "row")
                 );
                 if let Some(warning) = recovered.plan.unknown_order() {
@@ -250,7 +251,8 @@ impl Recovery<'_> {
         let old = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.timeline);
         let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
         let is_restored = ends.iter().any(|end| end.is_restore);
-        let missing_rows = events_without_rows(self.config);
+        let was_requested = self.was_requested(database).await?;
+        let missing_rows = events_without_rows(self.config).filter(|_| !was_requested);
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
         if definition::topic_refusal(&self.control, &self.config.first(), database.table()).await?.is_some() {
             return Err(Failure::new(
@@ -267,6 +269,15 @@ impl Recovery<'_> {
             self.screen(&plan, &self.tables_left(&plan, progress.as_ref())).await?;
         }
         self.execute(sink).await
+    }
+
+    /// Returns whether the recovery is due to [`request_recovery`](crate::store::checkpoint::request_recovery), and the
+    /// slot still has the events that are in no table.
+    pub(super) async fn was_requested(&self, database: &Inspection) -> Fallible<bool> {
+        let note: Option<RecoveryNote> =
+            notes::read(&self.control, &self.config.postgres.slot, RecoveryNote::KEY).await?;
+        let cause = note.and_then(|note| note.attempts).map(|(cause, _)| cause);
+        Ok(cause == Some(RecoveryCause::PublicationChanged) && database.has_readable_slot())
     }
 
     /// Checks the conditions under the lock, and counts the attempt. This does nothing for an operator's command.

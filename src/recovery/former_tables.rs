@@ -26,7 +26,7 @@ pub(super) async fn lost(
     read: &[InspectedTable],
 ) -> Result<Vec<TableFacts>, QueryError> {
     let mut lost = members::stored(client, &config.postgres.slot).await?;
-    lost.retain(|member| read.iter().all(|table| table.facts.oid != member.oid));
+    lost.retain(|member| !member.is_skipped && read.iter().all(|table| table.facts.oid != member.oid));
     let facts = |members::Member { oid, schema, name, .. }| TableFacts { oid, schema, name, ..TableFacts::default() };
     Ok(lost.into_iter().map(facts).collect())
 }

@@ -11,6 +11,7 @@ use crate::catalog::{InspectedTable, TableFacts};
 use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::postgres::grants_command;
 use crate::postgres::query;
 use crate::store::gaps::{self, MissedRows};
 use crate::table::last_row::LastRowWatch;
@@ -106,7 +107,11 @@ impl Recovery<'_> {
             Some(last_row) => watch.missing_rows_after(&self.control, last_row).await?,
             None => watch.missing_rows(&self.control).await?,
         };
-        reason.map_or(Ok(()), |reason| Err(RecoveryRefusal::RowsMayBeGone(reason).into()))
+        let Some(reason) = reason else { return Ok(()) };
+        if last_row.is_none() && self.was_requested(&self.inspect(self.config).await?).await? {
+            return Ok(());
+        }
+        Err(RecoveryRefusal::RowsMayBeGone(reason).into())
     }
 
     /// Gives each table with an obstacle a gap that ends where the new slot begins.
@@ -135,6 +140,9 @@ pub(super) fn advice(error: &Failure) -> Diagnosis {
             "run `walpost recover`, which publishes the rows that the table still has"
         }
         FailureKind::Decision => remedy,
+        FailureKind::NotPermitted if remedy.is_empty() => {
+            &format!("run `{}` as the owner; a running relay then continues by itself", grants_command())
+        }
         _ if remedy.is_empty() => "correct the table or the settings; a running relay then continues by itself",
         _ => &format!("{remedy}; a running relay then continues by itself"),
     };

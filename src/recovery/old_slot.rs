@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{Recovery, RecoveryPlan, start_sink};
-use crate::catalog::{self, InspectedTable, PublicationFacts, TableFacts, slot};
+use crate::catalog::{self, InspectedTable, Inspection, PublicationFacts, TableFacts, slot};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::message::router::Router;
@@ -24,11 +24,13 @@ impl Recovery<'_> {
     /// Returns the tables that may lack some of the slot's rows, or `None` if the slot has no event that the tables lack.
     pub(super) async fn only_copies(
         &self,
+        database: &Inspection,
         tables: &[InspectedTable],
         lost: &[TableFacts],
         is_replaced: bool,
     ) -> Fallible<Option<Vec<WantedTable>>> {
         let client = &self.control;
+        let keeps_slot = self.was_requested(database).await?;
         let unfiltered = PublicationFacts::default();
         let mut wanted = Vec::new();
         for table in lost {
@@ -39,7 +41,7 @@ impl Recovery<'_> {
             let is_in_doubt = is_replaced || !matches!(watch.missing_rows(client).await, Ok(None));
             // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
             let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
-            if is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
+            if keeps_slot || is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
                 let mut table = WantedTable::read(client, facts.clone(), &unfiltered).await?;
                 // If deletions have reached the last published row, a row could disappear right after its lookup.
                 table.row_filter = (facts.has_primary_key && !is_in_doubt).then(|| is_deleted(facts));
@@ -59,6 +61,10 @@ impl Recovery<'_> {
         };
         let is_same_wal = checkpoint.system_identifier == database.identity.system_identifier
             && Some(checkpoint.timeline) == database.identity.timeline;
+        // The slot continues after all transactions that were open when the publication changed, so no later session
+        // decodes one of them: see `catalog::keeps_outdated_publications`.
+        self.report_wait(self.wait_until_visible(), None).await??;
+        self.wait_for_standby(plan).await?;
         let to = catalog::identity(&self.control).await?.flush_lsn;
         // Afterwards, a row that a lookup does not find has really been deleted.
         self.report_wait(self.wait_until_visible(), None).await??;

@@ -219,7 +219,7 @@ impl Recovery<'_> {
             let is_other_table = !config.kind().tables_can_change() && table_oid != checkpoint.table_oid;
             // The settings must still say how the rows of a lost table are mapped.
             let dropped = Vec::from_iter(lost.iter().filter(|it| config.list.with_oid(it.oid).is_some()).cloned());
-            only_copies = self.only_copies(&inspected, &dropped, is_other_table).await?;
+            only_copies = self.only_copies(&database, &inspected, &dropped, is_other_table).await?;
         }
         if self.can_leave_gaps {
             // An open gap has an older horizon, and no end.

@@ -318,7 +318,7 @@ pub(super) fn require_publication(config: &Table, database: &Inspection) -> Fall
     columns::mapped_columns(config, database.usable_table()?)?;
     let publication = database.publication.as_ref();
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
-        return refuse_if(publication.unusable());
+        return refuse_if(publication.ancestor_problem(database.usable_table()?).or(publication.unusable()));
     }
     let name = &config.postgres.publication;
     let table = database.usable_table()?.sql();

@@ -21,10 +21,10 @@ use crate::relay::table_publisher::TablePublisher;
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::definition::{self, JoinRecord};
 use crate::store::gaps::{self, Gap, MissedRows};
-use crate::store::interval;
 use crate::store::parked::ParkedStore;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::{self, ExistingRows};
+use crate::store::{held_tables, interval};
 use crate::table::joining;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -53,7 +53,7 @@ impl Recovery<'_> {
             return Ok(Vec::new());
         }
         let mut gaps = gaps::list(&self.control, &self.config.postgres.slot).await?;
-        gaps.retain(|gap| !self.config.list.held.contains_key(&gap.details.table_oid));
+        gaps.retain(|gap| !held_tables::is_held(gap, self.config));
         Ok(gaps)
     }
 

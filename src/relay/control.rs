@@ -12,10 +12,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::catalog::lineage::Lineage;
 use crate::catalog::synchronous::SynchronousStandbys;
-use crate::catalog::{DatabaseIdentity, slot};
+use crate::catalog::{DatabaseIdentity, TableFacts, slot};
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
 use crate::postgres::{Connector, SqlSession};
 use crate::relay::visibility::Snapshot;
 use crate::store::checkpoint::CheckpointWriter;
@@ -30,7 +32,6 @@ mod publication_change;
 mod recovery_notes;
 mod shutdown_watch;
 mod status_writer;
-mod stranger_watch;
 mod table_watch;
 mod transactions;
 mod worker;
@@ -62,6 +63,11 @@ pub enum ControlConnectionRequest {
     Park(Vec<ParkedMessage>),
     /// Check whether the publication still matches the checkpoint.
     CheckPublication,
+    /// Look up the relation with this OID.
+    Identify(u32),
+    /// Record that events were streamed as rows of this table. The response is
+    /// [`ControlConnectionEvent::PublicationChanged`].
+    RecordAncestor(TableName),
     /// Check for parked messages to retry or discard.
     FindResolved,
     /// Count the parked messages. The response is [`ControlConnectionEvent::ParkedSize`].
@@ -85,6 +91,8 @@ pub enum ControlConnectionEvent {
     PublicationUnchanged,
     /// The state of the tables of a shared slot. It precedes each [`ControlConnectionEvent::PublicationUnchanged`].
     Tables(TableNews),
+    /// The answer to [`ControlConnectionRequest::Identify`].
+    Identified(u32, Lineage),
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
     /// A routine change in the database requires a new session.
@@ -139,8 +147,8 @@ pub struct ControlContext {
     pub config: Arc<Outbox>,
     /// The server whose WAL is streamed.
     pub server: DatabaseIdentity,
-    /// The OID of `postgres.table`.
-    pub table_oid: u32,
+    /// The [`recorded_table`](crate::catalog::recorded_table), with which the session computes the fingerprint.
+    pub recorded_table: TableFacts,
     pub checkpointing: OptionalCheckpointWriter,
     /// The table of parked messages, or None if parking is unavailable.
     pub parked: Option<ParkedStore>,

@@ -93,6 +93,10 @@ impl JoinAttempts {
         }
         let why = if let Some(error) = config.list.tables().iter().find_map(|table| failure(table)) {
             let (tables, Diagnosis { reason, remedy }) = (names(&|it| failure(it) == Some(error))?, error.diagnosis());
+            let remedy = match error {
+                JoinError::Temporary(_) if !is_final => "this relay retries automatically, and loses no row",
+                _ => remedy,
+            };
             Diagnosis::new(
                 format!("the rows of {tables} are waiting, while the other tables continue: {reason}"),
                 remedy,

@@ -141,7 +141,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         }
     }
 
-    pub(crate) fn with_receipts(self, receipts: ReceiptIssuer) -> Self {
+    pub(crate) fn with_receipts(self, mut receipts: ReceiptIssuer) -> Self {
+        // The rows of a held table must not get the receipts of the outbox: see `store::held_tables`.
+        receipts.has_one_table &= !self.parking.queues.has_tables();
         Publisher { receipts, ..self }
     }
 

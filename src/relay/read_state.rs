@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::pgoutput::Row;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::ending::{Ending, SessionGoal};
 use crate::relay::visibility::VisibilityWait;
@@ -30,6 +31,9 @@ pub(super) struct ReadState {
     /// A check of the publication has seen every change that precedes this position.
     pub(super) checked_to: Lsn,
     pub(super) visibility: VisibilityWait,
+    /// The next row, while the control connection looks up its relation, and after it has done so.
+    pub(super) unidentified_row: Option<Row>,
+    pub(super) identified_row: Option<Row>,
     pub(super) ending: Option<Ending>,
 }
 
@@ -42,7 +46,10 @@ impl ReadState {
             Some(_) => true,
         };
         let at_end = self.next_row.is_none() && self.goal.ends_before.is_some_and(|end| self.read_to >= end);
-        let is_paused = self.quiet_until.is_some() || self.checking_until.is_some() || self.visibility.is_waiting();
+        let is_paused = self.quiet_until.is_some()
+            || self.checking_until.is_some()
+            || self.visibility.is_waiting()
+            || self.unidentified_row.is_some();
         !is_done && !at_end && !is_paused
     }
 

@@ -137,7 +137,7 @@ pub struct ReceiptIssuer {
     queue: Option<ReceiptQueue>,
     policies: BTreeMap<u32, Arc<ReceiptPolicy>>,
     /// Whether there is only one table. If so, rows with other OIDs belong to its partitions or child tables.
-    has_one_table: bool,
+    pub(super) has_one_table: bool,
     /// The plan for the most recent row, and those of the other relations by OID.
     current: Option<RelationReceiptPlan>,
     others: BTreeMap<u32, RelationReceiptPlan>,
@@ -169,7 +169,7 @@ impl ReceiptIssuer {
     pub fn new(config: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         policies.retain(|_| store.access == ReceiptAccess::Writable);
         let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
-        let has_one_table = !config.shares_slot();
+        let has_one_table = !config.kind().separates_tables();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
     }
 

@@ -20,6 +20,7 @@
 //! - Postgres has sent a Relation message, so the relay is checking whether the publication has changed. A changed
 //!   publication may have left rows out of the stream, and later rows must not overtake them. The pause lasts at most 5
 //!   seconds.
+//! - A row belongs to an unknown relation, which may be a new partition of the outbox.
 //! - The next transaction is not visible yet, and `postgres.wait_until_visible` applies.
 //! - The relay is about to change the protocol version, and waits for the delivery reports of the records in flight.
 
@@ -63,7 +64,7 @@ use metrics::PublishMetricsRecorder;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
 use tables::row_mapper::RowMapper;
-pub use tables::{KnownTables, StreamMappings};
+pub use tables::{KnownTables, RowKind, StreamMappings};
 pub use waiting_rows::WaitingRowsPublisher;
 
 /// The interval at which the loop yields to the other tasks on its thread.
@@ -320,6 +321,10 @@ impl<'a, S: Transport> Session<'a, S> {
                     publisher.update_receipts(&config, policies);
                     self.mapper.mappings.update(config, &tables);
                 }
+            }
+            ControlConnectionEvent::Identified(oid, lineage) => {
+                self.mapper.mappings.known.learn(oid, lineage);
+                self.read_state.identified_row = self.read_state.unidentified_row.take();
             }
             ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
             ControlConnectionEvent::Outdated(text) => return Err(SessionError::Outdated(text)),

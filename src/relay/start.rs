@@ -24,8 +24,8 @@ use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, InspectedTable, Inspection, PublicationFacts, publication_age};
-use crate::config::Outbox;
+use crate::catalog::{self, InspectedTable, Inspection, publication_age};
+use crate::config::{ListedTable, Outbox, TableState};
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::TablePattern;
 use crate::postgres::error::ErrorKind;
@@ -265,7 +265,7 @@ impl SessionStarter {
                 }
                 tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
             }
-            self.warn_about_earlier_rows(&control, &inspection).await?;
+            self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
             self.prepare_topic_gate(&control, &inspection).await?;
             self.join_before_catching_up(&control, &inspection).await?;
             left_behind::inherit(&control, &self.config, &self.outbox).await?;
@@ -360,8 +360,8 @@ impl SessionStarter {
         // be omitted.
         let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
         self.warn_about_tables(&tables);
-        if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
-            && config.first().own.row_filter.is_empty()
+        let mut unconfigured = tables.iter().filter(|table| table.config.own.row_filter.is_empty());
+        if let Some(filter) = unconfigured.find_map(InspectedTable::row_filter)
             && !layout.is_divided()
             && reopened(filter) == filter
             && self.warned.insert(StartWarning::RowFilter)
@@ -382,9 +382,10 @@ impl SessionStarter {
             let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
             let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
             let inspection = Inspection::read(client, &config.first(), &name).await?;
-            // Another relay may have accepted a table since the settings were applied.
-            let has_others = inspection.publication.as_ref().is_some_and(|it| !it.other_tables.is_empty());
-            let is_current = |checkpoint: &Checkpoint| checkpoint.fingerprint == inspection.fingerprint && !has_others;
+            let is_waiting = |table: &Arc<ListedTable>| matches!(table.state, TableState::Waiting(_));
+            // A table that is waiting may already be in the publication, and only the slot's holder accepts it.
+            let may_accept = holds_slot && config.list.tables().iter().any(is_waiting);
+            let is_current = |checkpoint: &Checkpoint| checkpoint.fingerprint == inspection.fingerprint && !may_accept;
             // A migration may change the publication again in the meantime.
             if inspection.checkpoint.as_ref().is_none_or(is_current)
                 || followed.as_ref() == Some(&inspection.fingerprint)
@@ -392,9 +393,9 @@ impl SessionStarter {
                 return Ok(inspection);
             }
             let version = inspection.version;
-            owner::follow(client, version, config).await?;
+            owner::follow(client, config).await?;
             if holds_slot {
-                added_entries::accept(client, version, config, Acceptor::Relay).await?;
+                added_entries::accept(client, version, config).await?;
             } else {
                 added_entries::accept_unless_streaming(client, version, config, Acceptor::Relay).await?;
             }

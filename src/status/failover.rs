@@ -11,7 +11,7 @@ use super::metrics::add;
 use crate::units::{counted, utc};
 
 /// The values of the label `cause`.
-const RECOVERY_CAUSES: [&str; 3] = ["failover", "invalidated", "dropped"];
+const RECOVERY_CAUSES: [&str; 4] = ["failover", "invalidated", "dropped", "publication_changed"];
 
 /// The field `last_recovery` of the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -238,7 +238,7 @@ impl Metrics {
             failover: FailoverMetrics::new(&registry),
             changes_ignored: counters(
                 "walpost_changes_ignored_total",
-                "Changes in the WAL that were skipped because they are not inserted rows, by kind.",
+                "Changes in the WAL that were skipped because they are not inserts into the outbox, by kind.",
                 &["kind"],
             ),
             streamed_transactions: counters(
@@ -329,7 +329,9 @@ impl Metrics {
             self.messages_failed.with_label_values(&[reason.as_str()]);
         }
         self.expect_retries(Target::Postgres, POSTGRES_RETRIES);
-        for kind in ["update", "delete", "truncate", "message", "message_not_transactional", "stream_abort"] {
+        for kind in
+            ["update", "delete", "truncate", "message", "message_not_transactional", "stream_abort", "foreign_row"]
+        {
             self.changes_ignored.with_label_values(&[kind]);
         }
         for outcome in ["committed", "rolled_back", "fallback"] {

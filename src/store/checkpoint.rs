@@ -10,7 +10,7 @@ pub use crate::catalog::checkpoint::{
     Checkpoint, CheckpointHolder, HoldingCommand, LastHolderState, SCHEMA_VERSION, read, schema_version,
 };
 use crate::catalog::fingerprint::{self, ObjectNewerThanSlot, StoredFingerprint};
-use crate::config::WaitUntilVisible;
+use crate::config::{AutoRecover, Settings, WaitUntilVisible};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
@@ -264,4 +264,14 @@ pub async fn make_durable(client: &Client, visibility: WaitUntilVisible) -> Resu
 
 pub(crate) async fn execute(client: &Client, statement: &str, params: Params<'_>) -> Result<bool, QueryError> {
     Ok(query::checkpoint(client, "write").execute(statement, params).await? > 0)
+}
+
+/// Keeps relays from streaming until a recovery has read the tables, although the fingerprint matches. The recovery keeps
+/// the slot, and a relay runs it by itself unless `auto_recover` forbids that.
+pub(crate) async fn request_recovery(client: &Client, settings: &Settings, reason: &str) -> Result<(), QueryError> {
+    let [relay, operator] = [HoldingCommand::Run, HoldingCommand::Recover].map(|it| it.holder().to_string());
+    let holder = if settings.auto_recover == AutoRecover::Never { &operator } else { &relay };
+    execute(client, statement!(checkpoint, request_recovery), &[&settings.postgres.slot, holder, &operator]).await?;
+    tracing::warn!("{reason}, so a recovery must first publish the recent rows from the table");
+    Ok(())
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
+use super::interval;
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
-use super::{interval, strangers};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, TableFacts, checkpoint, columns};
 use crate::config::{
@@ -145,7 +145,7 @@ pub(crate) enum ProgressWhenCheckFailed {
 
 /// Finds the tables of the settings, and completes each with its stored definition.
 pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, QueryError> {
-    let outbox = strangers::apply(client, Outbox::declared(&complete(client, settings).await?)).await?;
+    let outbox = Outbox::declared(&complete(client, settings).await?);
     if outbox.kind().tables_can_change() {
         return list::resolve(client, &outbox).await;
     }

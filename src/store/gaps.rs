@@ -41,7 +41,7 @@ pub(crate) struct GapDetails {
     pub interval: Option<SuspendedInterval>,
     /// The reason and the remedy of the last failure to read the rows.
     obstacle: Option<(String, String)>,
-    /// The table's schema and name, if the settings did not select it when the gap was opened.
+    /// The schema and the name of a [held table](super::held_tables).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stranger: Option<(String, String)>,
 }
@@ -53,17 +53,9 @@ impl GapDetails {
     }
 
     fn error(&self) -> String {
-        if self.stranger.is_some() && self.obstacle.is_none() {
-            return not_selected(&self.table_name);
-        }
         let why = self.obstacle.as_ref().map(|(reason, remedy)| format!(": {}", Diagnosis::new(reason, remedy)));
         format!("earlier rows of {} must be read from the table first{}", self.table_name, why.unwrap_or_default())
     }
-}
-
-/// Returns the error of the gap of a table that the settings do not select.
-pub(crate) fn not_selected(table: &str) -> String {
-    format!("the rows of {table} are parked, because it is not in the settings; `walpost status` shows what to do")
 }
 
 /// An open gap.
@@ -116,29 +108,6 @@ pub(crate) async fn open(
         obstacle: obstacle.map(|why| (why.reason, why.remedy)),
         stranger: None,
     };
-    insert(client, config, &details, ends_at).await
-}
-
-/// Does what [`open`] does for a table that the settings do not select.
-pub(crate) async fn open_for_stranger(
-    client: &Client,
-    config: &Settings,
-    table: &TableFacts,
-    rows: ExistingRows,
-    ends_at: Lsn,
-) -> Result<(), QueryError> {
-    let details = GapDetails {
-        table_oid: table.oid,
-        table_name: some_of(&[table.sql()]),
-        rows: MissedRows::Existing(rows),
-        interval: None,
-        obstacle: None,
-        stranger: Some((table.schema.clone(), table.name.clone())),
-    };
-    insert(client, config, &details, ends_at).await
-}
-
-async fn insert(client: &Client, config: &Settings, details: &GapDetails, ends_at: Lsn) -> Result<(), QueryError> {
     let OrderingScope { topic, key } = OrderingScope::table(details.table_oid);
     let position = Lsn(ends_at.0.saturating_sub(1));
     let params: Params<'_> =

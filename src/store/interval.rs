@@ -15,7 +15,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 
-pub(super) mod former;
+mod former;
 
 const WHAT: &str = "walpost.first_rows";
 

@@ -8,6 +8,7 @@
 //!
 //! Every row must pass exactly one shard. A row filter that evaluates to NULL drops its row, so these filters never do.
 
+use crate::catalog::row_filter::shard_term;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
@@ -111,10 +112,7 @@ impl Shard {
         let Some(hash) = hash(&quote_ident(column), type_oid) else {
             return Err(ShardingRequestError::KeyType { column: column.to_owned(), type_name: type_name.to_owned() });
         };
-        let Shard { index, count, .. } = self;
-        // A mask removes the sign, because abs() fails for the smallest integer and the remainder of a negative number
-        // is negative.
-        Ok(format!("((COALESCE({hash}, 0) & 2147483647) % {count}) = {index}"))
+        Ok(shard_term(&hash, self.index, self.count))
     }
 }
 

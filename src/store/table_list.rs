@@ -52,6 +52,8 @@ pub(crate) enum ExistingRows {
 #[derive(Debug)]
 pub(crate) struct Watches {
     stored: BTreeMap<String, Moment>,
+    /// The keys that were read, including those of abandoned announcements.
+    keys: Vec<String>,
     /// The moment for an entry that has been added to the settings, or `None` if the slot has no checkpoint.
     pub last_run: Option<Moment>,
     pub now: Moment,
@@ -63,12 +65,18 @@ impl Watches {
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&config.postgres.publication]).await?;
-        let mut watches =
-            Watches { stored: BTreeMap::new(), last_run: None, now: Moment { transaction, time }, next_transaction };
+        let mut watches = Watches {
+            stored: BTreeMap::new(),
+            keys: Vec::new(),
+            last_run: None,
+            now: Moment { transaction, time },
+            next_transaction,
+        };
         if has_current_format(client).await? {
             let stored: Option<_> =
                 table.json(statement!(table_list, read_watches), &[&config.postgres.outbox()]).await?;
             watches.stored = stored.unwrap_or_default();
+            watches.keys = watches.stored.keys().cloned().collect();
             let is_current =
                 |it: &Moment| time - it.time < ANNOUNCEMENT_SECONDS && transaction - it.transaction < RECENT;
             watches.stored.retain(|key, moment| !key.starts_with(ANNOUNCED) || is_current(moment));
@@ -105,6 +113,13 @@ impl Watches {
         Ok(self.is_after(created_by, moment))
     }
 
+    /// Returns the transaction that has added a table to the publication, or the oldest comparable one.
+    pub(crate) async fn entry_of(&self, client: &Client, config: &Settings, oid: u32) -> Result<i64, QueryError> {
+        let params: Params<'_> = &[&config.postgres.publication, &oid];
+        let id = query::read(client, "the publication").first(statement!(table_list, entered_by), params).await?;
+        Ok(id.and_then(|id| self.widened(id)).unwrap_or((self.next_transaction - RECENT).max(0)))
+    }
+
     fn stored_for(&self, entry: &str) -> Option<Moment> {
         let stored = self.stored.get(entry).or_else(|| self.stored.get(&format!("{ANNOUNCED}{entry}")));
         // Transaction ids go back if a dump is restored on another server.
@@ -121,11 +136,7 @@ impl Watches {
         let names = config.list.entries().iter().map(|entry| &entry.settings.name);
         let unknown = names.filter(|name| self.stored_for(name).is_none());
         let watches = BTreeMap::from_iter(unknown.map(|name| (format!("{ANNOUNCED}{name}"), self.of(name))));
-        if !watches.is_empty() && has_current_format(client).await? {
-            let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string()];
-            query::write(client, WHAT).execute(statement!(table_list, add_watches), params).await?;
-        }
-        Ok(())
+        if watches.is_empty() { Ok(()) } else { write_watches(client, config, &watches, &[]).await }
     }
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
@@ -171,15 +182,24 @@ impl Watches {
         config: &Settings,
         watches: BTreeMap<String, Moment>,
     ) -> Result<(), QueryError> {
-        if watches != self.stored && has_current_format(client).await? {
-            let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string()];
-            query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
-        }
-        Ok(())
+        if watches == self.stored { Ok(()) } else { write_watches(client, config, &watches, &self.keys).await }
     }
 }
 
-/// Updates the checkpoint of a shared slot for a [`members::harmless_change`]. Returns false if rows may be missing.
+async fn write_watches(
+    client: &Client,
+    config: &Settings,
+    watches: &BTreeMap<String, Moment>,
+    replaced: &[String],
+) -> Result<(), QueryError> {
+    if has_current_format(client).await? {
+        let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string(), &replaced];
+        query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
+    }
+    Ok(())
+}
+
+/// Updates the checkpoint for a [`members::harmless_change`]. Returns false if rows may be missing.
 pub(crate) async fn follow(
     client: &Client,
     version: u32,
@@ -187,11 +207,11 @@ pub(crate) async fn follow(
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    while (config.shares_slot() || !joining.is_empty())
-        && let Some(change) = members::harmless_change(client, version, config, first, joining).await?
-    {
-        let stores_members = change.stored.is_some() || has_current_format(client).await?;
-        if change.recorded == change.current && change.stored.is_some() == stores_members {
+    while let Some(change) = members::harmless_change(client, version, config, first, joining).await? {
+        // A single table has no stored members until its publication has others.
+        let needs_members = config.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
+        let stores_members = change.stored.is_some() || needs_members && has_current_format(client).await?;
+        if change.is_up_to_date() || change.recorded == change.current && !stores_members {
             return Ok(true);
         }
         let members = serde_json::json!(change.members).to_string();

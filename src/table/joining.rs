@@ -60,9 +60,12 @@ impl ExistingRows {
         mapping: &Mapping,
     ) -> Result<ExistingRows, QueryError> {
         let params: query::Params<'_> = &[&config.postgres.publication, &table.oid];
+        let has_schemas = catalog::server_version(client).await? >= catalog::COLUMN_LISTS;
+        let in_schema = if has_schemas { statement!(joining, in_schema) } else { "false" };
+        let is_unclaimed = statement!(joining, is_unclaimed).replace("{in_schema}", in_schema);
         let is_own = matches!(self, ExistingRows::WrittenSince(_))
             && created_at(table, mapping).is_some()
-            && query::read(client, "the table").one(statement!(joining, is_unclaimed), params).await?
+            && query::read(client, "the table").one(&is_unclaimed, params).await?
             && !has_history(client, table, mapping).await?;
         Ok(if is_own { ExistingRows::Unmarked } else { self })
     }
@@ -141,7 +144,10 @@ pub enum JoinError {
 
 impl JoinError {
     pub fn temporary(reason: impl Into<String>) -> JoinError {
-        JoinError::Temporary(Diagnosis::new(reason, "a running relay retries automatically, and loses no row"))
+        JoinError::Temporary(Diagnosis::new(
+            reason,
+            "run this command again when that has passed; no row is lost in the meantime",
+        ))
     }
 
     pub fn diagnosis(&self) -> &Diagnosis {

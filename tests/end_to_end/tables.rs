@@ -2,6 +2,7 @@
 
 mod added;
 mod custom;
+mod foreign;
 mod known;
 mod migrations;
 mod moved_rows;
@@ -10,5 +11,4 @@ mod refused;
 mod resets;
 mod several;
 mod shards;
-mod strangers;
 mod values;

@@ -15,9 +15,11 @@ pub const MAJORS: [u32; 6] = [14, 15, 16, 17, 18, 19];
 /// The version for tests that need only one.
 pub const MAJOR: u32 = 17;
 
-/// The folder with `postgres` and `initdb` of a major version.
+/// The folder with `postgres` and `initdb` of a major version. `WALPOST_TEST_MAJOR_BINDIR` selects another minor version
+/// of [`MAJOR`].
 pub fn postgres_bindir(major: u32) -> PathBuf {
-    PathBuf::from(stack(&["bindir", &major.to_string()]))
+    let chosen = env::var_os("WALPOST_TEST_MAJOR_BINDIR").filter(|_| major == MAJOR);
+    chosen.map_or_else(|| stack(&["bindir", &major.to_string()]).into(), PathBuf::from)
 }
 
 pub fn kafka_classpath() -> &'static str {

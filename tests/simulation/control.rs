@@ -224,6 +224,9 @@ impl ControlWorker {
             }
             ControlConnectionRequest::Settle(outcome) => PendingControlRequest::Settle(Arc::new(outcome)),
             ControlConnectionRequest::Ask(_) => unreachable!("questions have their own connection"),
+            ControlConnectionRequest::Identify(_) | ControlConnectionRequest::RecordAncestor(_) => {
+                unreachable!("the simulated publication has only the outbox")
+            }
             ControlConnectionRequest::SignOff => PendingControlRequest::SignOff,
             ControlConnectionRequest::ReserveSlot => PendingControlRequest::ReserveSlot,
         });

@@ -434,7 +434,7 @@ impl RelayProcess {
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             goal: Default::default(),
-            tables: KnownTables::default(),
+            tables: KnownTables::of(&self.config, [&walsender::outbox_table()]),
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),
             receipts: Default::default(),

@@ -5,6 +5,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+use walpost::catalog::TableFacts;
 use walpost::pgoutput::parser::encode::{self, Cell};
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::replication::protocol::{MESSAGE_BYTES_MAX, take_message};
@@ -338,6 +339,11 @@ pub fn table(added_columns: usize) -> Relation {
     let names = names.map(str::to_owned).into_iter().chain((0..added_columns).map(|number| format!("added{number}")));
     let columns = names.map(|name| Column { key: name == "id", name, type_oid: 25 });
     Relation { oid: TABLE, schema: "public".to_owned(), name: "outbox_messages".to_owned(), columns: columns.collect() }
+}
+
+pub fn outbox_table() -> TableFacts {
+    let Relation { oid, schema, name, .. } = table(0);
+    TableFacts { oid, schema, name, ..TableFacts::default() }
 }
 
 pub fn cells(state: &WorldState, id: RowId) -> [Cell; 6] {

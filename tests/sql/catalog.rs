@@ -190,7 +190,7 @@ async fn a_partitioned_table_is_covered_by_its_root_and_unusual_partitions_are_r
 async fn columns_that_can_move_a_row_to_another_partition_are_detected() {
     let database = TestDatabase::new("moving").await;
     let columns = "id bigserial, created_at timestamptz DEFAULT now(), day date NOT NULL, published_at timestamptz, \
-                   status text NOT NULL, processed boolean NOT NULL DEFAULT false";
+                   status text NOT NULL, stage int NOT NULL DEFAULT 0, processed boolean NOT NULL DEFAULT false";
     for (key, moving) in [
         ("RANGE (created_at)", vec![]),
         ("RANGE (date_trunc('day', day::timestamp))", vec![]),
@@ -198,6 +198,8 @@ async fn columns_that_can_move_a_row_to_another_partition_are_detected() {
         ("RANGE (id)", vec![]),
         ("HASH (status)", vec![]),
         ("LIST (status)", vec!["status"]),
+        ("RANGE (status)", vec!["status"]),
+        ("RANGE (stage)", vec!["stage"]),
         ("LIST ((published_at IS NULL))", vec!["published_at"]),
         ("RANGE (published_at)", vec!["published_at"]),
         ("LIST ((CASE WHEN processed THEN 'done' ELSE status END))", vec!["processed", "status"]),

@@ -20,6 +20,8 @@ pub enum RecoveryCause {
     Invalidated,
     /// The slot was dropped or advanced.
     Dropped,
+    /// The slot is intact, but a change of the publication may have made it omit rows.
+    PublicationChanged,
 }
 
 impl RecoveryCause {
@@ -28,6 +30,7 @@ impl RecoveryCause {
             RecoveryCause::Failover => "failover",
             RecoveryCause::Invalidated => "invalidated",
             RecoveryCause::Dropped => "dropped",
+            RecoveryCause::PublicationChanged => "publication_changed",
         }
     }
 }

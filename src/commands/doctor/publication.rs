@@ -2,10 +2,13 @@
 //! effects.
 
 use super::{CheckResult, CheckSeverity};
+use crate::catalog::RelationName;
 use crate::catalog::setup_plan::{alter_locked, altered_by_hand};
 use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
+use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 use crate::store::shards::reopened;
+use crate::store::table_list::some_of;
 use crate::units::counted;
 
 /// The facts that the publication checks need.
@@ -193,6 +196,21 @@ fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
         format!("{name} publishes no inserts"),
         "Postgres sends no new rows, and reports no error",
         remedy(input, "run `walpost setup`"),
+    )
+}
+
+/// Names the published tables that the settings do not select.
+pub(super) fn foreign_tables(tables: &[RelationName]) -> CheckResult {
+    let names = some_of(&Vec::from_iter(tables.iter().map(RelationName::sql)));
+    let problem = Diagnosis::new(
+        format!("the publication also contains {names}"),
+        "name each outbox among them in the settings, and remove the others from the publication",
+    );
+    CheckResult::of(
+        CheckSeverity::Warn,
+        "publication.foreign_tables",
+        "walpost skips the rows of other tables",
+        problem,
     )
 }
 

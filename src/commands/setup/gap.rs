@@ -75,6 +75,10 @@ impl Setup<'_> {
                 (diagnosis, false)
             }
             ResumeVerdict::Lost(diagnosis) => (diagnosis, false),
+            // A new slot begins after the transactions that were open during the change.
+            ResumeVerdict::PublicationChanged(diagnosis) if catalog::keeps_outdated_publications(database.version) => {
+                (diagnosis, false)
+            }
             ResumeVerdict::Gap { diagnosis, .. } | ResumeVerdict::PublicationChanged(diagnosis) => {
                 (diagnosis, database.has_readable_slot())
             }

@@ -25,6 +25,7 @@ use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_fr
 use crate::postgres::Client;
 use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::checkpoint::{self, Checkpoint};
+use crate::store::held_tables;
 use crate::store::parked::{self, ParkedStore, left_behind};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
@@ -197,9 +198,9 @@ impl Setup<'_> {
                 can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");
         }
-        if let Some(name) = config.list.held.values().next() {
-            let reason = format!("the slot cannot be sharded while it holds the rows of {name}");
-            return refuse(reason, "run `walpost status`, and follow its remedy");
+        if let Some(gap) = held_tables::list(self.client, config).await?.first() {
+            let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
+            return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
         }
         let mut database = inspect(self.client, config).await?;
         if database.version < COLUMN_LISTS {

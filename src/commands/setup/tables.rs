@@ -7,7 +7,7 @@ use crate::catalog::server::ServerFacts;
 use crate::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
-use crate::diagnosis::Diagnosis;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::{TablePattern, quote_ident};
 use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
@@ -15,7 +15,7 @@ use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, ExistingRows, Watches};
-use crate::store::{checkpoint, interval, strangers};
+use crate::store::{checkpoint, interval};
 use crate::table::added_entries::{self, Acceptor};
 use crate::table::joining::{self, Joined};
 use crate::units::counted;
@@ -58,7 +58,9 @@ impl Setup<'_> {
         server: &ServerFacts,
         database: &Inspection,
     ) -> Fallible {
-        for InspectedTable { config, facts: table, .. } in &self.inspect_tables(config, database).await? {
+        let (tables, problems) = self.inspect_tables(config, database).await?;
+        problems.iter().try_for_each(|problem| writeln!(self.out, "warning: {problem}"))?;
+        for InspectedTable { config, facts: table, .. } in &tables {
             catalog::usable(&table.table_name(), &TableLookup::Found(Box::new(table.clone())))?;
             let not_sent = columns::not_sent(table, &columns::mapped_columns(config, table)?, server.version);
             if !not_sent.is_empty() {
@@ -89,15 +91,14 @@ impl Setup<'_> {
         Ok(definition::apply(self.client, given).await?)
     }
 
-    /// Accepts the tables that a user has added to the publication, and returns the settings with the result.
-    pub(super) async fn accept_added_tables(&self, config: &Outbox) -> Fallible<Outbox> {
+    /// Accepts the tables that a user has added to the publication.
+    pub(super) async fn accept_added_tables(&self, config: &Outbox) -> Fallible {
         if self.args.print {
-            return Ok(config.clone());
+            return Ok(());
         }
         let version = catalog::server_version(self.client).await?;
         let acceptor = if self.args.at_start { Acceptor::Relay } else { Acceptor::Command };
-        added_entries::accept_unless_streaming(self.client, version, config, acceptor).await?;
-        Ok(strangers::apply(self.client, config.clone()).await?)
+        Ok(added_entries::accept_unless_streaming(self.client, version, config, acceptor).await?)
     }
 
     /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.
@@ -107,9 +108,30 @@ impl Setup<'_> {
         })
     }
 
-    async fn inspect_tables(&mut self, config: &Outbox, database: &Inspection) -> Fallible<Vec<InspectedTable>> {
+    /// Returns the tables to set up, and the problems of those that are left out. A relay parks the rows of a published
+    /// match whose columns it cannot read, so such a table must not keep the others from being set up either.
+    async fn inspect_tables(
+        &mut self,
+        config: &Outbox,
+        database: &Inspection,
+    ) -> Fallible<(Vec<InspectedTable>, Vec<String>)> {
         let tables = self.wanted_tables(config, database.checkpoint.is_some());
-        Ok(catalog::inspect_tables(self.client, database.version, tables).await?)
+        let tables = catalog::inspect_tables(self.client, database.version, tables).await?;
+        let problem = |InspectedTable { config, facts, publication }: &InspectedTable| {
+            let is_published = config.is_pattern_match() && publication.as_ref().is_some_and(|it| it.in_itself);
+            let error = columns::mapped_columns(config, facts).err().filter(|_| is_published)?;
+            Some(format!(
+                "the rows of {} are parked, because its columns cannot be read: {}",
+                facts.sql(),
+                error.text()
+            ))
+        };
+        let problems = Vec::from_iter(tables.iter().filter_map(problem));
+        // If no table can be read, the settings are wrong.
+        if problems.len() == config.existing_tables().len() {
+            return Ok((tables, Vec::new()));
+        }
+        Ok((tables.into_iter().filter(|table| problem(table).is_none()).collect(), problems))
     }
 
     /// Adds the tables of a shared slot to the publication. This loses no rows, so a checkpoint that `is_gapless` is updated
@@ -119,7 +141,7 @@ impl Setup<'_> {
             return Ok(());
         }
         let (client, postgres, version) = (self.client, &config.postgres, database.version);
-        let tables = self.inspect_tables(config, database).await?;
+        let (tables, _) = self.inspect_tables(config, database).await?;
         let mut notes = Vec::new();
         for InspectedTable { config, facts, publication } in &tables {
             let is_new = publication.as_ref().is_none_or(|publication| !publication.covers());

@@ -1,6 +1,6 @@
 //! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,11 +8,10 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
-use crate::config::{OnPoison, Outbox};
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, Field, PoisonError, PoisonReason, is_ahead, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
-use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
 use crate::printable::is_control;
@@ -65,8 +64,6 @@ pub(super) struct Previewer {
     mappings: StreamMappings,
     /// The number of partitions of each existing topic.
     partitions: HashMap<String, u32>,
-    /// The tables that are not in the settings, and of which a warning was logged.
-    strangers: HashSet<u32>,
 }
 
 impl Previewer {
@@ -80,29 +77,20 @@ impl Previewer {
         partitions: HashMap<String, u32>,
     ) -> Result<Previewer, TemplateError> {
         let router = Router::new(config)?;
-        Ok(Previewer {
-            config: config.clone(),
-            router,
-            mappings: StreamMappings::new(tables),
-            partitions,
-            strangers: HashSet::new(),
-        })
+        Ok(Previewer { config: config.clone(), router, mappings: StreamMappings::new(tables), partitions })
     }
 
-    /// Returns the preview of a row, or `None` if the row is not an event. It fails if the row's table would stop the
+    pub(super) fn known(&mut self) -> &mut KnownTables {
+        &mut self.mappings.known
+    }
+
+    /// Returns the preview of an event, or `None` if its mark excludes it. It fails if the row's table would stop the
     /// relay.
     pub(crate) fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
         let config = &self.config;
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
-        if !self.mappings.known.contains(relation) {
-            if self.strangers.insert(relation.oid) {
-                let name = TableName::qualified(&relation.schema, &relation.name);
-                tracing::warn!("the rows of {name} are not shown, because that table is not in the settings");
-            }
-            return Ok(None);
-        }
         let is_of_main_table = relation.oid != MESSAGES_OID
             && config.of_table(&relation.schema, &relation.name).own.name == config.first().own.name;
         let preview = |outcome, message_id| RowPreview {
@@ -115,16 +103,15 @@ impl Previewer {
         };
         let mut schedule = None;
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
-        let message = match self.mappings.of(row, place.commit_lsn, config, &mut self.router) {
+        let parks_bad_tables = self.mappings.parks_bad_tables(config.on_poison);
+        let message = match self.mappings.of(row, place.commit_lsn, &mut self.router) {
             Ok(None) => return Ok(None),
             Ok(Some(mapping)) => {
                 schedule = mapping.found(Field::AvailableAt).map(|column| column.name().clone());
                 mapping.message(row)
             }
-            Err(problem) => match self.mappings.bad_table_policy(row, config, config.on_poison) {
-                OnPoison::Stop => return Err(problem),
-                _ => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
-            },
+            Err(problem) if parks_bad_tables => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
+            Err(problem) => return Err(problem),
         };
         let message = match message {
             Ok(message) => message,

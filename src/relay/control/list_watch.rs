@@ -14,8 +14,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::status::State;
 use crate::store::definition;
 use crate::store::gaps::{self, Gap};
-use crate::store::table_list::{self, Watches};
-use crate::table::added_entries::{self, Acceptor};
+use crate::store::table_list::Watches;
 use crate::units::Lsn;
 
 /// The stored time of the last look must be accurate to well within a day.
@@ -41,7 +40,6 @@ pub struct ListChange {
 /// Keeps the list of one session up to date.
 pub struct ListWatch {
     config: Arc<Outbox>,
-    first: TableFacts,
     joiner: Joiner,
     has_receipts: bool,
     /// The open gaps, or `None` if the session cannot park.
@@ -52,10 +50,9 @@ pub struct ListWatch {
 }
 
 impl ListWatch {
-    /// `first` is the [`catalog::recorded_table`] with which the session computes the fingerprint.
-    pub fn new(config: Arc<Outbox>, first: TableFacts, joiner: Joiner, has_receipts: bool) -> ListWatch {
+    pub fn new(config: Arc<Outbox>, joiner: Joiner, has_receipts: bool) -> ListWatch {
         joiner.set_tables(config.clone());
-        ListWatch { config, first, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
+        ListWatch { config, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
     }
 
     /// `gaps` must have been read before the session's queues.
@@ -80,13 +77,9 @@ impl ListWatch {
         self.joiner.problem().or_else(|| Some((State::Stalled, gaps::problem(self.gaps.as_ref()?)?)))
     }
 
-    /// See [`table_list::follow`] and [`added_entries::accept`].
-    pub(super) async fn follow(&self, session: &SqlSession) -> Result<bool, QueryError> {
-        let version = session.server_version();
-        Ok(added_entries::accept(session, version, &self.config, Acceptor::Relay).await?
-            || table_list::follow(session, version, &self.config, &self.first, &[]).await?
-            // A table may have been added between these two steps.
-            || added_entries::accept(session, version, &self.config, Acceptor::Relay).await?)
+    /// Returns the settings with the current list.
+    pub(super) fn outbox(&self) -> &Outbox {
+        &self.config
     }
 
     /// A table is inspected while it is still waiting, because its rows can arrive before its joining is visible.

@@ -1,13 +1,43 @@
-//! Explains why the fingerprint has changed during a session.
+//! Handles a fingerprint that has changed during a session.
 
 use super::ControlConnectionEvent;
-use crate::catalog::fingerprint::{StoredFingerprint, difference, only_entries_differ, only_name_differs};
-use crate::catalog::{self, history, renaming};
+use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference, only_name_differs};
+use crate::catalog::{self, TableFacts, history, renaming};
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
-use crate::postgres::SqlSession;
+use crate::names::TableName;
 use crate::postgres::query::within;
-use crate::store::owner;
+use crate::postgres::{QueryError, SqlSession};
+use crate::store::table_list::{self, some_of};
+use crate::store::{checkpoint, owner};
+use crate::table::added_entries;
+
+/// Updates the checkpoint for the tables that have come or gone. Returns false if rows may be missing.
+pub(super) async fn follow(session: &SqlSession, outbox: &Outbox, recorded: &TableFacts) -> Result<bool, QueryError> {
+    let version = session.server_version();
+    Ok(added_entries::accept(session, version, outbox).await?
+        || table_list::follow(session, version, outbox, recorded, &[]).await?
+        // A table may have been added between these two steps.
+        || added_entries::accept(session, version, outbox).await?)
+}
+
+/// Records that events were streamed as rows of an ancestor. The catalogs may no longer show that.
+pub(super) async fn record_ancestor(
+    session: &SqlSession,
+    slot: &str,
+    ancestor: &TableName,
+) -> Result<ControlConnectionEvent, QueryError> {
+    match checkpoint::read(session, slot).await {
+        Ok(Some(stored)) => _ = checkpoint::mark_changed(session, slot, &stored.fingerprint, None).await?,
+        Err(error) if !error.is_absent() => return Err(error),
+        _ => {}
+    }
+    let change = PublicationChange::Ancestor;
+    Ok(ControlConnectionEvent::PublicationChanged(Diagnosis {
+        reason: format!("events were streamed as rows of {}: {change}", some_of(&[ancestor.to_string()])),
+        remedy: history::remedy_for(&[change]),
+    }))
+}
 
 /// Describes a change that may have cost no rows. The next session decides that, so it is not recorded yet.
 pub(super) async fn harmless_reason(
@@ -18,14 +48,7 @@ pub(super) async fn harmless_reason(
     now: &str,
 ) -> Option<String> {
     if within(owner::has_changed(session, config)).await.unwrap_or(false) {
-        // The next session also decides again which rows need receipts.
         return Some("the publication has a new owner".to_owned());
-    }
-    // A relay of several tables follows its publication within the session.
-    if !config.kind().tables_can_change()
-        && (recorded.entry_before_others(now).is_some() || config.list.is_shared && only_entries_differ(recorded, now))
-    {
-        return Some("the publication's tables have changed".to_owned());
     }
     if !only_name_differs(recorded, now) {
         return None;

@@ -8,14 +8,13 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::publication_change::{harmless_reason, publication_changed};
+use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
 use super::shutdown_watch::ShutdownWatch;
-use super::stranger_watch::StrangerWatch;
 use super::{
     APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
     OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
-use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
+use crate::catalog::{self, DatabaseIdentity, TableFacts, history, lineage, slot, synchronous};
 use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::error::ErrorKind;
@@ -43,7 +42,7 @@ pub(super) struct ControlWorker {
     /// The furthest position that the stream has reached, and the last one that was checkpointed.
     received: Lsn,
     recorded: Lsn,
-    table_oid: u32,
+    recorded_table: TableFacts,
     checkpointing: OptionalCheckpointWriter,
     /// The table of parked messages, or None if parking is unavailable.
     store: Option<ParkedStore>,
@@ -51,7 +50,6 @@ pub(super) struct ControlWorker {
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
     list: Option<ListWatch>,
-    strangers: StrangerWatch,
     connectors: ConnectorWatch,
     shutdown: ShutdownWatch,
     status: StatusWriter,
@@ -93,7 +91,7 @@ impl ControlWorker {
         let ControlContext {
             config,
             server,
-            table_oid,
+            recorded_table,
             checkpointing,
             parked,
             receipts,
@@ -110,7 +108,7 @@ impl ControlWorker {
             server,
             received: Lsn::INVALID,
             recorded: Lsn::INVALID,
-            table_oid,
+            recorded_table,
             checkpointing,
             store: parked,
             parked_requests: RequestWatch::default(),
@@ -122,7 +120,6 @@ impl ControlWorker {
             notes,
             requests,
             events,
-            strangers: StrangerWatch::default(),
             shutdown: ShutdownWatch::new(),
             wanted: None,
             todo: VecDeque::new(),
@@ -286,6 +283,12 @@ impl ControlWorker {
                 (ControlConnectionRequest::CheckPublication, _) => {
                     self.check(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
+                (ControlConnectionRequest::Identify(oid), _) => {
+                    ControlConnectionEvent::Identified(*oid, within(lineage::read(session, *oid)).await?)
+                }
+                (ControlConnectionRequest::RecordAncestor(name), _) => {
+                    within(record_ancestor(session, &self.slot, name)).await?
+                }
                 (ControlConnectionRequest::FindResolved, Some(store)) => {
                     let messages = within(self.parked_requests.resolved(session, store)).await?;
                     // Another session has parked the rows of the gap.
@@ -336,11 +339,12 @@ impl ControlWorker {
     {
         loop {
             let outcome = within(compare()).await?;
-            match (&outcome, &self.list) {
-                (CheckpointOutcome::FingerprintChanged { .. }, Some(list)) if within(list.follow(session)).await? => {}
+            let outbox = self.list.as_ref().map_or(&*self.config, ListWatch::outbox);
+            match &outcome {
+                CheckpointOutcome::FingerprintChanged { .. }
+                    if within(follow(session, outbox, &self.recorded_table)).await? => {}
                 // The statement has waited for a transaction that changed both the publication and the checkpoint.
-                (CheckpointOutcome::Behind { recorded }, _)
-                    if self.wanted.is_some_and(|wanted| *recorded <= wanted) => {}
+                CheckpointOutcome::Behind { recorded } if self.wanted.is_some_and(|wanted| *recorded <= wanted) => {}
                 _ => return Ok(outcome),
             }
         }
@@ -353,15 +357,10 @@ impl ControlWorker {
         if let Some(event) = self.changed(session).await? {
             return Ok(Some(event));
         }
-        let strangers = within(self.strangers.poll(session, &self.config, self.recorded)).await?;
-        if let Some(reason) = within(self.tables.outdated_receipts(session)).await?.or(strangers) {
+        if let Some(reason) = within(self.tables.outdated_receipts(session)).await? {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
-        let problem = self.strangers.problem.clone();
-        let Some(list) = &mut self.list else {
-            self.emit(ControlConnectionEvent::Tables(TableNews { checked_to, change: None, problem }));
-            return Ok(None);
-        };
+        let Some(list) = &mut self.list else { return Ok(None) };
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.config, &tables, &change.policies);
             self.notes.update(&change.config, &tables);
@@ -377,7 +376,7 @@ impl ControlWorker {
         if let Some(reason) = reason {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
-        let news = TableNews { checked_to, change, problem: list.problem().or(problem) };
+        let news = TableNews { checked_to, change, problem: list.problem() };
         self.emit(ControlConnectionEvent::Tables(news));
         Ok(None)
     }
@@ -405,7 +404,9 @@ impl ControlWorker {
         match answer {
             CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
-                if let Some(reason) = harmless_reason(session, &self.config, self.table_oid, &recorded, &now).await {
+                if let Some(reason) =
+                    harmless_reason(session, &self.config, self.recorded_table.oid, &recorded, &now).await
+                {
                     return ControlConnectionEvent::Outdated(reason);
                 }
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
@@ -455,7 +456,7 @@ impl ControlWorker {
             self.emit(ControlConnectionEvent::Closes(at));
         }
         self.emit(ControlConnectionEvent::Slot(facts.map(Box::new)));
-        let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
+        let rows = within(catalog::estimated_rows(session, self.recorded_table.oid)).await?;
         self.emit(ControlConnectionEvent::Rows(rows));
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
             within(self.notes.write(session, &SettledRows::default())).await?;

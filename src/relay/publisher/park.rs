@@ -102,7 +102,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> ParkedRow {
-        let to_json = if self.config.shares_slot() { row_of_table_to_json } else { row_to_json };
+        let names_table = self.config.kind().separates_tables() || self.parking.queues.has_tables();
+        let to_json = if names_table { row_of_table_to_json } else { row_to_json };
         ParkedRow::Columns(to_json(row, locator))
     }
 

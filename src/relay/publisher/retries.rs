@@ -173,11 +173,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             if message.is_gap(gaps::CLOSED) {
                 self.retries.outcome.done.push(id);
             } else if message.is_gap(gaps::OPEN) && message.resolution == ParkedAction::Publish {
-                let error = "earlier rows must be read from the table first; run `walpost recover` with the settings that \
-                             name several tables";
-                let held = self.config.list.held.iter().find(|(oid, _)| queue == Some(OrderingScope::table(**oid)));
-                let error = held.map_or(error.to_owned(), |(_, name)| gaps::not_selected(&name.to_string()));
-                self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error));
+                let error = "earlier rows must be read from the table first; run `walpost recover` with settings that \
+                             name the table";
+                self.retries.outcome.failed.push((id, gaps::OPEN.to_owned(), error.to_owned()));
                 blocked.extend(queue);
             } else if message.resolution == ParkedAction::Discard {
                 tracing::warn!(id, message_id = message.message_id, "a parked message was discarded, as requested");
@@ -212,7 +210,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let mut record = match (parked.row.as_ref().and_then(ParkedRow::columns), parked.topic) {
             (Some(columns), _) => {
                 let (mut row, mapping) =
-                    reroute::read(columns, tables.settings(self.config), self.router, |was| tables.called(was))?;
+                    reroute::read(columns, tables.outbox(), self.router, |was| tables.called(was))?;
                 for (index, text) in parked.large_columns {
                     row.set_text(index, &text);
                 }

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::switching::CAUGHT_UP_WITHIN;
-use super::{Session, SessionError};
+use super::{RowKind, Session, SessionError};
+use crate::names::TableName;
 use crate::pgoutput::decoder::{DecodeError, StreamedTransactionEnd};
-use crate::pgoutput::{IgnoredChange, SourceEvent};
+use crate::pgoutput::{IgnoredChange, Row, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
 use crate::postgres::{ServerError, StreamError};
@@ -42,7 +43,9 @@ impl<S: Transport> Session<'_, S> {
             if !self.may_read() {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
-            if let Some(event) = self.read_state.visibility.release().or_else(|| self.decoder.next_released()) {
+            let waiting = self.read_state.identified_row.take().map(SourceEvent::Row);
+            let waiting = waiting.or_else(|| self.read_state.visibility.release());
+            if let Some(event) = waiting.or_else(|| self.decoder.next_released()) {
                 self.on_event(event, now)?;
                 continue;
             }
@@ -93,9 +96,12 @@ impl<S: Transport> Session<'_, S> {
             }
             event => event?,
         };
-        if self.decoder.take_announced()
-            && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to)
-        {
+        let (known, is_announced) = (&mut self.mapper.mappings.known, self.decoder.take_announced());
+        self.decoder.take_partitions().for_each(|partition| known.on_partition(partition));
+        if is_announced {
+            known.on_announced();
+        }
+        if is_announced && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to) {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
             self.read_state.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
             self.control.request(ControlConnectionRequest::CheckPublication);
@@ -146,6 +152,12 @@ impl<S: Transport> Session<'_, S> {
                 {
                     return Err(SessionError::OtherHistory(position.commit_lsn));
                 }
+                let kind = self.mapper.mappings.known.kind_of(&row.relation);
+                if let Some(request) = request_for(kind, &row) {
+                    self.control.request(request);
+                    self.read_state.unidentified_row = Some(row);
+                    return Ok(());
+                }
                 self.read_state.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
                 if self.read_state.remembered.contains(position.commit_lsn, position.ordinal)
                     || self.mapper.mappings.known.precedes_take_over(&row.relation, position.commit_lsn)
@@ -153,6 +165,8 @@ impl<S: Transport> Session<'_, S> {
                     self.telemetry.metrics.messages_skipped.inc();
                     // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
                     self.checkpoint_tracker.on_rows_settled();
+                } else if kind == RowKind::Foreign {
+                    self.mapper.skip_foreign(&row, position, &mut self.publisher);
                 } else {
                     self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
                     self.mapper.publish(&row, position, &mut self.publisher, now);
@@ -176,5 +190,17 @@ impl<S: Transport> Session<'_, S> {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns what the control connection must do before the session can get past a row of this kind.
+fn request_for(kind: RowKind, row: &Row) -> Option<ControlConnectionRequest> {
+    match kind {
+        RowKind::Event | RowKind::Foreign => None,
+        RowKind::Unknown(oid) => Some(ControlConnectionRequest::Identify(oid)),
+        RowKind::Mixed => {
+            let ancestor = TableName::qualified(&row.relation.schema, &row.relation.name);
+            Some(ControlConnectionRequest::RecordAncestor(ancestor))
+        }
     }
 }

@@ -50,7 +50,7 @@ impl StateReporter {
         });
         let (connected, error) = sink.connection();
         let invisible = read_state.visibility.stall(now);
-        let mut own = condition::of(&SessionFacts {
+        let own = condition::of(&SessionFacts {
             stopped: publisher.stopped(),
             draining: read_state.is_draining(),
             waiting: sink.waiting(),
@@ -66,14 +66,6 @@ impl StateReporter {
             server: server.stall(now),
             unreadable: self.unreadable.as_ref().or(invisible.as_ref()),
         });
-        // Retrying or discarding single messages makes no space that the rows of a held table would not fill again.
-        if own.0 == State::Stopped
-            && publisher.parking().full
-            && let Some((name, (_, problem))) = publisher.config().list.held.values().next().zip(self.tables.as_ref())
-        {
-            let reason = format!("{}. The rows of {name} are parked, because it is not in the settings", own.1.reason);
-            own.1 = Diagnosis::new(reason, &problem.remedy);
-        }
         let of_tables = self.tables.clone().filter(|_| matches!(own.0, State::Streaming | State::CatchingUp));
         self.warn_of_retained_wal(own.0, now);
         let (state, Diagnosis { reason, remedy }) = of_tables.unwrap_or(own);

@@ -1,14 +1,19 @@
-//! The outbox tables whose rows a session expects.
+//! Decides which streamed rows are events. These are the logical messages, and the rows of the configured tables and of
+//! their partitions and children. This module performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::catalog::{TableFacts, row_moves};
-use crate::config::Outbox;
+use crate::catalog::lineage::Lineage;
+use crate::catalog::{InspectedTable, RelationKind, TableFacts, row_moves};
+use crate::config::{Outbox, table_section};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
+use crate::pgoutput::decoder::Partition;
 use crate::pgoutput::logical::MESSAGES_OID;
+use crate::store::table_list::some_of;
 use crate::store::take_over::TakeOver;
+use crate::table::joining::CARRIER;
 use crate::units::Lsn;
 
 mod mappings;
@@ -16,6 +21,18 @@ pub(super) mod row_mapper;
 mod transaction_ids;
 
 pub use mappings::StreamMappings;
+
+/// What the rows of a streamed relation are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowKind {
+    Event,
+    /// The rows belong to no configured table.
+    Foreign,
+    /// Some of the rows are events, which Postgres sends as rows of a published ancestor of their table.
+    Mixed,
+    /// The answer depends on the [`Lineage`] of the relation with this OID, which [`KnownTables::learn`] takes.
+    Unknown(u32),
+}
 
 /// What the mapping of rows needs to know about a table, beyond its columns in the stream.
 #[derive(Clone, Debug)]
@@ -25,30 +42,60 @@ struct KnownTable {
     moving_columns: Vec<String>,
     /// See [`row_moves::new_rows_are_marked`].
     new_rows_are_marked: bool,
+    /// The table's columns, if its partitions or children are streamed under their own OIDs. Only the columns show that
+    /// a dropped relation was one of them.
+    columns_of_parts: Vec<String>,
 }
 
-/// The tables whose rows the stream may contain.
-#[derive(Clone, Debug, Default)]
+impl KnownTable {
+    /// A migration may have added or dropped some columns since the row was written.
+    fn resembles(&self, relation: &Relation) -> bool {
+        let shared = relation.columns.iter().filter(|column| self.columns_of_parts.contains(&column.name));
+        shared.count() * 2 > self.columns_of_parts.len()
+    }
+}
+
+/// The configured tables, and what is known about the other relations in one stream.
+#[derive(Clone, Debug)]
 pub struct KnownTables {
-    /// The settings with the current list of tables, unless they name only one.
-    listed: Option<Arc<Outbox>>,
-    /// If this is false, rows under any name belong to the only table. They come from its partitions, or from before it
-    /// was renamed.
-    shares_slot: bool,
+    /// The settings with the current list of tables.
+    outbox: Arc<Outbox>,
     by_oid: BTreeMap<u32, KnownTable>,
+    lineages: HashMap<u32, Lineage>,
+    /// The partitions whose rows have arrived under the OID of a table that is not configured, by that OID.
+    partitions: HashMap<u32, Vec<Arc<Relation>>>,
+    /// The foreign relations of which a warning was logged.
+    warned_of: HashSet<u32>,
     /// The tables whose earlier rows were published before a takeover had finished, each with the position at which the
     /// relay's rows begin. The latest position comes first.
     taken_over: Vec<(Lsn, u32)>,
 }
 
 impl KnownTables {
-    pub fn of<'a>(config: &Outbox, tables: impl IntoIterator<Item = &'a TableFacts>) -> KnownTables {
+    /// Describes tables whose rows all have the table's own OID.
+    pub fn of<'a>(outbox: &Outbox, tables: impl IntoIterator<Item = &'a TableFacts>) -> KnownTables {
         let mut known = KnownTables {
-            listed: config.kind().tables_can_change().then(|| Arc::new(config.clone())),
-            shares_slot: config.shares_slot(),
-            ..KnownTables::default()
+            outbox: Arc::new(outbox.clone()),
+            by_oid: BTreeMap::new(),
+            lineages: HashMap::new(),
+            partitions: HashMap::new(),
+            warned_of: HashSet::new(),
+            taken_over: Vec::new(),
         };
         tables.into_iter().for_each(|table| known.add(table));
+        known
+    }
+
+    /// Describes tables as their publication streams them.
+    pub fn published(outbox: &Outbox, tables: &[InspectedTable]) -> KnownTables {
+        let mut known = KnownTables::of(outbox, tables.iter().map(|table| &table.facts));
+        for InspectedTable { facts, publication, .. } in tables {
+            let is_via_root = publication.as_ref().is_none_or(|publication| publication.via_root);
+            let has_parts = facts.kind == RelationKind::Partitioned && !is_via_root || !facts.children.is_empty();
+            if let Some(table) = known.by_oid.get_mut(&facts.oid).filter(|_| has_parts) {
+                table.columns_of_parts = facts.columns.iter().map(|column| column.name.clone()).collect();
+            }
+        }
         known
     }
 
@@ -57,13 +104,13 @@ impl KnownTables {
             name: table.table_name(),
             moving_columns: table.moving_columns.clone(),
             new_rows_are_marked: row_moves::new_rows_are_marked(table),
+            columns_of_parts: Vec::new(),
         };
         self.by_oid.insert(table.oid, known);
     }
 
-    /// Returns the settings with the current list of tables, given those from the start of the session.
-    pub fn settings<'a>(&'a self, at_start: &'a Outbox) -> &'a Outbox {
-        self.listed.as_deref().unwrap_or(at_start)
+    pub fn outbox(&self) -> &Outbox {
+        &self.outbox
     }
 
     /// Adds the positions at which the tables were taken over.
@@ -77,31 +124,94 @@ impl KnownTables {
     /// Returns whether a row that committed at this position was published before its table was taken over.
     pub(super) fn precedes_take_over(&self, relation: &Relation, commit_lsn: Lsn) -> bool {
         let mut later = self.taken_over.iter().take_while(|(position, _)| commit_lsn < *position);
-        later.any(|(_, oid)| relation.oid != MESSAGES_OID && self.oid_of(relation) == Some(*oid))
+        later.any(|(_, oid)| self.table_of(relation).unwrap_or(relation.oid) == *oid)
     }
 
-    /// Returns the name under which the relation's rows are routed, or None if the table is unknown. That is its own name
-    /// if the table's entry selects it, and otherwise the name in the list.
+    /// Returns the name under which the relation's rows are routed, or None if it is no configured table. That is its own
+    /// name if the table's entry selects it, and otherwise the name in the list.
     pub fn called(&self, relation: &Relation) -> Option<TableName> {
-        let Relation { oid, schema, name, .. } = relation;
-        let Some(list) = self.listed.as_ref().map(|config| &config.list) else {
-            let only = self.by_oid.iter().find(|(own, table)| *own == oid || table.name.is(schema, name));
-            return only.map(|(_, table)| table.name.clone());
-        };
+        let (Relation { oid, schema, name, .. }, list) = (relation, &self.outbox.list);
         match list.with_oid(*oid).or_else(|| list.with_name(schema, name)) {
             Some(table) if list.entry_of(schema, name) != Some(table.entry) => {
                 Some(TableName::qualified(table.name.schema.as_ref().unwrap_or(schema), &table.name.name))
             }
-            _ => list.entry_of(schema, name).map(|_| TableName::qualified(schema, name)),
+            _ if list.entry_of(schema, name).is_some() => Some(TableName::qualified(schema, name)),
+            // The list has no OID of a table that is found by its name.
+            _ => {
+                let found = self.by_oid.iter().find(|(own, table)| *own == oid || table.name.is(schema, name));
+                found.map(|(_, table)| table.name.clone())
+            }
         }
     }
 
-    fn oid_of(&self, relation: &Relation) -> Option<u32> {
-        if self.shares_slot { Some(relation.oid) } else { self.by_oid.keys().next().copied() }
+    /// Returns the OID of the inspected table that is or contains a relation.
+    fn table_of(&self, relation: &Relation) -> Option<u32> {
+        if self.by_oid.contains_key(&relation.oid) {
+            return Some(relation.oid);
+        }
+        let lineage = self.lineages.get(&relation.oid)?;
+        let contains = |(oid, table): &(&u32, &KnownTable)| {
+            lineage.ancestors.contains(oid) || lineage.is_orphan && table.resembles(relation)
+        };
+        self.by_oid.iter().find(contains).map(|(oid, _)| *oid)
     }
 
-    /// Returns whether the rows of a relation are events.
-    pub fn contains(&self, relation: &Relation) -> bool {
-        relation.oid == MESSAGES_OID || !self.shares_slot || self.called(relation).is_some()
+    /// Decides whether the rows of a relation are events.
+    #[inline]
+    pub fn kind_of(&self, relation: &Relation) -> RowKind {
+        let own = self.own_kind(relation);
+        if own != RowKind::Foreign {
+            return own;
+        }
+        let mut partitions = self.partitions.get(&relation.oid).into_iter().flatten();
+        match partitions.find_map(|partition| Some(self.own_kind(partition)).filter(|it| *it != RowKind::Foreign)) {
+            Some(RowKind::Event) => RowKind::Mixed,
+            kind => kind.unwrap_or(RowKind::Foreign),
+        }
+    }
+
+    fn own_kind(&self, relation: &Relation) -> RowKind {
+        let is_event = self.table_of(relation).is_some()
+            || relation.oid == MESSAGES_OID
+            || (&*relation.schema, &*relation.name) == CARRIER
+            || self.called(relation).is_some();
+        match is_event {
+            true => RowKind::Event,
+            false if self.lineages.contains_key(&relation.oid) => RowKind::Foreign,
+            false => RowKind::Unknown(relation.oid),
+        }
+    }
+
+    pub fn learn(&mut self, oid: u32, lineage: Lineage) {
+        self.lineages.insert(oid, lineage);
+    }
+
+    /// Handles new table definitions in the stream. One of them may show that a foreign table has become a partition.
+    pub fn on_announced(&mut self) {
+        let tables = &self.by_oid;
+        self.lineages.retain(|_, lineage| lineage.ancestors.iter().any(|oid| tables.contains_key(oid)));
+    }
+
+    pub fn on_partition(&mut self, Partition { relation, sent_as }: Partition) {
+        if !self.by_oid.contains_key(&sent_as) {
+            let partitions = self.partitions.entry(sent_as).or_default();
+            partitions.retain(|known| known.oid != relation.oid);
+            partitions.push(relation);
+        }
+    }
+
+    /// Logs once for each relation that its rows are skipped.
+    pub fn warn_of_foreign(&mut self, relation: &Relation) {
+        if self.warned_of.insert(relation.oid) {
+            let name = some_of(&[TableName::qualified(&relation.schema, &relation.name).to_string()]);
+            tracing::warn!(
+                "the rows of {name} are skipped, because that table is not in the settings. If it is an outbox, add the \
+                 section [{}], and its rows are published from the table. Otherwise, remove it from the publication",
+                table_section(&name)
+            );
+        }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -22,7 +22,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, gaps, owner, strangers};
+use crate::store::{development, gaps, held_tables, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -42,12 +42,12 @@ impl SessionStarter {
             plan.inspection;
         let slot = self.config.postgres.slot.clone();
         let publication = self.config.postgres.publication.clone();
-        let TableFacts { oid, schema, name: table, .. } = recorded.clone();
+        let TableFacts { schema, name: table, .. } = recorded.clone();
         if self.config.kind().tables_can_change() {
             let waiting = self.config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
             plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         }
-        let tables = KnownTables::of(&self.config, plan.tables.iter().map(|table| &table.facts)).after(&plan.take_over);
+        let tables = KnownTables::published(&self.config, &plan.tables).after(&plan.take_over);
         let can_have_gaps = checkpoint_error.is_none()
             && self.config.kind().tables_can_change()
             && gaps::are_available(&control).await?;
@@ -69,7 +69,7 @@ impl SessionStarter {
             if plan.inspection.checkpoint.is_none() {
                 table_list::follow(&control, version, &self.config, &recorded, &[]).await?;
             }
-            strangers::release_successor(&control, &self.config).await?;
+            held_tables::review(&control, &self.config).await?;
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
@@ -84,8 +84,7 @@ impl SessionStarter {
         };
         let list = receipts.as_ref().filter(|_| self.config.kind().tables_can_change()).map(|store| {
             let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.config.clone()));
-            ListWatch::new(self.config.clone(), recorded, joiner.clone(), store.access == ReceiptAccess::Writable)
-                .with_gaps(gaps)
+            ListWatch::new(self.config.clone(), joiner.clone(), store.access == ReceiptAccess::Writable).with_gaps(gaps)
         });
         let watch = TableWatch::new(&self.config, &plan.tables, &policies, self.telemetry.clone());
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
@@ -96,7 +95,7 @@ impl SessionStarter {
         let context = ControlContext {
             config,
             server: identity,
-            table_oid: oid,
+            recorded_table: recorded,
             checkpointing,
             parked,
             receipts,

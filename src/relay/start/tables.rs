@@ -98,12 +98,12 @@ impl SessionStarter {
         &mut self,
         client: &Client,
         inspection: &Inspection,
+        tables: &[InspectedTable],
     ) -> Result<(), QueryError> {
-        if let Some(table) =
-            inspection.table().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused))
-            && let Some(rows) = backlog::of_slot(client, &self.config.first(), table).await?
-        {
-            self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
+        for table in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
+            if let Some(rows) = backlog::of_slot(client, &table.config, &table.facts).await? {
+                self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
+            }
         }
         if self.warned.insert(StartWarning::UnmarkedRows)
             && let Some(warning) = unmarked_rows(client, &self.config).await

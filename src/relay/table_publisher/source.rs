@@ -62,7 +62,7 @@ impl<'a> ValidatedTable<'a> {
         // The publication does not send the mark.
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
-        let scope = config.outbox.shares_slot().then(|| OrderingScope::table(relation.oid));
+        let scope = config.outbox.kind().separates_tables().then(|| OrderingScope::table(relation.oid));
         let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope };
         Ok(ValidatedTable { config, router, layout, is_new: true })

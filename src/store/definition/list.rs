@@ -53,8 +53,10 @@ async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Opt
     let stored = read(client, config, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
     let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
+    let members = members::stored(client, &config.postgres.slot).await?;
+    let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
     let mut tables = Vec::new();
-    for table in classify(list, &found, &stored, &watches) {
+    for table in classify(list, &found, &stored, &watches, &skipped) {
         let unchanged = known.with_oid(table.oid).filter(|it| (&it.name, it.state) == (&table.name, table.state));
         if let Some(unchanged) = unchanged {
             tables.push(unchanged.clone());
@@ -76,22 +78,31 @@ async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Opt
         tables.push(table);
     }
     let mut list = list.with_tables(tables);
-    list.strangers = found
+    list.foreign = found
         .iter()
         .filter(|it| !it.is_child && list.with_oid(it.oid).is_none())
         .map(SurveyedTable::table_name)
         .collect();
-    list.digest = digest;
+    // The catalogs do not change when a relay stops skipping a table.
+    let is_settled = skipped.iter().all(|oid| list.with_oid(*oid).is_none());
+    list.digest = if is_settled { digest } else { String::new() };
     Ok(Some(config.with_list(list)))
 }
 
 /// Returns the existing tables in the order of their entries, and then those that are gone or missing.
-fn classify(list: &TableList, found: &[SurveyedTable], stored: &Definitions, watches: &Watches) -> Vec<ListedTable> {
+fn classify(
+    list: &TableList,
+    found: &[SurveyedTable],
+    stored: &Definitions,
+    watches: &Watches,
+    skipped: &HashSet<u32>,
+) -> Vec<ListedTable> {
     let served_before: HashSet<u32> = stored.values().map(|(oid, _)| *oid).collect();
     let existing = |found: &SurveyedTable| {
         let table = list.table(found.entry?, found.oid, found.table_name());
         let since = watches.of(&list.entries()[table.entry].settings.name);
         let state = match stored.get(&list.label(&table)) {
+            _ if found.is_published && skipped.contains(&found.oid) => TableState::Waiting(TableOrigin::Older),
             _ if found.is_published || watches.last_run.is_none() || served_before.contains(&found.oid) => {
                 TableState::Served
             }

@@ -94,7 +94,7 @@ fn rows_without_receipts_are_swept_once_for_each_setting() {
 }
 
 #[test]
-fn pruning_outlasts_new_owners_but_keeps_a_row_that_one_of_them_hides() {
+fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, table) in
         [("setup", "outbox_messages"), ("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")]
@@ -118,46 +118,8 @@ fn pruning_outlasts_new_owners_but_keeps_a_row_that_one_of_them_hides() {
         let relay = outbox.walpost("run").spawn();
         outbox.wait_horizon();
         relay.stop();
-        assert_eq!(outbox.published(), "a b updated c");
+        outbox.wait_first_arrivals("a x b updated y c");
         outbox.run("prune --older-than 1d --yes");
-        assert_eq!(outbox.in_table("true"), "history updated x y", "{setup} {table}");
-    }
-}
-
-#[test]
-fn the_rows_from_before_a_new_owner_need_the_interval_that_followed_and_no_attached_partition() {
-    let postgres = Postgres::start_major(MAJOR);
-    let table = format!(
-        "create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS}) partition by range (id); \
-         create table low partition of outbox_messages for values from (0) to (100); \
-         create table high partition of outbox_messages for values from (101) to (maxvalue)"
-    );
-    for (change, kept) in [("none", ""), ("attach", "attached"), ("gap", "a")] {
-        let outbox = ShortPayloadOutbox::with(&postgres, &table);
-        outbox.run("setup");
-        if change == "attach" {
-            outbox.sql.execute(
-                "create table other (like outbox_messages including all); \
-                 insert into other (id, payload) values (100, 'attached')",
-            );
-            outbox.sql.execute("alter table outbox_messages attach partition other for values from (100) to (101)");
-        }
-        let publish = |payload| {
-            outbox.add(payload);
-            let relay = outbox.walpost("run").spawn();
-            outbox.wait_horizon();
-            relay.stop();
-        };
-        publish("a");
-        outbox.alter_publications("owner to pg_monitor");
-        outbox.catch_up();
-        if change == "gap" {
-            outbox.lose_slots();
-            outbox.run("setup --accept-gap");
-        }
-        outbox.sql.execute("alter sequence outbox_messages_id_seq restart 200");
-        publish("b");
-        outbox.run("prune --older-than 1d --yes");
-        assert_eq!(outbox.in_table("true"), kept, "{change}");
+        assert_eq!(outbox.in_table("true"), "history", "{setup} {table}");
     }
 }

@@ -1,5 +1,6 @@
 //! A database that an earlier release has set up works with this one, and with the earlier one again afterwards.
 
+mod latest_state;
 mod stored_state;
 
 use std::path::PathBuf;
@@ -145,17 +146,33 @@ fn run_side_by_side(previous: PathBuf) {
 }
 
 #[test]
+#[ignore = "requires the binary of the third release; run with `make upgrade`"]
+fn the_third_release_runs_beside_this_one_and_takes_over_again() {
+    run_side_by_side(release("WALPOST_TEST_THIRD"));
+}
+
+#[test]
 #[ignore = "requires the binary of the latest release; run with `make upgrade`"]
 fn the_latest_release_runs_beside_this_one_and_takes_over_again() {
     run_side_by_side(release("WALPOST_TEST_LATEST"));
 }
 
 #[test]
+#[ignore = "requires the binary of the third release; run with `make upgrade`"]
+fn either_the_third_or_this_release_completes_the_recovery_of_the_other() {
+    complete_recoveries(release("WALPOST_TEST_THIRD"));
+}
+
+#[test]
 #[ignore = "requires the binary of the latest release; run with `make upgrade`"]
-fn either_release_completes_the_recovery_of_the_other_and_deletes_no_row_before() {
+fn either_the_latest_or_this_release_completes_the_recovery_of_the_other() {
+    complete_recoveries(release("WALPOST_TEST_LATEST"));
+}
+
+/// Neither release may delete a row before the recovery is complete.
+fn complete_recoveries(earlier: PathBuf) {
     let postgres = Postgres::start_major(MAJOR);
-    let latest = Some(release("WALPOST_TEST_LATEST"));
-    for (begins, completes) in [(latest.clone(), None), (None, latest)] {
+    for (begins, completes) in [(Some(earlier.clone()), None), (None, Some(earlier))] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, "");
         outbox.set("AUTO_RECOVER", "always").set("ON_POISON", "stop").use_program(begins);
         outbox.run("setup");
@@ -178,7 +195,7 @@ fn either_release_completes_the_recovery_of_the_other_and_deletes_no_row_before(
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binary of the third release; run with `make upgrade`"]
 fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
     use crate::recovery::table_gaps::{add, rows_of_a, tenants_without_a_slot};
     let postgres = Postgres::start_major(MAJOR);
@@ -187,7 +204,7 @@ fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
     outbox.refuses("run --until-caught-up", 77);
     outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
 
-    outbox.use_program(Some(release("WALPOST_TEST_LATEST")));
+    outbox.use_program(Some(release("WALPOST_TEST_THIRD")));
     add(&outbox, "a3 z3");
     outbox.run("parked retry --all");
     let relay = outbox.walpost("run").spawn();

@@ -116,7 +116,7 @@ fn development_mode_adopts_a_slot_without_a_checkpoint() {
 }
 
 #[test]
-fn a_new_owner_of_the_publication_needs_no_recovery_unless_its_options_differ() {
+fn a_new_owner_of_the_publication_needs_no_operator_unless_its_options_differ() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, table) in
         [("setup", "outbox_messages"), ("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")]
@@ -131,14 +131,45 @@ fn a_new_owner_of_the_publication_needs_no_recovery_unless_its_options_differ() 
         add_and_delete(&outbox, "2");
         outbox.wait_horizon();
         relay.stop();
+        if setup == "setup" {
+            assert_eq!(outbox.published(), "1 2", "the first change needs no recovery");
+        }
         outbox.alter_publications("owner to postgres");
-        outbox.add("3");
-        outbox.catch_up();
+        add_and_delete(&outbox, "3");
+        outbox.add("4");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_first_arrivals("1 2 3 4");
+        outbox.wait_horizon();
+        relay.stop();
         outbox.run("prune --older-than 1d --yes");
-        assert_eq!((&*outbox.published(), &*outbox.in_table("true")), ("1 2 3", ""), "{setup} {table}");
+        assert_eq!(outbox.in_table("true"), "", "{setup} {table}");
 
         outbox.alter_publications("owner to pg_monitor");
         outbox.alter_publications("set (publish = 'update')");
         outbox.refuses("run --until-caught-up", 100);
     }
+}
+
+/// Before Postgres 17.5, a walsender that decodes the open transaction goes on omitting the table.
+#[test]
+fn a_kept_slot_continues_after_the_transactions_that_were_open_during_the_change() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    add_and_delete(&outbox, "deleted");
+    outbox.wait_for_statistics();
+    outbox.sql.execute("alter publication walpost drop table outbox_messages");
+    let writer = postgres.sql(&outbox.name);
+    writer.execute("begin; insert into outbox_messages (payload) values ('open')");
+    outbox.sql.execute("alter publication walpost add table outbox_messages");
+    let recovery = outbox.walpost("recover --yes").spawn();
+    recovery.wait_log("waiting for", seconds(60));
+    let before_commit = outbox.sql.value("select pg_current_wal_insert_lsn()");
+    writer.execute("commit");
+    recovery.wait_log("was kept", seconds(60));
+    recovery.wait_exit(seconds(60));
+    assert!(outbox.sql.is_true(&format!("select confirmed_lsn > '{before_commit}' from walpost.checkpoint")));
+    outbox.add("later");
+    outbox.catch_up();
+    outbox.wait_first_arrivals("deleted open later");
 }

@@ -115,3 +115,37 @@ fn a_tenant_that_has_joined_is_mapped_like_the_others() {
     };
     assert_eq!(Vec::from_iter(outbox.records().into_iter().map(total)), ["3", "3"]);
 }
+
+#[test]
+fn the_earlier_rows_of_a_table_that_another_publication_contains_are_left() {
+    let postgres = Postgres::start_major(MAJOR);
+    for contents in ["all tables", "tables in schema billing"] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+        outbox.run("setup");
+        outbox.sql.execute(&format!("{}; create publication other for {contents}", tenant("billing")));
+        insert(&outbox, "billing.outbox", "earlier");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.stop();
+        outbox.configure("[tables.\"billing.outbox\"]\n").catch_up();
+        insert(&outbox, "billing.outbox", "later");
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "later", "{contents}");
+    }
+}
+
+#[test]
+fn setup_lets_a_tenant_join_beside_an_unreadable_one_and_promises_no_retry() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &["t_a", "t_b"].map(tenant).join(";"));
+    outbox.set("TABLE", "t_*.outbox").run("setup");
+    outbox.catch_up();
+    outbox.sql.execute(&format!("alter table t_a.outbox rename payload to old_format; {}", tenant("t_c")));
+    let writer = postgres.sql(&outbox.name);
+    writer.execute("begin; insert into t_c.outbox (payload, created_at) values ('first', now())");
+    let refusal = outbox.refuses("setup", 75);
+    assert!(refusal.contains("run this command again") && !refusal.contains("automatically"), "{refusal}");
+    writer.execute("commit");
+    let output = outbox.run("setup").stdout;
+    assert!(output.contains("t_a.outbox are parked") && output.contains("t_c.outbox: joined"), "{output}");
+}

@@ -70,21 +70,15 @@ impl StreamMappings {
         }
         self.known.by_oid.retain(|oid, _| config.list.with_oid(*oid).is_some());
         self.new_tables.retain(|oid| self.known.by_oid.contains_key(oid));
-        self.known.listed = Some(config);
+        self.known.outbox = config;
     }
 
-    /// Returns the mapping of a row that has passed [`StreamMappings::renamed`], or None if the row is not an event.
-    /// Fails if the row's table is not configured or does not match the settings.
+    /// Returns the mapping of an event that has passed [`StreamMappings::renamed`], or None if its mark excludes it.
+    /// Fails if the row's table does not match the settings.
     #[inline]
-    pub fn of(
-        &mut self,
-        row: &Row,
-        commit_lsn: Lsn,
-        config: &Outbox,
-        router: &mut Router,
-    ) -> Result<Option<&Mapping>, Diagnosis> {
+    pub fn of(&mut self, row: &Row, commit_lsn: Lsn, router: &mut Router) -> Result<Option<&Mapping>, Diagnosis> {
         if !self.is_current(row) {
-            self.switch_to(&row.relation, commit_lsn, config, router)?;
+            self.switch_to(&row.relation, commit_lsn, router)?;
             self.warn_of_restore(row);
         }
         let Some(MappedTable { mapping, mark, loaded_mark, .. }) = self.current.as_deref() else { return Ok(None) };
@@ -107,7 +101,7 @@ impl StreamMappings {
             self.marked_rows += 1;
             if self.warned_of_marks_at.is_none_or(|at| at.elapsed() >= MARKS_WARNING_EVERY) {
                 self.warned_of_marks_at = Some(Instant::now());
-                let effect = if config.skip_marked_rows {
+                let effect = if self.known.outbox.skip_marked_rows {
                     "skips them (skip_marked_rows)"
                 } else {
                     "publishes them as new events; to skip them, set skip_marked_rows = true"
@@ -118,20 +112,17 @@ impl StreamMappings {
                     mark.column
                 );
             }
-            if config.skip_marked_rows {
+            if self.known.outbox.skip_marked_rows {
                 return Ok(None);
             }
         }
         Ok(Some(mapping))
     }
 
-    /// Returns the policy for a row for which [`StreamMappings::of`] has failed, given the effective `on_poison`.
-    pub fn bad_table_policy(&self, row: &Row, config: &Outbox, on_poison: OnPoison) -> OnPoison {
-        match (self.known.contains(&row.relation), on_poison) {
-            (true, OnPoison::Park) if config.kind().separates_tables() => OnPoison::Park,
-            (false, OnPoison::Skip) => OnPoison::Skip,
-            _ => OnPoison::Stop,
-        }
+    /// Returns whether a row for which [`StreamMappings::of`] has failed is parked, given the effective `on_poison`.
+    /// Otherwise, it stops the relay.
+    pub fn parks_bad_tables(&self, on_poison: OnPoison) -> bool {
+        on_poison == OnPoison::Park && self.known.outbox.kind().separates_tables()
     }
 
     /// A table that `pg_restore` creates can join while it is empty, and its rows are then streamed.
@@ -164,7 +155,7 @@ impl StreamMappings {
         let carried =
             if is_carried { Some(Row::from_json(str::from_utf8(column_bytes(row, 1)?).ok()?)?) } else { None };
         let relation = &*carried.as_ref().unwrap_or(row).relation;
-        let listed = self.known.listed.as_ref().and_then(|config| config.list.with_oid(relation.oid));
+        let listed = self.known.outbox.list.with_oid(relation.oid);
         let is_other = |name: &TableName| !name.is(&relation.schema, &relation.name);
         let new_name =
             listed.filter(|table| is_other(&table.name)).and_then(|_| self.known.called(relation)).filter(is_other);
@@ -180,13 +171,7 @@ impl StreamMappings {
         Some(row)
     }
 
-    fn switch_to(
-        &mut self,
-        to: &Arc<Relation>,
-        commit_lsn: Lsn,
-        config: &Outbox,
-        router: &mut Router,
-    ) -> Result<(), Diagnosis> {
+    fn switch_to(&mut self, to: &Arc<Relation>, commit_lsn: Lsn, router: &mut Router) -> Result<(), Diagnosis> {
         self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
         // The mapping from before a change of the table is dropped.
         self.current = self.others.remove(&to.oid).filter(|table| Arc::ptr_eq(&table.relation, to));
@@ -194,29 +179,13 @@ impl StreamMappings {
             if self.others.len() >= MAPPED_MAX {
                 self.others.clear();
             }
-            self.current = Some(Box::new(self.map(to, commit_lsn, self.known.settings(config), router)?));
+            self.current = Some(Box::new(self.map(to, commit_lsn, router)?));
         }
         Ok(())
     }
 
-    fn map(
-        &self,
-        relation: &Arc<Relation>,
-        commit_lsn: Lsn,
-        config: &Outbox,
-        router: &mut Router,
-    ) -> Result<MappedTable, Diagnosis> {
+    fn map(&self, relation: &Arc<Relation>, commit_lsn: Lsn, router: &mut Router) -> Result<MappedTable, Diagnosis> {
         let name = format!("{}.{}", relation.schema, relation.name);
-        if !self.known.contains(relation) {
-            return Err(Diagnosis {
-                reason: format!("the stream contains rows of {name}, but that table is not configured"),
-                remedy: format!(
-                    "if it is an outbox, name it in the settings ([tables.\"{name}\"]) and restart walpost. \
-                     Otherwise, stop walpost, skip its rows with WALPOST_ON_POISON=skip walpost run \
-                     --until-caught-up, and start it again as before"
-                ),
-            });
-        }
         let unreadable = |error: MappingError| Diagnosis {
             reason: format!(
                 "the columns of {name} cannot be read as an outbox, starting with the transaction at {}: {}",
@@ -228,7 +197,7 @@ impl StreamMappings {
                      and restart walpost; a setting may list several names"
                     .to_owned(),
         };
-        let config = &config.of_row(relation.oid, &relation.schema, &relation.name);
+        let config = &self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
         let mapping = Mapping::of_stream(relation, config).map_err(unreadable)?;
         router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::debug!(table = name, "rows of {name} are read with its current columns");
@@ -240,7 +209,7 @@ impl StreamMappings {
                  (docs/tables.md)"
             );
         }
-        let known = self.known.oid_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
+        let known = self.known.table_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
         let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
         let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| identifies_moves);

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::transaction_ids::TransactionIdCheck;
 use super::{KnownTables, StreamMappings};
-use crate::config::{OnPoison, Outbox};
+use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{PoisonReason, is_ahead, row_id, row_json};
+use crate::message::outbox::{PoisonReason, is_ahead, row_id};
 use crate::pgoutput::{IgnoredChange, Row};
 use crate::relay::publisher::{PoisonRow, PublishObserver as _};
 use crate::relay::session::StreamPublisher;
@@ -53,17 +53,11 @@ impl RowMapper {
         };
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
-        if publisher.parking().queues.has_tables() {
-            let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
-            if publisher.parking().queues.holds(&topic, Some(&key), position) {
-                verify(publisher);
-                // The integer id of a stranger's row could be taken for that of an event.
-                let is_stranger = config.list.held.contains_key(&row.relation.oid);
-                let id = id_of(row, config).filter(|id| !is_stranger || !id.iter().all(u8::is_ascii_digit));
-                return publisher.park_with_table(row, position, id.as_deref(), ParkingCause::Waiting);
-            }
+        if waits_with_table(row, position, publisher) {
+            verify(publisher);
+            return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkingCause::Waiting);
         }
-        let mapping = match self.mappings.of(row, position.commit_lsn, config, publisher.router_mut()) {
+        let mapping = match self.mappings.of(row, position.commit_lsn, publisher.router_mut()) {
             Ok(Some(mapping)) => mapping,
 
             Ok(None) => {
@@ -104,20 +98,31 @@ impl RowMapper {
     }
 
     fn on_bad_table(&self, row: &Row, position: StreamPosition, problem: Diagnosis, publisher: &mut StreamPublisher) {
-        let reason = PoisonReason::BadTable.as_str();
-        match self.mappings.bad_table_policy(row, publisher.config(), publisher.policy()) {
-            OnPoison::Park => {
-                let state = ParkingCause::because(reason, &problem.to_string());
-                publisher.park_with_table(row, position, id_of(row, publisher.config()).as_deref(), state);
-            }
-            OnPoison::Skip => {
-                publisher.observer_mut().skipped();
-                let row = row_json(row);
-                tracing::error!(reason, row, "skipped a row, because on_poison is \"skip\": {}", problem.reason);
-            }
-            OnPoison::Stop | OnPoison::DeadLetter => return publisher.stop(problem),
+        if !self.mappings.parks_bad_tables(publisher.policy()) {
+            return publisher.stop(problem);
         }
+        let reason = PoisonReason::BadTable.as_str();
+        let state = ParkingCause::because(reason, &problem.to_string());
+        publisher.park_with_table(row, position, id_of(row, publisher.config()).as_deref(), state);
         publisher.observer_mut().failed(reason);
+    }
+
+    /// Handles a row that is no event.
+    pub(crate) fn skip_foreign(&mut self, row: &Row, position: StreamPosition, publisher: &mut StreamPublisher) {
+        // See `store::held_tables`. Such a row gets no message id, because an event may have the same one.
+        if waits_with_table(row, position, publisher) {
+            return publisher.park_with_table(row, position, None, ParkingCause::Waiting);
+        }
+        self.mappings.known.warn_of_foreign(&row.relation);
+        publisher.observer().metrics.ignored("foreign_row");
+    }
+}
+
+fn waits_with_table(row: &Row, position: StreamPosition, publisher: &StreamPublisher) -> bool {
+    let queues = &publisher.parking().queues;
+    queues.has_tables() && {
+        let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
+        queues.holds(&topic, Some(&key), position)
     }
 }
 
