@@ -1,6 +1,7 @@
 //! `walpost parked` lists parked messages, and retries or discards them. Only the relay publishes or deletes a message.
 //! This command stores a request in the table, which a running relay applies within a second or two.
 
+use std::collections::HashSet;
 use std::io::Write;
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
 use crate::operations::{connect, shards};
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::left_behind::{self, FormerSlot};
-use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
+use crate::store::parked::outcomes::OutcomeWatch;
+use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary, RemainingMessage};
 use crate::store::shards::is_slot_of;
 use crate::store::{definition, held_tables};
 use crate::units::{counted, human_bytes, human_seconds};
@@ -103,7 +105,7 @@ impl ParkedCommand {
             ParkedCommand::Show { id, json } => show(find(&session, slots, *id).await?, *json, out),
             ParkedCommand::Retry { which, json } => {
                 require_all(&session, slots, which).await?;
-                resolve(&session, slots, "retry", which, *json, out).await
+                resolve(&session, config, slots, "retry", which, *json, out).await
             }
             ParkedCommand::Discard { which, yes, json } => {
                 require_all(&session, slots, which).await?;
@@ -120,7 +122,7 @@ impl ParkedCommand {
                     );
                     out.dialog(*json, |out| out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently"))?;
                 }
-                resolve(&session, slots, "discard", which, *json, out).await
+                resolve(&session, config, slots, "discard", which, *json, out).await
             }
         }
     }
@@ -271,35 +273,68 @@ fn abridged(text: &str) -> String {
 
 async fn resolve(
     session: &SqlSession,
+    config: &Settings,
     slots: &[String],
     resolution: &str,
     which: &ParkedSelection,
     as_json: bool,
     out: &mut dyn Write,
 ) -> Fallible {
+    // An earlier release's schema lacks the table that this reads.
+    let watch = OutcomeWatch::begin(session, slots, &which.ids, which.all).await.ok();
     let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await.map_err(missing)?;
     if as_json {
         writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;
     } else if changed.is_empty() {
         writeln!(out, "nothing to do: no parked message needs a decision, or the request was already stored")?;
     } else {
-        print_outcome(session, resolution, &changed, out).await?;
+        let left = wait_for_relay(session, &changed).await?;
+        let remaining: HashSet<i64> = left.iter().map(|message| message.id).collect();
+        let gone = Vec::from_iter(changed.into_iter().filter(|id| !remaining.contains(id)));
+        let discarded = match watch {
+            Some(watch) => watch.discarded(session, config.postgres.outbox(), &gone).await?,
+            None if resolution == "discard" => gone.len() as u64,
+            None => 0,
+        };
+        print_gone(resolution, gone.len() as u64 - discarded, discarded, out)?;
+        print_remaining(&left, out)?;
     }
     Ok(())
 }
 
-/// Waits briefly for the relay, and prints what has become of the messages.
-async fn print_outcome(session: &SqlSession, resolution: &str, ids: &[i64], out: &mut dyn Write) -> Fallible {
+/// Waits briefly for the relay, and returns the messages that are still in the table.
+async fn wait_for_relay(session: &SqlSession, ids: &[i64]) -> Fallible<Vec<RemainingMessage>> {
     let deadline = Instant::now() + OUTCOME_WITHIN;
-    let mut left = parked::remaining(session, ids).await?;
-    while Instant::now() < deadline && left.iter().any(|it| it.state == resolution && it.has_relay) {
+    loop {
+        let is_late = Instant::now() >= deadline;
+        let left = parked::remaining(session, ids).await?;
+        if is_late || !left.iter().any(|it| it.state != "parked" && it.has_relay) {
+            return Ok(left);
+        }
         sleep(Duration::from_millis(200)).await;
-        left = parked::remaining(session, ids).await?;
     }
-    if let done @ 1.. = ids.len() - left.len() {
-        let verb = if resolution == "retry" { "retried successfully" } else { "discarded" };
-        writeln!(out, "{} {verb}; any other messages that were queued behind follow", counted(done as u64, "message"))?;
+}
+
+fn print_gone(resolution: &str, published: u64, discarded: u64, out: &mut dyn Write) -> Fallible {
+    let (if_published, if_discarded) = match resolution {
+        "retry" => {
+            ("retried successfully", "not published, but discarded by another request or skipped by the settings")
+        }
+        _ => ("not discarded, but published by a retry", "discarded"),
+    };
+    for (count, outcome) in [(published, if_published), (discarded, if_discarded)] {
+        if count > 0 {
+            writeln!(
+                out,
+                "{} {outcome}; any other messages that were queued behind follow",
+                counted(count, "message")
+            )?;
+        }
     }
+    Ok(())
+}
+
+fn print_remaining(left: &[RemainingMessage], out: &mut dyn Write) -> Fallible {
     let (failed, open): (Vec<_>, Vec<_>) = left.iter().partition(|message| message.state == "parked");
     if let Some(first) = failed.first() {
         writeln!(out, "{} parked again; see `walpost parked list`", counted(failed.len() as u64, "message"))?;
@@ -310,7 +345,7 @@ async fn print_outcome(session: &SqlSession, resolution: &str, ids: &[i64], out:
             true => "the relay has not finished yet, and `walpost parked list` will show the result",
             false => "the request is stored until a relay runs",
         };
-        writeln!(out, "{} to {resolution}: {next}", counted(open.len() as u64, "message"))?;
+        writeln!(out, "{} to {}: {next}", counted(open.len() as u64, "message"), first.state)?;
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ pub(crate) mod left_behind;
 mod loading;
 mod misrouted;
 mod outbox_rows;
+pub(crate) mod outcomes;
 pub(crate) mod recognition;
 mod watch;
 

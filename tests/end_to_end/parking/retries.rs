@@ -100,3 +100,30 @@ fn new_rows_are_not_parked_once_a_missing_topic_exists() {
     relay.wait_published(19, seconds(20));
     assert_eq!(relay.status()["parked"]["messages"], 1);
 }
+
+#[test]
+fn a_retry_does_not_report_success_for_a_message_that_is_discarded_meanwhile() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add_too_large();
+    wait_parked(&relay, 1);
+    let id = outbox.sql.value("select id from walpost.parked_messages");
+    relay.pause();
+    // The lock keeps the command from looking at the outcome until there is one.
+    let holder = postgres.sql(&outbox.name);
+    holder.execute("begin; select from walpost.parked_messages for update");
+    let retry = outbox.walpost("parked retry").arg(&id).spawn();
+    let is_blocked = "select count(*) = 1 from pg_stat_activity where application_name = 'walpost parked' and wait_event_type = 'Lock'";
+    wait_for(seconds(30), "the request to wait", || outbox.sql.is_true(is_blocked));
+    retry.pause();
+    holder.execute("rollback");
+    wait_for(seconds(30), "the request", || outbox.sql.is_true("select state = 'retry' from walpost.parked_messages"));
+    outbox.run(&format!("parked discard --yes --json {id}"));
+    relay.resume();
+    wait_parked(&relay, 0);
+    retry.resume();
+    retry.wait_exit(seconds(30));
+    assert!(retry.stdout().starts_with("1 message not published, but discarded"), "{}", retry.stdout());
+}
