@@ -27,11 +27,18 @@ async fn setup_is_idempotent_and_prints_the_start_position_of_the_slot() {
         catalog::publication(&database.client, database.version, "walpost", Some(&database.table().await)).await;
     let published = published.unwrap().unwrap();
     assert!(published.inserts && published.via_root && published.surplus_operations().is_empty());
+    let slot = slot::facts(&database.client, &database.slot).await.unwrap().unwrap();
+    assert_eq!(slot.plugin.as_deref(), Some("pgoutput"));
 
+    let objects = "SELECT concat(ARRAY(SELECT pubname || oid FROM pg_publication), \
+                   ARRAY(SELECT slot_name FROM pg_replication_slots WHERE database = current_database()), \
+                   ARRAY(SELECT slot_name FROM walpost.checkpoint))";
+    let before = database.one(objects).await;
     let said = database.setup(create_table()).await;
     assert!(said.lines().all(|line| line.contains("exists")), "{said}");
     assert_eq!(database.record().await.epoch, record.epoch);
     assert_eq!(database.slot_at().await, Some(at));
+    assert_eq!(database.one(objects).await, before);
     database.clean_up().await;
 }
 

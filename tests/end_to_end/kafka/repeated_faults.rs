@@ -171,9 +171,13 @@ fn a_topic_that_comes_late_is_waited_for() {
     let workload = fixture.workload().rows(500);
     let [there, late] = workload.topics();
     kafka.create_topic(&there, 4, &[]);
-    let relay = fixture.walpost("run").env("WALPOST_TOPICS_CREATE", "never").spawn();
+    let relay = fixture.walpost("run").spawn();
     let mut expected = workload.run();
     relay.wait_state("waiting_for_topic", seconds(40));
+    let (is_ready, said) = relay.readyz();
+    assert!(!is_ready && said.contains(&late), "{said}");
+    relay.wait_log(&late, seconds(10));
+    assert!(relay.get("/livez").is_ok_and(|(code, _)| code == 200), "the relay is alive while it waits");
     let walsender = postgres.walsender(&fixture.name);
     // The relay asks again after 10 s at the latest.
     hold(seconds(12), "the relay reports that it is waiting", || relay.state() == "waiting_for_topic");

@@ -38,10 +38,19 @@ struct SchemaChange {
     leaves_out: bool,
     /// Whether a transaction that has inserted a row is open during the change.
     open_writer: bool,
+    /// Whether the case with an idle relay continues with a restart and `setup --accept-gap`.
+    is_accepted: bool,
 }
 
-const CHANGE: SchemaChange =
-    SchemaChange { what: "", since: 14, apply: "", revert: "", leaves_out: true, open_writer: false };
+const CHANGE: SchemaChange = SchemaChange {
+    what: "",
+    since: 14,
+    apply: "",
+    revert: "",
+    leaves_out: true,
+    open_writer: false,
+    is_accepted: false,
+};
 
 const MADE: &str = "create publication walpost for table outbox_messages with (publish = 'insert')";
 
@@ -52,12 +61,20 @@ fn changes() -> Vec<SchemaChange> {
             what: "it is dropped and made again",
             apply: "drop publication walpost",
             revert: MADE,
+            is_accepted: true,
             ..CHANGE
         },
         SchemaChange {
             what: "it publishes no inserts",
             apply: "alter publication walpost set (publish = 'update')",
             revert: "alter publication walpost set (publish = 'insert')",
+            is_accepted: true,
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "the table is taken out for good",
+            apply: "alter publication walpost drop table outbox_messages",
+            is_accepted: true,
             ..CHANGE
         },
         SchemaChange {
@@ -70,6 +87,7 @@ fn changes() -> Vec<SchemaChange> {
             what: "another table has the name",
             apply: "begin; alter table outbox_messages rename to old_outbox; \
                    create table outbox_messages (like old_outbox including defaults including identity); commit",
+            is_accepted: true,
             ..CHANGE
         },
         // Postgres refuses this change while the publication names the table.
@@ -227,13 +245,31 @@ fn run_case(postgres: &Postgres, change: &SchemaChange, phase: RelayActivity) {
             outbox.confirmed()
         );
     }
-    if change.leaves_out {
-        stays_changed(&outbox, &relay);
+    if change.is_accepted && phase == RelayActivity::Idle {
+        restart_and_accept(&outbox, &relay);
+    } else {
+        if change.leaves_out {
+            stays_changed(&outbox, &relay);
+        }
+        relay.kill9();
     }
-    relay.kill9();
     let slot = &outbox.fixture.name;
     wait_for(seconds(30), "the slot to be free", || postgres.walsender(slot).is_none());
     outbox.sql.value(&format!("select pg_drop_replication_slot('{slot}')"));
+}
+
+/// Asserts that the probe and a restarted relay report the change, and that `setup` says what accepting it costs.
+fn restart_and_accept(outbox: &NumberedOutbox, relay: &Walpost) {
+    let (is_ready, said) = relay.readyz();
+    assert!(!is_ready && said.contains("publication"), "{said}");
+    relay.stop();
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_state("publication_changed", seconds(60));
+    relay.stop();
+    let told = outbox.fixture.walpost("setup --accept-gap").output(seconds(30));
+    // If the publication now includes another table, `setup` reports that first.
+    let may_go_on = told.code == 0 && (told.stdout.contains("may be missing") || told.stdout.contains("at most"));
+    assert!(may_go_on || told.code == 78 && told.stderr.contains("old_outbox"), "{told:?}");
 }
 
 /// Asserts that the state persists even after the change is reverted, because the rows in between are missing from the

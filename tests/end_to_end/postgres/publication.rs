@@ -3,64 +3,6 @@
 
 use kit::*;
 
-/// Applies `change` after row 1 is published, and commits row 2, which the stream then omits. Asserts that the relay
-/// reports this and does not confirm past row 2.
-#[track_caller]
-fn assert_running_relay_stops(postgres: &Postgres, change: &str, back: &str) {
-    let outbox = NumberedOutbox::new(postgres, Kafka::shared());
-    let relay = outbox.fixture.walpost("run").spawn();
-    relay.wait_streaming();
-    outbox.insert([1]);
-    outbox.wait_arrived(&[1]);
-    let before = outbox.end_of_wal();
-    outbox.sql.execute(change);
-    outbox.insert([2]);
-    let after = outbox.end_of_wal();
-    outbox.sql.execute("create table busy (filler text)");
-    outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 3000)");
-    if !back.is_empty() {
-        outbox.sql.execute(back);
-        outbox.insert([3]);
-    }
-    relay.wait_state("publication_changed", seconds(60));
-    let (ready, said) = relay.readyz();
-    assert!(!ready && said.contains("publication"), "after {change}: {said}");
-    assert!(!outbox.is_confirmed(&after), "{change}: confirmed to {}, changed at {before}", outbox.confirmed());
-    relay.stop();
-    // A restarted relay does not ignore the change either.
-    let relay = outbox.fixture.walpost("run").spawn();
-    relay.wait_state("publication_changed", seconds(60));
-    relay.stop();
-    let told = outbox.fixture.walpost("setup --accept-gap").output(seconds(30));
-    // If the publication now includes another table, `setup` reports that first.
-    let may_go_on = told.code == 0 && (told.stdout.contains("may be missing") || told.stdout.contains("at most"));
-    assert!(may_go_on || told.code == 78 && told.stderr.contains("old_outbox"), "{told:?}");
-}
-
-#[test]
-fn a_running_relay_notices_a_publication_that_omits_rows() {
-    let postgres = Postgres::start_major(18);
-    assert_running_relay_stops(
-        &postgres,
-        "alter publication walpost set (publish = 'update, delete')",
-        "alter publication walpost set (publish = 'insert')",
-    );
-    // A server from 18 on skips a missing publication without an error.
-    assert_running_relay_stops(
-        &postgres,
-        "drop publication walpost",
-        "create publication walpost for table outbox_messages with (publish = 'insert')",
-    );
-    // The new table has the old one's name, and the publication still carries the old one.
-    assert_running_relay_stops(
-        &postgres,
-        "begin; alter table outbox_messages rename to old_outbox; \
-         create table outbox_messages (like old_outbox including defaults including identity); commit",
-        "",
-    );
-    assert_running_relay_stops(&postgres, "alter publication walpost drop table outbox_messages", "");
-}
-
 /// Without the control connection, the relay cannot check what changed, and it waits for that connection only a few
 /// seconds. Later rows may then arrive before the omitted ones. No row is lost, and each key ends with its latest
 /// state.

@@ -69,30 +69,6 @@ fn a_walsender_that_hangs_is_noticed() {
     relay.stop();
 }
 
-/// Postgres and Kafka are both frozen while rows are in flight. SIGTERM still ends the process in time, and unconfirmed
-/// rows are sent again.
-#[test]
-fn sigterm_ends_the_relay_in_time_while_both_servers_are_frozen() {
-    let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
-    let outbox = NumberedOutbox::new(&postgres, &kafka);
-    let relay = outbox.fixture.walpost("run").env("WALPOST_SHUTDOWN_TIMEOUT", "3s").spawn();
-    outbox.insert([0]);
-    outbox.wait_arrived(&[0]);
-    kafka.pause();
-    outbox.insert(1..=20);
-    wait_for(seconds(40), "rows in flight", || relay.metric("walpost_in_flight_messages", "").unwrap_or(0.0) >= 20.0);
-    postgres.pause();
-    relay.sigterm();
-    relay.wait_exit(seconds(60));
-    postgres.resume();
-    kafka.resume();
-    // The broker was fenced while it was frozen, and leads no partition until it has registered again.
-    wait_for(seconds(60), "the broker to lead its partitions again", || kafka.is_in_sync());
-    let relay = outbox.fixture.walpost("run").spawn();
-    outbox.wait_contains(0..=20);
-    relay.stop();
-}
-
 /// While the database is unavailable, the relay leaks no memory or file descriptors and logs little. It recovers
 /// without a restart.
 #[test]

@@ -42,31 +42,36 @@ fn a_second_signal_ends_the_relay_at_once() {
     kafka.verify(&workload, &expected).assert_at_least_once();
 }
 
-/// Frozen servers keep their connections open, but do not respond.
+/// Frozen servers keep their connections open, but do not respond. The rows that were in flight are sent again.
 #[test]
 fn the_shutdown_timeout_holds_while_the_servers_are_frozen() {
     let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
-    for (kafka_hangs, postgres_hangs) in [(true, true), (false, true)] {
+    let mut expected = Vec::new();
+    for kafka_hangs in [true, false] {
         let relay = fixture.walpost("run").env("WALPOST_SHUTDOWN_TIMEOUT", "3s").spawn();
-        workload.run();
+        expected.extend(workload.run());
         relay.wait_published(500, seconds(40));
         if kafka_hangs {
             kafka.pause();
-            workload.run();
+            expected.extend(workload.run());
             relay.wait_status(seconds(20), "rows in flight", |status| {
                 (status["in_flight"]["messages"].as_u64()? > 0).then_some(())
             });
         }
-        if postgres_hangs {
-            postgres.pause();
-        }
+        postgres.pause();
         relay.sigterm();
         relay.wait_exit(seconds(4));
         kafka.resume();
         postgres.resume();
+        // The broker was fenced while it was frozen, and leads no partition until it has registered again.
+        wait_for(seconds(60), "the broker to lead its partitions again", || kafka.is_in_sync());
     }
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_leader();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    relay.stop();
 }
 
 /// If the checkpoint cannot be written within the time limit, delivered rows will be sent again. The last log line says

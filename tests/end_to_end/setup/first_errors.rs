@@ -127,24 +127,6 @@ fn a_publication_with_another_table_is_reported() {
 }
 
 #[test]
-fn a_missing_topic_is_named_and_waited_for() {
-    let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
-    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
-    let workload = fixture.workload().rows(20);
-    let expected = workload.run();
-    // Either aggregate type may come first, so the test leaves only one topic missing.
-    for topic in workload.topics().iter().skip(1) {
-        kafka.create_topic(topic, 4, &[]);
-    }
-    let relay = assert_says(fixture.walpost("run"), &[&workload.aggregate_types()[0]]);
-    assert_eq!(relay.state(), "waiting_for_topic");
-    kafka.create_topic(&workload.topics()[0], 4, &[]);
-    relay.wait_published(20, seconds(60));
-    relay.stop();
-    kafka.verify(&workload, &expected).assert_exactly_once();
-}
-
-#[test]
 fn topics_are_created_as_configured() {
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);

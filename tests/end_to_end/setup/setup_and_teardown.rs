@@ -1,27 +1,7 @@
-//! `setup` creates what is missing and is idempotent, its printed SQL works as a migration, `teardown` removes what
+//! `setup` creates what is missing, its printed SQL works as a migration, `teardown` removes what
 //! `setup` created, and `doctor` finds what is wrong.
 
 use kit::*;
-
-#[test]
-fn setup_is_idempotent() {
-    for major in MAJORS {
-        let postgres = Postgres::start_major(major);
-        let fixture = OutboxFixture::without_setup(&postgres, Kafka::shared(), TablePreset::Walpost);
-        fixture.walpost("setup").succeeds(seconds(30));
-        let state = "select string_agg(x, ',' order by x) from (select slot_name || confirmed_flush_lsn x from pg_replication_slots
-                     union all select pubname || oid from pg_publication
-                     union all select slot_name || epoch from walpost.checkpoint) y";
-        let before = fixture.sql().value(state);
-        fixture.walpost("setup").succeeds(seconds(30));
-        assert_eq!(fixture.sql().value(state), before, "Postgres {major}: a second setup changed something");
-        let publication = "select pubinsert and not pubupdate and not pubdelete and not pubtruncate and pubviaroot from pg_publication";
-        assert!(fixture.sql().is_true(publication), "Postgres {major}");
-        let plugin =
-            format!("select plugin = 'pgoutput' from pg_replication_slots where slot_name = '{}'", fixture.name);
-        assert!(fixture.sql().is_true(&plugin));
-    }
-}
 
 #[test]
 fn a_first_relay_that_sets_up_a_new_database_warns_of_nothing() {
