@@ -152,8 +152,7 @@ fn a_proxy_cuts_freezes_and_delays() {
 
 #[test]
 fn test_servers_require_tls_and_scram_when_configured() {
-    let authority = CertificateAuthority::new("Kit");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).start();
+    let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
     let mut config = rdkafka::ClientConfig::new();
     config.set("bootstrap.servers", kafka.secure_bootstrap()).set("security.protocol", "SASL_SSL");
     config.set("sasl.mechanism", "SCRAM-SHA-256").set("sasl.username", SCRAM_USER).set("sasl.password", SCRAM_PASSWORD);

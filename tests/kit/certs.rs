@@ -26,10 +26,23 @@ pub struct Certificate {
 
 impl CertificateAuthority {
     pub fn new(name: &str) -> CertificateAuthority {
+        CertificateAuthority::with_key(name, KeyPair::generate().expect("a key"))
+    }
+
+    /// Returns the CA of [`crate::Kafka::shared_with_scram`]. It has the same name and key in all tests of a run.
+    pub fn shared() -> CertificateAuthority {
+        let dir = super::shared::once_per_run("authority", |dir| {
+            let key = KeyPair::generate().expect("a key");
+            fs::write(dir.join("key.pem"), key.serialize_pem()).expect("writing a key");
+        });
+        let key = fs::read_to_string(dir.join("key.pem")).expect("the authority's key");
+        CertificateAuthority::with_key("walpost tests", KeyPair::from_pem(&key).expect("a key"))
+    }
+
+    fn with_key(name: &str, key: KeyPair) -> CertificateAuthority {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters without names");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
         let path = new_dir("authority").join("ca.pem");
         fs::write(&path, issuer.pem()).expect("writing the authority's certificate");

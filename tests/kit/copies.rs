@@ -67,6 +67,8 @@ impl Postgres {
 
     /// Creates another server on a new port from a snapshot of this one, without starting it.
     pub fn of_disk(&self, kept: &Path) -> Postgres {
+        // After a failover, a relay searches the topics of other tests for phantoms, too.
+        super::kafka::leftovers::keep_all_topics();
         let home = new_dir(&format!("postgres-{}", self.major));
         let (data, port) = (home.join("data"), free_port());
         copy_tree(kept, &data);

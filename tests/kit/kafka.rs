@@ -15,11 +15,29 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use super::audit;
 use super::broker::Broker;
+use super::certs::CertificateAuthority;
 use super::jvm::{JvmProfile, java};
-use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
+use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX};
 use super::run::new_dir;
 use super::sql::block_on;
 use super::wait::{seconds, wait_for, wait_some};
+
+mod acls;
+mod clients;
+pub(super) mod leftovers;
+
+const SHARED: &str = "kafka";
+const WITHOUT_AUTO_CREATE: &str = "kafka-without-auto-create";
+const WITH_SCRAM: &str = "kafka-with-scram";
+
+/// A function that returns a shared broker, and starts it if necessary.
+type SharedBroker = fn() -> &'static Kafka;
+
+const SHARED_BROKERS: [(&str, SharedBroker); 3] = [
+    (SHARED, Kafka::shared),
+    (WITHOUT_AUTO_CREATE, Kafka::shared_without_auto_create),
+    (WITH_SCRAM, Kafka::shared_with_scram),
+];
 
 /// A running Kafka cluster.
 pub struct Kafka {
@@ -29,20 +47,33 @@ pub struct Kafka {
 impl Kafka {
     /// Returns the broker that all tests of a run share. Tests must not disrupt it, and must use unique topic names.
     pub fn shared() -> &'static Kafka {
-        static SHARED: LazyLock<Kafka> = LazyLock::new(|| {
+        static BROKER: LazyLock<Kafka> = LazyLock::new(|| {
             let compaction =
                 "log.cleaner.enable=true\nlog.cleaner.backoff.ms=500\nlog.cleaner.dedupe.buffer.size=2097152";
-            Kafka::builder().heap("1g").property(compaction).start_shared("kafka")
+            Kafka::builder().heap("1g").property(compaction).start_shared(SHARED).keeping_clients()
         });
-        &SHARED
+        &BROKER
     }
 
     /// Returns a shared broker that does not create topics automatically.
     pub fn shared_without_auto_create() -> &'static Kafka {
-        static SHARED: LazyLock<Kafka> = LazyLock::new(|| {
-            Kafka::builder().property("auto.create.topics.enable=false").start_shared("kafka-without-auto-create")
+        static BROKER: LazyLock<Kafka> = LazyLock::new(|| {
+            Kafka::builder()
+                .property("auto.create.topics.enable=false")
+                .start_shared(WITHOUT_AUTO_CREATE)
+                .keeping_clients()
         });
-        &SHARED
+        &BROKER
+    }
+
+    /// Returns a shared broker with TLS and SCRAM, but without ACLs. Its CA is [`CertificateAuthority::shared`].
+    pub fn shared_with_scram() -> &'static Kafka {
+        static BROKER: LazyLock<Kafka> = LazyLock::new(|| {
+            let authority = CertificateAuthority::shared();
+            let builder = Kafka::builder().secure(authority.issue(&["localhost"]), &authority);
+            builder.start_shared(WITH_SCRAM).keeping_clients()
+        });
+        &BROKER
     }
 
     /// Starts a broker for this test only, with the kit's default properties.
@@ -130,10 +161,6 @@ impl Kafka {
         config
     }
 
-    fn admin(&self) -> AdminClient<DefaultClientContext> {
-        self.client_config().create().expect("an admin client")
-    }
-
     /// Creates a topic, and waits until every partition has a leader.
     #[track_caller]
     pub fn create_topic(&self, name: &str, partitions: i32, configs: &[(&str, &str)]) {
@@ -194,8 +221,7 @@ impl Kafka {
     /// Replaces the topic's own settings.
     #[track_caller]
     pub fn alter_topic(&self, name: &str, configs: &[(&str, &str)]) {
-        alter_topic(&self.client_config(), name, configs)
-            .unwrap_or_else(|error| panic!("changing the topic {name}: {error}"));
+        alter_with(&self.admin(), name, configs).unwrap_or_else(|error| panic!("changing the topic {name}: {error}"));
     }
 
     /// Returns whether every partition of the non-internal topics has a leader and all replicas in sync. Returns false
@@ -218,19 +244,8 @@ impl Kafka {
         assert!(cut.elements().iter().all(|part| part.error().is_ok()), "cutting {topic}: {cut:?}");
     }
 
-    /// Grants [`SCRAM_USER`] an operation on a topic. The broker needs an authorizer: see [`super::AUTHORIZER`].
-    #[track_caller]
-    pub fn allow(&self, operation: &str, topic: &str) {
-        let mut command = java("128m");
-        command.arg("org.apache.kafka.tools.AclCommand").args(["--bootstrap-server", &self.bootstrap(), "--add"]);
-        command.args(["--allow-principal", &format!("User:{SCRAM_USER}")]);
-        command.args(["--operation", operation, "--topic", topic]);
-        let output = command.output().expect("java");
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "granting {operation} on {topic} failed: {said}");
-    }
-
-    /// Runs `kafka-acls.sh` with space-separated arguments. The broker needs an authorizer.
+    /// Runs `kafka-acls.sh` with space-separated arguments. This is for commands that walpost or the manual prints, because
+    /// [`Kafka::grant`] needs no JVM.
     #[track_caller]
     pub fn acl(&self, arguments: &str) {
         let mut command = java("128m");
@@ -267,7 +282,10 @@ impl Kafka {
 
 /// Replaces a topic's own settings, using the given client configuration.
 pub fn alter_topic(client: &ClientConfig, name: &str, configs: &[(&str, &str)]) -> KafkaResult<()> {
-    let admin: AdminClient<DefaultClientContext> = client.create()?;
+    alter_with(&client.create()?, name, configs)
+}
+
+fn alter_with(admin: &AdminClient<DefaultClientContext>, name: &str, configs: &[(&str, &str)]) -> KafkaResult<()> {
     let mut change = AlterConfig::new(ResourceSpecifier::Topic(name));
     for (key, value) in configs {
         change = change.set(key, value);

@@ -159,14 +159,15 @@ impl KafkaBuilder {
             self.use_class_archive(&mut kafka);
             kafka.start();
             let broker = kafka.brokers.remove(0);
-            broker.write("address", &format!("{} {}", broker.port, broker.pid()));
+            broker.write("address", &format!("{} {} {}", broker.port, broker.secure_port, broker.pid()));
             broker.share();
         });
         let address = fs::read_to_string(home.join("address")).expect("the shared broker's address");
-        let (port, pid) = address.split_once(' ').expect("a port and a pid");
+        let [port, secure_port, pid] = Vec::from_iter(address.split(' '))[..] else { panic!("two ports and a pid") };
         watch_shared_server(pid.parse().expect("a pid"));
         let mut broker = Broker::new(1, home, self.heap, self.jvm, false, &self.classpath);
         broker.port = port.parse().expect("a port");
+        broker.secure_port = secure_port.parse().expect("a port");
         Kafka { brokers: vec![broker] }
     }
 

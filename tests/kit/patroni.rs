@@ -40,6 +40,8 @@ pub struct PatroniNode {
 impl Patroni {
     /// Starts a cluster with this dynamic configuration, and waits until the standby replicates.
     pub fn start(major: u32, mut settings: Value) -> Patroni {
+        // After a failover, a relay searches the topics of other tests for phantoms, too.
+        super::kafka::leftovers::keep_all_topics();
         // Patroni accepts no shorter `ttl`.
         for (name, value) in [("ttl", 20), ("loop_wait", LOOP_WAIT), ("retry_timeout", 9)] {
             settings[name] = value.into();

@@ -312,6 +312,7 @@ impl Drop for Postgres {
         let _ = fs::remove_dir_all(&self.home);
         if !has_failed {
             audit::assert_published(&cleaned);
+            super::kafka::leftovers::delete_released();
         }
     }
 }

@@ -45,18 +45,16 @@ impl Kafka {
 
     /// Calls `show` for each record that these topics currently hold, in offset order within each partition, without
     /// storing it. A topic that does not exist has no records.
-    pub fn scan(&self, topics: &[&str], mut show: impl FnMut(ConsumedRecord)) {
-        let mut config = self.client_config();
-        config.set("group.id", "walpost-tests").set("enable.auto.commit", "false");
-        config.set("allow.auto.create.topics", "false").set("fetch.wait.max.ms", "50");
-        // A broker that was frozen is fenced for a moment, and its partitions have no leader until it is back.
-        config.set("topic.metadata.refresh.interval.ms", "1000");
-        let consumer: BaseConsumer = config.create().expect("a consumer");
+    pub fn scan(&self, topics: &[&str], show: impl FnMut(ConsumedRecord)) {
+        self.with_consumer(|consumer| self.scan_with(consumer, topics, show));
+    }
+
+    fn scan_with(&self, consumer: &BaseConsumer, topics: &[&str], mut show: impl FnMut(ConsumedRecord)) {
         let mut ends: HashMap<(String, i32), i64> = HashMap::new();
         let mut assignment = TopicPartitionList::new();
         for topic in topics {
-            for partition in 0..partitions(self, &consumer, topic) {
-                let (low, high) = watermarks(self, &consumer, topic, partition);
+            for partition in 0..partitions(self, consumer, topic) {
+                let (low, high) = watermarks(self, consumer, topic, partition);
                 if high > low {
                     assignment.add_partition_offset(topic, partition, Offset::Offset(low)).expect("an offset");
                     ends.insert(((*topic).to_owned(), partition), high);
@@ -87,16 +85,17 @@ impl Kafka {
 
     /// The number of records in these topics.
     pub fn count(&self, topics: &[&str]) -> u64 {
-        let consumer: BaseConsumer = self.client_config().create().expect("a consumer");
-        let of_partition = |topic: &str, partition| {
-            let (low, high) = watermarks(self, &consumer, topic, partition);
-            (high - low) as u64
-        };
-        topics.iter().flat_map(|topic| (0..partitions(self, &consumer, topic)).map(|p| of_partition(topic, p))).sum()
+        self.with_consumer(|consumer| {
+            let of_partition = |topic: &str, partition| {
+                let (low, high) = watermarks(self, consumer, topic, partition);
+                (high - low) as u64
+            };
+            topics.iter().flat_map(|topic| (0..partitions(self, consumer, topic)).map(|p| of_partition(topic, p))).sum()
+        })
     }
 
     pub fn partition_count(&self, topic: &str) -> i32 {
-        partitions(self, &self.client_config().create::<BaseConsumer>().expect("a consumer"), topic)
+        self.with_consumer(|consumer| partitions(self, consumer, topic))
     }
 
     /// Reads `count` records of these topics with Kafka's own console consumer, which reports neither topic nor

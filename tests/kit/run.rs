@@ -34,8 +34,13 @@ pub fn new_dir(name: &str) -> PathBuf {
 /// A number that no other call in this run returns. The numbers of one process ascend.
 pub fn unique() -> u32 {
     const PER_PROCESS: u32 = 1_000_000;
-    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| AtomicU32::new(shared::next("processes") * PER_PROCESS + 1));
-    NEXT.fetch_add(1, Ordering::Relaxed)
+    // The numbers are long, so that no other number in the name of a topic equals one.
+    const FIRST: u32 = 100_000_001;
+    static NEXT: LazyLock<AtomicU32> =
+        LazyLock::new(|| AtomicU32::new(FIRST + shared::next("processes") * PER_PROCESS));
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    super::kafka::leftovers::claim(number);
+    number
 }
 
 /// Returns a free loopback port that no other test of this run gets. It is below the kernel's ephemeral port range, so

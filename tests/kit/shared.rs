@@ -83,6 +83,16 @@ pub fn once_per_run(name: &str, fill: impl FnOnce(&Path)) -> PathBuf {
     once_in(&DIR, name, fill)
 }
 
+/// Returns whether [`once_per_run`] has filled this folder.
+pub fn has_run(name: &str) -> bool {
+    path(name).with_extension("complete").exists()
+}
+
+/// The path of a file that all tests of the run share.
+pub fn path(name: &str) -> PathBuf {
+    DIR.join(name)
+}
+
 /// A folder in the target directory that `fill` fills once, and that later runs use too.
 pub fn cached(name: &str, fill: impl FnOnce(&Path)) -> PathBuf {
     let parent = target_dir().join("tmp");

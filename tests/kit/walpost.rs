@@ -147,6 +147,10 @@ impl WalpostCommand {
     }
 
     fn command(&self) -> Command {
+        // These commands read every topic that matches a template.
+        if self.arguments.iter().any(|argument| ["doctor", "find", "phantoms"].contains(&argument.as_str())) {
+            super::kafka::leftovers::keep_all_topics();
+        }
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).env_clear();
         if self.program != binary() {

@@ -83,15 +83,14 @@ fn a_revoked_acl_is_named_and_waited_for() {
     outbox.insert([0]);
     outbox.wait_arrived(&[0]);
     // As soon as a topic has any ACL, the operations that no ACL allows are denied.
-    kafka
-        .acl(&format!("--add --allow-principal User:* --operation Read --operation Describe --topic {}", outbox.topic));
+    kafka.grant("*", "Read Describe", &outbox.topic);
     outbox.insert(1..=50);
     relay.wait_state("waiting_for_topic", seconds(60));
     let (ready, said) = relay.readyz();
     assert!(!ready && said.contains(&outbox.topic) && said.to_lowercase().contains("authori"), "{said}");
     assert_eq!(outbox.arrived(), [0]);
     assert!(!outbox.is_confirmed(&outbox.end_of_wal()));
-    kafka.acl(&format!("--remove --force --topic {}", outbox.topic));
+    kafka.revoke("*", &outbox.topic);
     outbox.insert([51]);
     outbox.wait_arrived(&Vec::from_iter(0..=51));
     relay.wait_streaming();

@@ -4,11 +4,10 @@ use kit::*;
 
 #[test]
 fn doctor_and_the_relay_name_the_refused_credential() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).start();
+    let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
     let postgres = Postgres::start_major(MAJOR);
-    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
-    let doctor = || fixture.walpost("doctor --json").scram_user(&kafka, &authority);
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let doctor = || fixture.walpost("doctor --json").scram_user(kafka, &authority);
     let without_protocol = |arguments| {
         let command = fixture.walpost(arguments).env("WALPOST_BROKERS", kafka.secure_bootstrap());
         command.env("WALPOST_KAFKA_SASL_USERNAME", SCRAM_USER).env("WALPOST_KAFKA_SASL_PASSWORD", SCRAM_PASSWORD)

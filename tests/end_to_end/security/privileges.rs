@@ -133,11 +133,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
 
     let check = |prefix: &str, operations: &str, expected: &[&str]| {
         kafka.create_topic(&format!("{prefix}order"), 1, &[]);
-        if !operations.is_empty() {
-            kafka.acl(&format!(
-                "--add --allow-principal User:{SCRAM_USER} {operations} --topic {prefix} --resource-pattern-type prefixed"
-            ));
-        }
+        kafka.allow(operations, &format!("{prefix}*"));
         let mut remedies = Vec::new();
         // A broker that is still warming up may not respond within doctor's timeout, and doctor then names no ACL.
         let found = wait_some(seconds(60), "doctor to name a missing ACL", || {
@@ -148,7 +144,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     };
     check("none.", "", &["fail Describe"]);
     // A user who may not write to any topic gets no producer id, which causes a different error.
-    check("reads.", "--operation Read --operation DescribeConfigs", &["fail Write", "warn Create"]);
+    check("reads.", "Read DescribeConfigs", &["fail Write", "warn Create"]);
 
     let insert = |aggregate: &str| {
         fixture.sql().execute(&format!(
@@ -188,7 +184,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     assert_eq!(kafka.partition_count("reads.made-by-the-broker"), 3);
     relay.stop();
     // Doctor follows the last relay, which was told to create its topics.
-    check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "fail Create"]);
+    check("writes.", "Write", &["warn Read", "warn DescribeConfigs", "fail Create"]);
 
     // A new relay that may not read an existing topic says so, and publishes.
     for is_written in [false, true] {
@@ -208,7 +204,7 @@ fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let topic = "outbox.event.small";
     kafka.create_topic(topic, 1, &[("max.message.bytes", "100000")]);
-    kafka.acl(&format!("--add --allow-principal User:{SCRAM_USER} --operation Write --operation Read --topic {topic}"));
+    kafka.allow("Write Read", topic);
     fixture.sql().execute(
         "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
          select 'small', n, 'e', to_jsonb(repeat('x', 1000)) from generate_series(1, 3000) n",

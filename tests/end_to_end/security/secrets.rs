@@ -32,7 +32,7 @@ fn silent(placement: &str, command: &WalpostCommand) -> CommandOutput {
 /// Postgres and Kafka servers that require passwords, with a password-protected client key, for checking that no secret
 /// is printed.
 struct SecuredServers {
-    kafka: Kafka,
+    kafka: &'static Kafka,
     postgres: Postgres,
     fixture: OutboxFixture,
     /// The Kafka properties that are not secret.
@@ -41,10 +41,9 @@ struct SecuredServers {
 
 impl SecuredServers {
     fn new() -> SecuredServers {
-        let authority = CertificateAuthority::new("walpost tests");
-        let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).start();
+        let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
         let postgres = Postgres::builder(MAJOR).hba("host all relay 127.0.0.1/32 scram-sha-256").start();
-        let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+        let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
         fixture.sql().execute(&format!("create role relay login superuser password '{ROLE_PASSWORD}'"));
         let client = authority.issue(&["relay"]);
         let key = PKey::private_key_from_pem(client.key_pem.as_bytes()).expect("a key");

@@ -40,9 +40,8 @@ impl SecuredPostgres {
 
 #[test]
 fn rows_arrive_with_tls_and_scram_on_both_sides() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).start();
-    let secured = SecuredPostgres::new(&kafka, authority);
+    let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
+    let secured = SecuredPostgres::new(kafka, authority);
     let workload = secured.fixture.workload().rows(1_000);
     let expected = workload.run();
     let password_file = new_dir("secret").join("password");

@@ -107,8 +107,8 @@ fn a_denial_on_a_connection_with_an_old_token_is_not_believed() {
         let claims = format!(r#"{{"sub":"{principal}","iat":{now},"exp":{}}}"#, now + 3_600);
         fs::write(&token, format!("{}.{}.", part(r#"{"alg":"none"}"#), part(&claims))).expect("a writable folder");
     };
-    let rights = format!("--operation All --topic {}", outbox.topic);
-    kafka.acl(&format!("--add --allow-principal User:old --allow-principal User:new {rights}"));
+    kafka.grant("old", "All", &outbox.topic);
+    kafka.grant("new", "All", &outbox.topic);
     issue("old");
     let run = outbox.fixture.walpost("run").env("WALPOST_BROKERS", kafka.secure_bootstrap());
     let run =
@@ -117,7 +117,7 @@ fn a_denial_on_a_connection_with_an_old_token_is_not_believed() {
     outbox.insert([1]);
     outbox.wait_arrived(&[1]);
     issue("new");
-    kafka.acl(&format!("--remove --force --allow-principal User:old {rights}"));
+    kafka.revoke("old", &outbox.topic);
     outbox.insert([2]);
     outbox.wait_arrived(&[1, 2]);
     assert_eq!(relay.metric("walpost_retries_total", r#"reason="route""#).map(|denials| denials > 0.0), Some(true));
