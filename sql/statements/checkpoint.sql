@@ -140,11 +140,14 @@ SET fingerprint = $3::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering'
 
 -- name: request_recovery
--- $1 slot, $2 the holder, $3 the holder if no relay has streamed, and so none would recover by itself.
+-- $1 slot, $2 the holder, $3 the holder if no relay has streamed, and so none would recover by itself. A recovery that
+-- has already begun keeps its holder and its cause, but starts over, because its own slot may have omitted rows.
 UPDATE walpost.checkpoint
-SET state = 'recovering', holder = CASE WHEN notes ? 'recovery' THEN $2::text ELSE $3::text END,
-    notes = jsonb_set(notes, '{recovery,attempts}', '["publication_changed", 0]'), updated_at = clock_timestamp()
-WHERE slot_name = $1::text AND state <> 'recovering'
+SET holder = CASE WHEN state = 'recovering' THEN holder WHEN notes ? 'recovery' THEN $2::text ELSE $3::text END,
+    notes = CASE WHEN state = 'recovering' THEN notes - 'progress'
+                 ELSE jsonb_set(notes, '{recovery,attempts}', '["publication_changed", 0]') END,
+    state = 'recovering', updated_at = clock_timestamp()
+WHERE slot_name = $1::text
 
 -- name: look
 -- Checks that the checkpoint still belongs to this epoch and that its fingerprint still matches. $1 publication, $2

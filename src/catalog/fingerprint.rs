@@ -249,7 +249,7 @@ pub(crate) fn only_name_differs(recorded: &StoredFingerprint, now: &str) -> bool
 }
 
 /// Returns whether two fingerprints have the same values for these keys.
-pub(super) fn agree(one: &str, other: &str, keys: &[&str]) -> bool {
+pub(crate) fn agree(one: &str, other: &str, keys: &[&str]) -> bool {
     keys.iter().all(|key| value(one, key) == value(other, key))
 }
 

@@ -286,6 +286,7 @@ impl Setup<'_> {
             self.adopt(config, &mut database).await?;
         }
         refuse_if(database.publication.as_ref().and_then(PublicationFacts::unusable))?;
+        self.warn_about_foreign_tables(&database)?;
         if database.publication.as_ref().and_then(PublicationFacts::row_filter).is_some() {
             refuse_if(database.row_filter_mismatch(self.client, &config.first()).await?)?;
         }

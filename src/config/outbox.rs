@@ -113,6 +113,7 @@ impl Outbox {
     }
 
     /// Returns the first served table, or else `postgres.table`. The slot is inspected together with this table.
+    /// Anything that concerns each table of a list needs [`Outbox::tables`] instead.
     pub fn first(&self) -> Table {
         let first = self.list.tables().iter().find(|table| table.state == TableState::Served);
         first.map_or_else(|| self.for_entry(0), |table| self.for_table(table))

@@ -278,8 +278,8 @@ impl Recovery<'_> {
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
-            let is_harmless =
-                members::harmless_change(&self.control, database.version, self.config, table, &[]).await?.is_some();
+            let is_harmless = fingerprint::agree(&database.fingerprint, &current, &["publication"])
+                && members::harmless_change(&self.control, database.version, self.config, table, &[]).await?.is_some();
             if !is_harmless {
                 // The new slot may have omitted rows, even if the change is undone before the next attempt.
                 self.forget_progress().await?;

@@ -2,7 +2,7 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{Inspection, neighbors};
-use crate::config::Outbox;
+use crate::config::{Outbox, Table};
 use crate::operations::outbox;
 use crate::postgres::{QueryError, SqlSession};
 use crate::table::cleanup::CleanupMode;
@@ -16,20 +16,26 @@ pub(super) async fn checks(
     let effects = neighbors::side_effects(session, config, database, None).await?.into_iter();
     let mut checks =
         Vec::from_iter(effects.map(|it| CheckResult::of(CheckSeverity::Warn, it.check, it.consequence, it.diagnosis)));
+    for table in &config.sample_tables() {
+        checks.extend(index(session, table, database).await?);
+    }
+    Ok(checks)
+}
+
+async fn index(session: &SqlSession, config: &Table, database: &Inspection) -> Result<Option<CheckResult>, QueryError> {
     // Other checks report why an outbox cannot be inspected.
-    let config = &config.first();
-    let Ok(outbox) = outbox::find(session, config).await else { return Ok(checks) };
+    let Ok(outbox) = outbox::find(session, config).await else { return Ok(None) };
     let has_receipts = outbox.scope.not_plain.is_some() && database.checkpoint.is_some();
+    if !has_receipts && CleanupMode::asked_for(config).is_empty() {
+        return Ok(None);
+    }
     let is_swept = config.own.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
-    if (has_receipts || !CleanupMode::asked_for(config).is_empty())
-        && let Some(index) = outbox.missing_index(session, is_swept).await?
-    {
-        checks.push(CheckResult::warn(
+    Ok(outbox.missing_index(session, is_swept).await?.map(|index| {
+        CheckResult::warn(
             "table.index",
             format!("{} has no index by which walpost can find its published rows", outbox.table.sql()),
             "each lookup reads the whole table, so cleanup runs rarely once the table is large",
             index.creation,
-        ));
-    }
-    Ok(checks)
+        )
+    }))
 }

@@ -101,6 +101,14 @@ impl Setup<'_> {
         Ok(added_entries::accept_unless_streaming(self.client, version, config, acceptor).await?)
     }
 
+    pub(super) fn warn_about_foreign_tables(&mut self, database: &Inspection) -> Fallible {
+        if !database.foreign_tables.is_empty() {
+            let names = table_list::some_of(&Vec::from_iter(database.foreign_tables.iter().map(|table| table.sql())));
+            writeln!(self.out, "warning: walpost skips the rows of {names}, which only the publication names")?;
+        }
+        Ok(())
+    }
+
     /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.
     fn wanted_tables(&self, config: &Outbox, is_set_up: bool) -> Vec<Table> {
         config.tables_where(|it| {

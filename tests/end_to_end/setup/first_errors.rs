@@ -117,13 +117,10 @@ fn a_publication_with_another_table_is_reported() {
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.sql().execute("create table billing (like outbox_messages including all)");
     fixture.sql().execute("alter publication walpost add table billing");
-    let setup = fixture.walpost("setup").output(seconds(30));
-    assert_eq!(setup.code, 78, "{}", setup.stderr);
-    assert!(setup.stderr.contains("billing"), "{}", setup.stderr);
-    let doctor = fixture.walpost("doctor").output(seconds(60));
-    assert_eq!(doctor.code, 1, "{}", doctor.stdout);
-    let relay = assert_says(fixture.walpost("run"), &["billing", "not in the settings"]);
-    assert_eq!(relay.state(), "stalled");
+    let setup = fixture.walpost("setup").succeeds(seconds(30));
+    assert!(setup.stdout.contains("skips the rows of public.billing"), "{}", setup.stdout);
+    let doctor = fixture.walpost("doctor --json").output(seconds(60));
+    assert!(doctor.check("publication.foreign_tables").remedy.contains("settings"), "{}", doctor.stdout);
 }
 
 #[test]

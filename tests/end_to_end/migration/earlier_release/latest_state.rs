@@ -50,7 +50,7 @@ fn the_rows_of_a_held_table_arrive_once_the_settings_name_it() {
     let _relay = outbox.configure("[tables.\"public.billing\"]\n").walpost("run").spawn();
     wait_for(seconds(60), "the parked rows", || outbox.published().ends_with("deleted later"));
     outbox.sql.execute("insert into billing (payload) values ('streamed')");
-    outbox.wait_published("1 2 held later held deleted later streamed");
+    outbox.wait_published("1 2 held deleted later streamed");
 }
 
 #[test]
