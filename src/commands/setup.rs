@@ -241,8 +241,13 @@ impl Setup<'_> {
     async fn warn_about_side_effects(&mut self, config: &Outbox) -> Fallible {
         // A later step reports why the database cannot be inspected.
         let Ok(database) = inspect(self.client, config).await else { return Ok(()) };
-        for effect in neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await? {
-            let warning = format!("warning: {}, and {}", effect.consequence, effect.diagnosis);
+        let effects = neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await?;
+        let mut warnings = Vec::from_iter(effects.iter().map(|it| format!("{}, and {}", it.consequence, it.diagnosis)));
+        if database.schema_version.is_none() {
+            warnings.extend(neighbors::schema_tool_note(self.client).await?.map(str::to_owned));
+        }
+        for warning in warnings {
+            let warning = format!("warning: {warning}");
             if self.args.print { print::comment(self.out, &warning)? } else { writeln!(self.out, "{warning}")? }
         }
         Ok(())
@@ -401,9 +406,6 @@ impl Setup<'_> {
             && server::role_replicates(self.client, role).await?
         {
             plan.notes.retain(|note| *note != setup_plan::replication_note(&quote_ident(role)));
-        }
-        if database.schema_version.is_none() {
-            plan.notes.extend(neighbors::schema_tool_note(self.client).await?.map(str::to_owned));
         }
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =

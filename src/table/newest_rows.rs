@@ -57,5 +57,9 @@ pub(crate) async fn read(
         bytes += read.row.frame.len();
         rows.push(read.row);
     }
+    // The server logs a connection that ends in a transaction.
+    if bytes < BYTES_MAX {
+        reader.end().await?;
+    }
     Ok(rows)
 }

@@ -138,7 +138,9 @@ impl DoctorReport {
     pub fn problems(&self, width: usize, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let mut shown = self.sorted();
         let is_problem = |check: &CheckResult| matches!(check.outcome, CheckSeverity::Warn | CheckSeverity::Fail);
-        shown.checks.retain(|check| is_problem(check) || check.name == switch::NAME);
+        let verdict = self.checks.iter().find(|check| check.name == switch::NAME);
+        let is_in_verdict = |check: &CheckResult| verdict.is_some_and(|verdict| verdict.saw.contains(&check.saw));
+        shown.checks.retain(|check| check.name == switch::NAME || is_problem(check) && !is_in_verdict(check));
         for group in shown.groups() {
             let CheckResult { name, outcome, why, .. } = group[0];
             writeln!(out, "{:<4}  {name}", outcome.as_str())?;

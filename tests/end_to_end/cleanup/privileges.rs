@@ -47,6 +47,7 @@ fn the_printed_statements_give_a_complete_installation() {
     let mut outbox = ShortPayloadOutbox::new(&postgres, MARK);
     let (role, url) = outbox.role(&postgres);
     outbox.add("earlier");
+    outbox.sql.execute("create table doctrine_migration_versions (version text)");
     let script = outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --print --grants {role}")).stdout;
     assert!(
         script.contains("Then run `walpost setup` as the relay's role") && script.contains("schema_filter"),

@@ -41,6 +41,8 @@ fn follow(scenarios: &[&str]) {
     let binary = binary();
     let topic = format!("shop{}.order", unique());
     kafka.create_topic(&topic, 6, &[]);
+    postgres
+        .waive_audit(",order,47", "the kit cannot see the settings of the switch, whose script checks its own ledger");
     for scenario in scenarios {
         let output = Command::new(repository().join("examples/guides/run"))
             .arg(&binary)

@@ -27,7 +27,8 @@ fn a_relay_without_the_file_of_the_backfill_says_so() {
     outbox.add("sent");
     outbox.sql.execute(MARK_ALL);
     outbox.add("left");
-    assert!(outbox.run("setup").stdout.contains("after_publish = \"mark\""));
+    let setup = outbox.run("setup").stdout;
+    assert!(setup.contains("after_publish = \"mark\"") && !setup.contains("Doctrine"), "{setup}");
     let backfill = in_folder("backfill --where-unpublished --yes -c walpost.toml").succeeds(seconds(60));
     assert!(backfill.stdout.contains("`walpost run -c walpost.toml`"), "{backfill:?}");
 

@@ -117,7 +117,7 @@ fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
         wait_for(seconds(60), "the warning", || {
             outbox.add("again");
             outbox.sql.execute(mark);
-            relay.log().contains("each event is published twice, so stop that relay")
+            relay.log().contains("events are published twice; stop that relay")
         });
         relay.stop();
     }
