@@ -1,10 +1,12 @@
-//! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. No
-//! command may be needed, and each key must have the same first arrivals and the same last record.
+//! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. Each
+//! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
+//! rows. Only the steps that the manual names may need a command.
 
 use std::thread;
 
 use kit::*;
 
+mod disturbances;
 mod history;
 mod run;
 
@@ -19,7 +21,7 @@ fn check(seed: u64) {
             let thread = thread::Builder::new().name(format!("seed {seed}, loses its slot: {loses_slot}"));
             thread.spawn_scoped(scope, move || run::arrivals(history, loses_slot)).expect("a thread")
         });
-        runs.map(|run| run.join().expect("a run that needs no operator"))
+        runs.map(|run| run.join().expect("a run without a fault"))
     });
     assert!(!streamed.is_empty(), "seed {seed} writes no row");
     for (key, arrivals) in &streamed {
@@ -29,12 +31,14 @@ fn check(seed: u64) {
     assert_eq!(recovered.len(), streamed.len(), "seed {seed}");
 }
 
-/// `WALPOST_TEST_SEEDS=FIRST..LAST` selects other histories.
+/// `WALPOST_TEST_SEEDS=5,20..30` selects other histories.
 #[test]
 fn a_history_gives_the_same_records_with_and_without_a_lost_slot() {
     let range = std::env::var("WALPOST_TEST_SEEDS").unwrap_or_else(|_| "1..3".to_owned());
-    let (first, last) = range.split_once("..").unwrap_or((&range, &range));
-    let seeds = Vec::from_iter(first.parse::<u64>().expect("a seed")..=last.parse().expect("a seed"));
+    let seeds = Vec::from_iter(range.split(',').flat_map(|range| {
+        let (first, last) = range.split_once("..").unwrap_or((range, range));
+        first.parse::<u64>().expect("a seed")..=last.parse().expect("a seed")
+    }));
     Kafka::shared();
     let mut failed = Vec::new();
     for seeds in seeds.chunks(4) {

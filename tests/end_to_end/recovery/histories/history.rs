@@ -44,10 +44,30 @@ pub enum Step {
     DropTenant,
     /// Runs a statement in which `#` stands for a table.
     Maintain(&'static str, u64),
+    /// Rewrites a table, which gives all of its rows a new `xmin`.
+    Rewrite(u64),
+    /// Moves a row that was written long ago into the first table, with `INSERT ... SELECT *`.
+    CopyRow,
+    /// Another table is in the publication while it receives a row. It may have the columns of an outbox.
+    ForeignTable {
+        is_like_outbox: bool,
+    },
+    /// The publication omits rows of the first table, and is repaired beside an open transaction.
+    Interrupt(Interruption, u64),
+    NewOwner,
+    /// The relay loses its SQL sessions and is restarted while no connection is free.
+    UseUpConnections,
     DiscardParked,
     Stop,
     Kill,
     Start(Obstacle),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Interruption {
+    Pause,
+    PauseAndNewOwner,
+    DropAndAdd,
 }
 
 /// What is wrong with the first table when the relay starts.
@@ -83,14 +103,21 @@ fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
 }
 
 fn activity(random: &mut Random) -> Vec<Step> {
+    use Interruption::{DropAndAdd, Pause, PauseAndNewOwner};
     use Transaction::{Crossed, Plain, RolledBack, Savepoint, TooLarge};
     let count = 2 + random.below(5);
-    let step = |_| match (random.below(15), random.below(3)) {
+    let step = |_| match (random.below(22), random.below(3)) {
         (0, table) => Step::AddColumn(table),
         (1, _) => Step::CreateTenant,
         (2, table) => Step::Suspend(table),
         (3, _) => Step::DropTenant,
         (4, table) => Step::Maintain(pick(random, &MAINTENANCE), table),
+        (5, table) => Step::Rewrite(table),
+        (6 | 7, _) => Step::CopyRow,
+        (8, choice) => Step::ForeignTable { is_like_outbox: choice > 0 },
+        (9, _) => Step::Interrupt(pick(random, &[Pause, PauseAndNewOwner, DropAndAdd]), random.below(2)),
+        (10, _) => Step::NewOwner,
+        (11, _) => Step::UseUpConnections,
         (_, table) => {
             Step::Write(pick(random, &[Plain, RolledBack, Savepoint, Crossed, TooLarge]), table, random.below(2))
         }

@@ -17,25 +17,29 @@ pub struct Arrivals {
     last: u64,
 }
 
-struct Run<'a> {
-    history: &'a History,
-    postgres: &'a Postgres,
-    outbox: ShortPayloadOutbox,
-    relay: Option<Walpost>,
-    loses_slot: bool,
-    schemas: Vec<String>,
-    events: u64,
+pub struct Run<'a> {
+    pub history: &'a History,
+    pub postgres: &'a Postgres,
+    pub outbox: ShortPayloadOutbox,
+    pub relay: Option<Walpost>,
+    pub loses_slot: bool,
+    pub schemas: Vec<String>,
+    pub events: u64,
     /// The events that must arrive.
-    owed: BTreeSet<u64>,
+    pub owed: BTreeSet<u64>,
     /// The event that the topic rejects. There is at most one at a time.
     too_large: Option<u64>,
+    pub has_discarded: bool,
     /// Whether the next recovery must name the dropped tenant.
     owes_warning: bool,
+    /// Whether an operator runs `walpost recover` when the relay asks for it.
+    pub has_operator: bool,
 }
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
     let tracks_commits = matches!(history.order, OrderFact::CommitTimestamp);
-    let postgres = &Postgres::builder(MAJOR).conf(&format!("track_commit_timestamp = {tracks_commits}")).start();
+    let builder = Postgres::builder(MAJOR).conf("max_connections = 40");
+    let postgres = &builder.conf(&format!("track_commit_timestamp = {tracks_commits}")).start();
     postgres.waive_audit("too_large", "a discarded message may be cleaned up");
     let outbox = ShortPayloadOutbox::with(postgres, "");
     let mut run = Run {
@@ -48,7 +52,9 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
         events: 0,
         owed: BTreeSet::new(),
         too_large: None,
+        has_discarded: false,
         owes_warning: false,
+        has_operator: false,
     };
     run.set_up();
     if history.has_batch_job {
@@ -78,6 +84,7 @@ impl Run<'_> {
         (0..tables).for_each(|_| self.create_table());
         self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
         self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
+        self.schedule_rows();
         self.outbox.catch_up();
         self.relay = Some(self.outbox.walpost("run").spawn());
     }
@@ -141,6 +148,15 @@ impl Run<'_> {
                 self.outbox.sql.execute(&statement.replace('#', &format!("{}.outbox", self.schemas[index(table)])));
             }
             Step::CreateTenant | Step::Suspend(_) | Step::DropTenant => {}
+            Step::Rewrite(table) => self.rewrite(index(table)),
+            Step::CopyRow => self.copy_row(),
+            Step::ForeignTable { is_like_outbox } => self.publish_foreign_table(is_like_outbox),
+            Step::Interrupt(how, key) => self.interrupt(how, key),
+            Step::NewOwner => {
+                self.change_owner();
+                self.settle();
+            }
+            Step::UseUpConnections => self.use_up_connections(),
             Step::DiscardParked => self.discard(),
             Step::Stop | Step::Kill => {
                 self.wait("a session", || self.is_recovered());
@@ -155,6 +171,8 @@ impl Run<'_> {
         if self.loses_slot {
             self.invalidate();
         }
+        // An operator's command would wait for the obstacle.
+        let obstacle = if self.has_operator { Obstacle::None } else { obstacle };
         let migration = self.postgres.sql(&self.outbox.name);
         // A parked message among the rows of a gap can be parked twice, as the manual says.
         let may_mismatch = self.history.layout == Layout::Tenants && self.too_large.is_none();
@@ -177,16 +195,20 @@ impl Run<'_> {
             self.wait("the relay to meet the lock", || self.is_streaming() || self.outbox.sql.is_true(is_blocked));
         }
         migration.execute(repair);
-        if std::mem::take(&mut self.owes_warning) {
+        if std::mem::take(&mut self.owes_warning) && !self.has_operator {
             relay.wait_log("tenant_3.outbox was dropped or is no longer served", seconds(30));
         }
     }
 
-    fn write(&mut self, transaction: Transaction, table: usize, key: u64) {
+    pub fn key_column(&self) -> &'static str {
+        if self.history.is_debezium { "aggregateid" } else { "aggregate_id" }
+    }
+
+    pub fn write(&mut self, transaction: Transaction, table: usize, key: u64) {
         let numbers = [1, 2, 3].map(|offset| self.events + offset);
         self.events += 3;
         let schema = &self.schemas[table];
-        let key_column = if self.history.is_debezium { "aggregateid" } else { "aggregate_id" };
+        let key_column = self.key_column();
         let [a, b, c] = numbers.map(|number| {
             format!("insert into {schema}.outbox ({key_column}, payload) select '{table}.{key}', '{number}'")
         });
@@ -219,6 +241,7 @@ impl Run<'_> {
         self.outbox.run("parked discard --all --yes");
         self.wait("empty queues", || self.outbox.sql.is_true("select count(*) = 0 from walpost.parked_messages"));
         self.owed.remove(&number);
+        self.has_discarded = true;
     }
 
     fn invalidate(&self) {
@@ -252,10 +275,30 @@ impl Run<'_> {
     fn wait(&self, what: &str, condition: impl Fn() -> bool) {
         let relay = self.relay.as_ref().expect("a relay");
         wait_for(seconds(30), what, || {
-            let log = relay.log();
-            let refusal = log.lines().find(|line| line.contains("does not recover by itself"));
-            assert_eq!(refusal, None, "an operator is needed");
+            if self.has_operator {
+                let remedy = relay.try_status().map(|status| status["remedy"].to_string());
+                if remedy.is_some_and(|remedy| remedy.contains("`walpost recover")) {
+                    self.outbox.run("recover --yes");
+                }
+            } else {
+                let log = relay.log();
+                let refusal = log.lines().find(|line| line.contains("does not recover by itself"));
+                assert_eq!(refusal, None, "an operator is needed");
+            }
             condition()
+        });
+    }
+
+    /// Waits until a running relay has passed everything that has committed.
+    pub fn settle(&self) {
+        if self.relay.is_none() {
+            return;
+        }
+        let sql = &self.outbox.sql;
+        let next = sql.value("select pg_current_xact_id()");
+        self.wait("the horizon", || {
+            sql.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            sql.is_true(&format!("select bool_and(horizon > '{next}') from walpost.checkpoint")) && self.is_recovered()
         });
     }
 
@@ -268,9 +311,29 @@ impl Run<'_> {
             }
             self.owed.is_subset(&self.read().into_values().flat_map(|arrivals| arrivals.first).collect())
         });
+        self.settle();
         self.relay.as_ref().expect("a relay").stop();
-        self.outbox.catch_up();
-        self.read()
+        let arrivals = self.read();
+        assert!(!arrivals.contains_key("foreign"), "a row of another table was published");
+        self.check_pruning();
+        arrivals
+    }
+
+    /// Every row is now in Kafka, except for one that is written here and those of discarded messages.
+    fn check_pruning(&self) {
+        let sql = &self.outbox.sql;
+        let served =
+            sql.rows("select schemaname from pg_tables where tablename = 'outbox' and schemaname ~ '^tenant_'");
+        let tables = Vec::from_iter(served.into_iter().flatten().flatten().map(|schema| format!("{schema}.outbox")));
+        for table in &tables {
+            sql.execute(&format!("insert into {table} (payload) values ('unpublished')"));
+        }
+        self.outbox.run("prune --older-than 0s --pause 0s --yes");
+        for table in &tables {
+            let left =
+                format!("select coalesce(string_agg(payload, ' '), '') from {table} where payload !~ 'too_large'");
+            assert_eq!(sql.value(&left), "unpublished", "the rows that pruning has left in {table}");
+        }
     }
 
     fn read(&self) -> BTreeMap<String, Arrivals> {
