@@ -35,7 +35,7 @@ FROM change WHERE slot_name = $1::text AND starts_with(fingerprint, old_version)
 RETURNING is_only_change
 
 -- name: sent_every_row
--- Returns whether the publication in the checkpoint of slot $1 had no row filter, and no change of it was recorded.
+-- Returns whether the publication in the checkpoint of slot $1 had no row filter.
 SELECT EXISTS (SELECT FROM walpost.checkpoint c, jsonb_extract_path(c.notes, 'publication') stored
                WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, stored ->> 'version')
-                 AND c.fingerprint NOT LIKE '% changed' AND stored -> 'filters' = 'false')
+                 AND stored -> 'filters' = 'false')

@@ -26,7 +26,7 @@ use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::table_list::some_of;
-use crate::store::{backlog, definition, gaps, interval, notes, owner, parked, table_list};
+use crate::store::{backlog, definition, gaps, interval, notes, parked, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint};
@@ -227,17 +227,6 @@ impl Recovery<'_> {
         Ok(policies)
     }
 
-    /// Returns whether the horizon will pass rows whose records are not in Kafka. An earlier publication may have omitted
-    /// rows, and other settings produce other records.
-    async fn breaks_interval(&self, plan: &RecoveryPlan) -> Fallible<bool> {
-        // pg_upgrade recreates the publication, and keeps the OIDs of the tables.
-        let is_only_upgraded = self.kind.is_after_upgrade()
-            && plan.checkpoint.system_identifier != plan.database.identity.system_identifier
-            && plan.tables().all(|rows| rows.row_filter.is_none())
-            && owner::sent_every_row(&self.control, &plan.checkpoint.slot_name).await?;
-        Ok(plan.publication_changed() && !is_only_upgraded || !self.config.differences_from_relay().is_empty())
-    }
-
     /// Lets the horizon cover the rows that are written from now on.
     async fn begin_intervals(&self, tables: &[&TableRowSelection]) {
         for rows in tables {
@@ -302,12 +291,15 @@ impl Recovery<'_> {
             fingerprint: &database.fingerprint,
         };
         let finishing = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new));
-        let begun;
-        if self.breaks_interval(plan).await? {
-            begun = interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?;
-            self.begin_intervals(&recovered).await;
+        // Other settings produce other records, so the horizon would pass rows whose own records are not in Kafka.
+        let breaks_interval = plan.doubts_older_rows || !self.config.differences_from_relay().is_empty();
+        let begun = if breaks_interval {
+            interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?
         } else {
-            begun = finishing.await?;
+            finishing.await?
+        };
+        if breaks_interval || plan.publication_changed() {
+            self.begin_intervals(&recovered).await;
         }
         begun.map_or_else(|| try_again("the checkpoint was changed by another process"), Ok)
     }

@@ -10,7 +10,7 @@ use super::rows::{Occasion, TableRowSelection};
 use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
-use crate::catalog::{InspectedTable, Inspection, columns, fingerprint};
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, columns, fingerprint};
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -20,7 +20,7 @@ use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
 use crate::store::gaps::MissedRows;
 use crate::store::table_list::{self, ExistingRows, Moment, Watches};
-use crate::store::{backlog, definition, shard_layout};
+use crate::store::{backlog, definition, owner, shard_layout};
 use crate::table::joining;
 use crate::table::recovery::{self, HorizonError};
 
@@ -34,6 +34,8 @@ pub(crate) struct RecoveryPlan {
     pub checkpoint: Checkpoint,
     /// The oldest transaction whose rows are at risk. `None` if the age of a row does not matter.
     pub horizon: Option<u64>,
+    /// Whether the earlier publication may have omitted rows that are older than the horizon.
+    pub doubts_older_rows: bool,
     pub(super) tables: Vec<TableRowSelection>,
     /// See [`Recovery::only_copies`].
     pub(super) only_copies: Option<Vec<WantedTable>>,
@@ -69,7 +71,6 @@ impl RecoveryPlan {
         self.tables().map(|rows| rows.given_up).sum()
     }
 
-    /// Returns whether the publication has changed. If so, it may have omitted rows that are older than those at risk.
     pub(crate) fn publication_changed(&self) -> bool {
         self.checkpoint.fingerprint != self.database.fingerprint
     }
@@ -273,7 +274,41 @@ impl Recovery<'_> {
         }
         self.require_a_table(&tables)?;
         let lost_tables = lost.iter().map(|table| table.table_name().to_string()).collect();
-        Ok(RecoveryPlan { reason, slot, lost_tables, database, checkpoint, horizon, tables, only_copies })
+        let doubts_older_rows = checkpoint.fingerprint != database.fingerprint
+            && (horizon.is_none() || !self.has_sent_older_rows(&checkpoint, &database, &tables, &lost).await?);
+        Ok(RecoveryPlan {
+            reason,
+            slot,
+            lost_tables,
+            database,
+            checkpoint,
+            horizon,
+            doubts_older_rows,
+            tables,
+            only_copies,
+        })
+    }
+
+    /// Returns whether the horizon can remain evidence after a change of the publication. It has stopped at that change,
+    /// but it may have passed rows that a former row filter excluded, and it will pass those of a table that has left.
+    async fn has_sent_older_rows(
+        &self,
+        checkpoint: &Checkpoint,
+        database: &Inspection,
+        tables: &[TableRowSelection],
+        lost: &[TableFacts],
+    ) -> Fallible<bool> {
+        let lost = Vec::from_iter(lost.iter().map(|table| table.oid));
+        if checkpoint.fingerprint.newer_than_slot().is_some()
+            || !catalog::tables_with_oids(&self.control, &lost).await?.is_empty()
+        {
+            return Ok(false);
+        }
+        let has_same_filters = checkpoint.system_identifier == database.identity.system_identifier
+            && fingerprint::agree(&checkpoint.fingerprint, &database.fingerprint, &["tables"]);
+        Ok(has_same_filters
+            || tables.iter().all(|rows| rows.row_filter.is_none())
+                && owner::sent_every_row(&self.control, &checkpoint.slot_name).await?)
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table

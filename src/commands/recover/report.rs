@@ -199,7 +199,7 @@ impl RecoveryCommand {
                 )?;
             }
         }
-        if plan.horizon.is_some() && plan.publication_changed() {
+        if plan.horizon.is_some() && plan.doubts_older_rows {
             writeln!(
                 out,
                 "note: the earlier publication may have omitted older rows, so after_publish and `walpost prune` skip \

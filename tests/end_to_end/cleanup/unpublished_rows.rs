@@ -202,3 +202,31 @@ fn earlier_rows_are_deleted_only_if_their_shard_was_backfilled() {
         assert_eq!(rows.in_table("old"), 10 - rows.in_kafka("old"), "{option}");
     }
 }
+
+#[test]
+fn a_recovery_after_a_change_of_the_publication_keeps_the_evidence_unless_a_filter_was_removed() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (filter, cause, repair, left) in [
+        ("", "set (publish = '')", "set (publish = 'insert')", ""),
+        ("", "drop table outbox_messages", "add table outbox_messages", ""),
+        ("where (payload <> 'filtered')", "drop table outbox_messages", "add table outbox_messages", "filtered"),
+    ] {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.sql.execute(&format!(
+            "create publication walpost for table outbox_messages {filter} with (publish = 'insert')"
+        ));
+        outbox.run("setup");
+        let relay = outbox.walpost("run").spawn();
+        relay.wait_streaming();
+        outbox.add("1 filtered");
+        outbox.wait_horizon();
+        outbox.alter_publications(cause);
+        relay.wait_state("publication_changed", seconds(60));
+        relay.stop();
+        outbox.add("2");
+        outbox.alter_publications(repair);
+        outbox.run("recover --yes");
+        outbox.run("prune --older-than 1d --yes");
+        assert_eq!(outbox.in_table("true"), left, "{cause}");
+    }
+}

@@ -79,3 +79,21 @@ fn a_marked_row_of_a_rewritten_table_does_not_look_deleted() {
     outbox.catch_up();
     outbox.wait_first_arrivals("1 2");
 }
+
+#[test]
+fn a_rewrite_after_cleanup_needs_no_operator_but_a_truncation_does() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (statement, code) in
+        [("alter table outbox_messages alter aggregate_id type varchar(9)", 0), ("truncate outbox_messages", 100)]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.set("AFTER_PUBLISH", "delete").set("AUTO_RECOVER", "always").run("setup");
+        outbox.add("1");
+        outbox.catch_up();
+        assert_eq!(outbox.in_table("true"), "");
+        outbox.lose_slots();
+        outbox.add("2");
+        outbox.sql.execute(statement);
+        assert_eq!(outbox.walpost("run --until-caught-up").output(seconds(60)).code, code, "{statement}");
+    }
+}
