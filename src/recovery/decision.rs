@@ -160,10 +160,10 @@ mod tests {
     use super::*;
     use crate::diagnosis::Diagnosis;
     use crate::recovery::OperatorChoices;
-    use crate::store::table_list::ExistingRows;
+    use crate::store::table_list::RowRange;
     use crate::units::Lsn;
 
-    const FIRST_ROWS: RecoveryKind<'_> = RecoveryKind::FirstRows(ExistingRows::Unmarked);
+    const FIRST_ROWS: RecoveryKind<'_> = RecoveryKind::FirstRows(RowRange::Unmarked);
 
     fn operator() -> RecoveryKind<'static> {
         RecoveryKind::Operator(OperatorChoices::default())

@@ -8,7 +8,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::{SqlSession, query};
 use crate::sql::fill;
-use crate::store::gaps::{GapDetails, MissedRows};
+use crate::store::gaps::GapDetails;
 use crate::table::evidence::{InspectedOutbox, created_at};
 use crate::table::recovery::StreamedColumn;
 
@@ -21,8 +21,8 @@ pub(super) fn condition(
     gap: Option<&GapDetails>,
 ) -> Option<String> {
     let suspended = gap.and_then(|gap| gap.interval.as_ref());
-    let (start, epoch) = match gap.map(|gap| &gap.rows) {
-        Some(MissedRows::Since { epoch, .. }) => (suspended?.first_id(&outbox.table), epoch.to_string()),
+    let (start, epoch) = match gap.and_then(GapDetails::lost_slot) {
+        Some(lost) => (suspended?.first_id(&outbox.table), lost.epoch.to_string()),
         _ => (outbox.scope.first_id.clone(), "NULL".to_owned()),
     };
     let (id, first_id) = start.as_ref().filter(|(_, first_id)| *first_id > 0)?;

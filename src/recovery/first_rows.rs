@@ -10,19 +10,14 @@ use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::checkpoint;
 use crate::store::table_list;
-use crate::store::table_list::ExistingRows;
+use crate::store::table_list::RowRange;
 use crate::table::recovery;
 use crate::units::counted;
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
-pub(crate) async fn publish(
-    client: &Client,
-    config: &Outbox,
-    tables: &[InspectedTable],
-    rows: ExistingRows,
-) -> Fallible {
+pub(crate) async fn publish(client: &Client, config: &Outbox, tables: &[InspectedTable], rows: RowRange) -> Fallible {
     let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,

@@ -2,7 +2,7 @@
 
 use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
-use crate::store::table_list::ExistingRows;
+use crate::store::table_list::RowRange;
 
 /// The occasion of a recovery.
 #[derive(Clone, Copy)]
@@ -14,7 +14,7 @@ pub(crate) enum RecoveryKind<'a> {
     /// An operator publishes the rows that a polling relay has left.
     Backfill,
     /// A relay publishes these rows of the tables that it has seen appear before the slot.
-    FirstRows(ExistingRows),
+    FirstRows(RowRange),
 }
 
 /// The decisions that only an operator can make.

@@ -13,7 +13,7 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::grants_command;
 use crate::postgres::query;
-use crate::store::gaps::{self, MissedRows};
+use crate::store::gaps::{self, LostSlot};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
@@ -122,9 +122,9 @@ impl Recovery<'_> {
             let why = advice(&error);
             tracing::warn!("table {} is recovered later, and the other tables continue: {why}", watch.table.sql());
             let last_row = watch.read(&self.control).await?;
-            let rows = MissedRows::Since { horizon, epoch: plan.checkpoint.epoch, last_row };
+            let lost = LostSlot { horizon, epoch: plan.checkpoint.epoch, last_row };
             let transaction = session.begin("").await?;
-            gaps::open(&self.control, self.config, &watch.table, rows, ends_at, Some(why)).await?;
+            gaps::open_after_loss(&self.control, self.config, &watch.table, lost, ends_at, why).await?;
             session.commit(transaction).await?;
         }
         Ok(())

@@ -18,8 +18,7 @@ use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, re
 use crate::relay::copied_slot::WantedTable;
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
-use crate::store::gaps::MissedRows;
-use crate::store::table_list::{self, ExistingRows, Moment, Watches};
+use crate::store::table_list::{self, Moment, RowRange, Watches};
 use crate::store::{backlog, definition, owner, shard_layout};
 use crate::table::joining;
 use crate::table::recovery::{self, HorizonError};
@@ -224,8 +223,7 @@ impl Recovery<'_> {
         }
         if self.can_leave_gaps {
             // An open gap has an older horizon, and no end.
-            let gaps =
-                self.gaps().await?.into_iter().filter(|gap| matches!(gap.details.rows, MissedRows::Since { .. }));
+            let gaps = self.gaps().await?.into_iter().filter(|gap| gap.details.lost_slot().is_some());
             let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
             inspected.retain(|table| !with_gap.contains(&table.facts.oid));
         }
@@ -236,7 +234,7 @@ impl Recovery<'_> {
         let joined = JoinRecord::read_all(&self.control, config).await?;
         let range = match self.kind {
             RecoveryKind::FirstRows(range) => range,
-            _ => horizon.map_or(ExistingRows::All, ExistingRows::AtRisk),
+            _ => horizon.map_or(RowRange::All, RowRange::AtRisk),
         };
         let occasion = Occasion::Slot { slot, is_late_backfill: is_late };
         let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };

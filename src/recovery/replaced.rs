@@ -10,14 +10,14 @@ use crate::names::quote_ident;
 use crate::operations::slot_admin::inspect;
 use crate::operations::{outbox, shards};
 use crate::postgres::Client;
-use crate::store::table_list::{ExistingRows, Watches};
+use crate::store::table_list::{RowRange, Watches};
 use crate::store::{shard_layout, steps};
 use crate::table::joining;
 
 /// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
 pub(crate) struct ReplacedTables {
     tables: Vec<Table>,
-    wanted: ExistingRows,
+    wanted: RowRange,
     is_slot_free: bool,
 }
 
@@ -39,7 +39,7 @@ impl ReplacedTables {
         if !matches!(database.verdict(config, None), ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }) {
             return Ok(None);
         }
-        let wanted = if unmarked_only { ExistingRows::Unmarked } else { ExistingRows::All };
+        let wanted = if unmarked_only { RowRange::Unmarked } else { RowRange::All };
         Ok(Some(ReplacedTables { tables, wanted, is_slot_free: database.slot_holder().is_none() }))
     }
 

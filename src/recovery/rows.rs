@@ -18,9 +18,9 @@ use crate::pgoutput::Relation;
 use crate::postgres::{Client, ConnectError, ErrorKind, grants_command, query};
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::definition::JoinRecord;
-use crate::store::gaps::{Gap, MissedRows};
+use crate::store::gaps::Gap;
 use crate::store::parked::recognition::ParkedRows;
-use crate::store::table_list::ExistingRows;
+use crate::store::table_list::RowRange;
 use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
@@ -145,7 +145,7 @@ impl Recovery<'_> {
         &self,
         inspected: &InspectedTable,
         database: &Inspection,
-        range: ExistingRows,
+        range: RowRange,
         occasion: Occasion<'_>,
         joined: Option<&JoinRecord>,
     ) -> Fallible<TableRowSelection> {
@@ -157,7 +157,7 @@ impl Recovery<'_> {
         let row_filter = inspected.row_filter().map(|filter| shards::reopened(filter).to_owned());
         let outbox = outbox::inspect(client, config, table.clone()).await?;
         let gap = if let Occasion::Gap(gap) = occasion { Some(gap) } else { None };
-        let horizon = if let ExistingRows::AtRisk(horizon) = range { Some(horizon) } else { None };
+        let horizon = if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None };
         let recent = order::of_new_rows(client, config, table, &mapping, &columns, horizon).await?;
         let is_late_backfill = matches!(occasion, Occasion::Slot { is_late_backfill: true, .. });
         let is_left_to_slot = match occasion {
@@ -170,10 +170,10 @@ impl Recovery<'_> {
             _ => None,
         };
         // A gap has suspended the table's interval, and has kept the last row of that time.
-        let (last_row, is_covered) = match gap.map(|gap| (&gap.details.rows, &gap.details.interval)) {
-            Some((MissedRows::Since { last_row, .. }, interval)) => {
+        let (last_row, is_covered) = match gap.map(|gap| (gap.details.lost_slot(), &gap.details.interval)) {
+            Some((Some(lost), interval)) => {
                 let start = interval.as_ref().and_then(|interval| interval.first_id(table));
-                (Some(last_row), start.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))))
+                (Some(&lost.last_row), start.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))))
             }
             _ => (None, outbox.scope.condition.clone()),
         };

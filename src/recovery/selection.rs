@@ -6,7 +6,7 @@ use crate::catalog::{TableFacts, row_moves};
 use crate::config::{AfterPublish, Table};
 use crate::message::outbox::Mapping;
 use crate::store::definition::JoinRecord;
-use crate::store::table_list::ExistingRows;
+use crate::store::table_list::RowRange;
 use crate::table::inserted_by::TrustedColumn;
 use crate::table::joining;
 use crate::table::order::OrderColumn;
@@ -19,7 +19,7 @@ const RECENT_JOIN: u64 = 100_000_000;
 #[derive(Clone, Copy)]
 pub(super) struct SelectionFacts<'a> {
     pub kind: RecoveryKind<'a>,
-    pub range: ExistingRows,
+    pub range: RowRange,
     pub config: &'a Table,
     pub table: &'a TableFacts,
     pub mapping: &'a Mapping,
@@ -77,8 +77,8 @@ pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
     let mut wanted = Vec::new();
     let mut allowed = Vec::new();
     match range {
-        ExistingRows::All => {}
-        ExistingRows::AtRisk(horizon) => {
+        RowRange::All => {}
+        RowRange::AtRisk(horizon) => {
             wanted.extend(facts.inserted_by.map(TrustedColumn::condition));
             wanted.push(at_risk_condition(horizon, facts.new_children));
             let joined = facts.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN);
@@ -103,7 +103,7 @@ pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
 
     let mut is_settled = None;
     let mut is_earlier = None;
-    if let ExistingRows::AtRisk(_) = range {
+    if let RowRange::AtRisk(_) = range {
         let is_not_at_risk = not(&all(&wanted));
         if let (AfterPublish::Mark, Some(mark), Some(order)) = (config.own.after_publish, mapping.mark(), facts.order) {
             // Marking has renewed the xmin of such a row, which precedes a settled one and so needs no duplicate.

@@ -20,10 +20,10 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::TablePublisher;
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::definition::{self, JoinRecord};
-use crate::store::gaps::{self, Gap, MissedRows};
+use crate::store::gaps::{self, Gap};
 use crate::store::parked::ParkedStore;
 use crate::store::parked::recognition::ParkedRows;
-use crate::store::table_list::{self, ExistingRows};
+use crate::store::table_list::{self, RowRange};
 use crate::store::{held_tables, interval};
 use crate::table::joining;
 use crate::table::reader::TableReader;
@@ -113,17 +113,17 @@ impl Recovery<'_> {
         joined: Option<&JoinRecord>,
     ) -> Fallible<u64> {
         let Some(checkpoint) = &database.checkpoint else { return try_again("the slot has no checkpoint") };
-        let range = match gap.details.rows {
-            _ if self.kind.reads_all_rows() => ExistingRows::All,
-            MissedRows::Since { horizon, .. } => {
+        let range = match gap.details.range() {
+            _ if self.kind.reads_all_rows() => RowRange::All,
+            RowRange::AtRisk(horizon) => {
                 let system_identifier = gap.system_identifier.clone();
                 let then = Checkpoint { horizon: Some(horizon), system_identifier, ..checkpoint.clone() };
                 let next = recovery::next_transaction(&self.control).await?;
                 recovery::usable_horizon(&then, &database.identity, then.table_oid, next, self.kind.is_after_upgrade())
                     .map_err(|cause| rows_unknown("the slot was lost", &cause))?;
-                ExistingRows::AtRisk(horizon)
+                RowRange::AtRisk(horizon)
             }
-            MissedRows::Existing(rows) => {
+            rows => {
                 // Postgres may not stream the rows of a transaction that was open when the entry was added.
                 joining::wait_for_writers(&self.control, &table.facts).await?;
                 let mapping = columns::mapping(&table.config, &table.facts)?;
@@ -134,7 +134,7 @@ impl Recovery<'_> {
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         rows.check(&mut reader, true).await?;
         self.require_no_history(&rows).await?;
-        if !matches!(range, ExistingRows::All | ExistingRows::AtRisk(_)) {
+        if !matches!(range, RowRange::All | RowRange::AtRisk(_)) {
             let conditions = range.conditions(&rows.config, &rows.table, &rows.mapping);
             let (_, omits_unpublished_rows) = conditions.has_rows(&self.control, &rows.table).await?;
             if omits_unpublished_rows {
@@ -181,8 +181,8 @@ impl Recovery<'_> {
     ) -> Fallible<u64> {
         let slot = &checkpoint.slot_name;
         rows.begin(reader, true).await?;
-        if let MissedRows::Since { last_row, .. } = &gap.details.rows {
-            self.require_rows(rows, Some(last_row)).await?;
+        if let Some(lost) = gap.details.lost_slot() {
+            self.require_rows(rows, Some(&lost.last_row)).await?;
         }
         self.wait_for_stream().await?;
         let streamed = ParkedRows::behind(&self.control, slot, gap).await?;

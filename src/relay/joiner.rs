@@ -13,7 +13,7 @@ use crate::config::{ListedTable, Outbox, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::Connector;
 use crate::status::State;
-use crate::store::table_list::{ExistingRows, some_of};
+use crate::store::table_list::{RowRange, some_of};
 use crate::table::joining::{self, JoinError, Joined};
 use crate::units::counted;
 
@@ -46,7 +46,7 @@ impl JoinAttempts {
         for table in config.list.tables() {
             let TableState::Waiting(origin) = table.state else { continue };
             let is_due = self.0.get(&table.oid).is_none_or(|failure| failure.retry_at <= Instant::now());
-            let Some(rows) = ExistingRows::of(origin, config).filter(|_| is_due) else { continue };
+            let Some(rows) = RowRange::of(origin, config).filter(|_| is_due) else { continue };
             let connected = match session.take() {
                 Some(connected) => connected,
                 None => connector.sql(APPLICATION_NAME).await,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::interval::{self, SuspendedInterval};
 use super::parked_queues::OrderingScope;
-use super::table_list::{ExistingRows, some_of};
+use super::table_list::{RowRange, some_of};
 use crate::catalog::{TableFacts, has_current_format};
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
@@ -21,15 +21,21 @@ const WHAT: &str = "walpost.parked_messages";
 pub(crate) const OPEN: &str = "gap";
 pub(crate) const CLOSED: &str = "closed gap";
 
-/// The rows of a gap.
+/// The stored form of the rows of a gap.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum MissedRows {
-    /// A lost slot has missed the rows since this horizon. `epoch` and `last_row` are those of the checkpoint and of
-    /// `walpost.last_rows` at that time.
-    Since { horizon: u64, epoch: i64, last_row: serde_json::Value },
+enum StoredRange {
+    Since(LostSlot),
     /// These rows may be older than an entry that a user has added to the publication.
-    Existing(ExistingRows),
+    Existing(RowRange),
+}
+
+/// The horizon and the epoch of the checkpoint, and the table's entry in `walpost.last_rows`, when the slot was lost.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LostSlot {
+    pub horizon: u64,
+    pub epoch: i64,
+    pub last_row: serde_json::Value,
 }
 
 /// The stored description of a gap.
@@ -37,7 +43,7 @@ pub(crate) enum MissedRows {
 pub(crate) struct GapDetails {
     pub table_oid: u32,
     pub table_name: String,
-    pub rows: MissedRows,
+    rows: StoredRange,
     pub interval: Option<SuspendedInterval>,
     /// The reason and the remedy of the last failure to read the rows.
     obstacle: Option<(String, String)>,
@@ -47,6 +53,17 @@ pub(crate) struct GapDetails {
 }
 
 impl GapDetails {
+    pub(crate) fn range(&self) -> RowRange {
+        match &self.rows {
+            StoredRange::Since(lost) => RowRange::AtRisk(lost.horizon),
+            StoredRange::Existing(range) => *range,
+        }
+    }
+
+    pub(crate) fn lost_slot(&self) -> Option<&LostSlot> {
+        if let StoredRange::Since(lost) = &self.rows { Some(lost) } else { None }
+    }
+
     /// The empty `in_table` keeps every release from taking the message for a record.
     fn to_json(&self) -> String {
         format!(r#"{{"gap":{},"in_table":{{}}}}"#, serde_json::json!(self))
@@ -91,12 +108,35 @@ pub(crate) async fn are_available(client: &Client) -> Result<bool, QueryError> {
         && query::read(client, WHAT).one(may_write, &[]).await?)
 }
 
-/// Opens a gap as part of the client's transaction, which must commit before the checkpoint passes `ends_at`.
+/// Opens a gap for the existing rows of an added table. This is part of the client's transaction, which must commit
+/// before the checkpoint passes `ends_at`.
 pub(crate) async fn open(
     client: &Client,
     config: &Settings,
     table: &TableFacts,
-    rows: MissedRows,
+    range: RowRange,
+    ends_at: Lsn,
+) -> Result<(), QueryError> {
+    insert(client, config, table, StoredRange::Existing(range), ends_at, None).await
+}
+
+/// Does the same for the rows that a lost slot has missed.
+pub(crate) async fn open_after_loss(
+    client: &Client,
+    config: &Settings,
+    table: &TableFacts,
+    lost: LostSlot,
+    ends_at: Lsn,
+    obstacle: Diagnosis,
+) -> Result<(), QueryError> {
+    insert(client, config, table, StoredRange::Since(lost), ends_at, Some(obstacle)).await
+}
+
+async fn insert(
+    client: &Client,
+    config: &Settings,
+    table: &TableFacts,
+    rows: StoredRange,
     ends_at: Lsn,
     obstacle: Option<Diagnosis>,
 ) -> Result<(), QueryError> {

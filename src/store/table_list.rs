@@ -33,10 +33,10 @@ pub(crate) struct Moment {
     pub time: i64,
 }
 
-/// Which of a table's existing rows are published.
+/// The rows that are published from a table instead of its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ExistingRows {
+pub(crate) enum RowRange {
     None,
     /// The unmarked rows, except those that are much older than this Unix time, at which the table did not exist.
     Since(i64),

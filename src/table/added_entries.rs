@@ -11,8 +11,8 @@ use crate::catalog::{self, InspectedTable, TableFacts, columns, row_filter, slot
 use crate::config::{Outbox, Settings};
 use crate::postgres::{Client, QueryError, query};
 use crate::store::definition::{self, DefinitionWriter};
-use crate::store::gaps::{self, MissedRows};
-use crate::store::table_list::{self, ExistingRows, Watches, some_of};
+use crate::store::gaps;
+use crate::store::table_list::{self, RowRange, Watches, some_of};
 use crate::store::{checkpoint, interval, leader};
 
 /// The relay's control connection must not wait for a migration.
@@ -127,7 +127,7 @@ async fn accept_change(
             continue;
         }
         if let Some(rows) = rows {
-            gaps::open(client, config, facts, MissedRows::Existing(rows), confirmed, None).await?;
+            gaps::open(client, config, facts, rows, confirmed).await?;
         } else if let Ok(mapping) = columns::mapping(config, facts) {
             interval::begin_with_all_rows(client, config, facts, &mapping).await?;
         }
@@ -160,13 +160,13 @@ async fn missed_rows(
     client: &Client,
     table: &InspectedTable,
     was_skipped: bool,
-) -> Result<Option<ExistingRows>, QueryError> {
+) -> Result<Option<RowRange>, QueryError> {
     let InspectedTable { config, facts, .. } = table;
     let watches = Watches::read(client, config).await?;
     let since = watches.of(config.entry_name());
     if was_skipped {
         let entered = watches.entry_of(client, config, facts.oid).await?;
-        return Ok(Some(ExistingRows::WrittenSince(entered.min(since.transaction))));
+        return Ok(Some(RowRange::WrittenSince(entered.min(since.transaction))));
     }
     let name = facts.sql();
     let is_empty = format!("SELECT NOT EXISTS (SELECT FROM {name})");
@@ -177,8 +177,8 @@ async fn missed_rows(
     }
     let is_new = watches.is_new(client, facts, since).await?;
     Ok(Some(match is_new {
-        true => ExistingRows::Since(since.time),
-        false if config.is_pattern_match() => ExistingRows::None,
-        false => ExistingRows::WrittenSince(since.transaction),
+        true => RowRange::Since(since.time),
+        false if config.is_pattern_match() => RowRange::None,
+        false => RowRange::WrittenSince(since.transaction),
     }))
 }

@@ -21,7 +21,7 @@ use crate::postgres::query::{self, QueryError};
 use crate::postgres::{Client, ErrorKind, grants_command};
 use crate::sql::fill;
 use crate::store::definition::{self, DefinitionWriter, JoinRecord};
-use crate::store::table_list::{self, ExistingRows, Watches};
+use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, development, interval};
 
 /// The schema and the name of the table that carries the rows.
@@ -38,14 +38,14 @@ fn as_owner() -> String {
     )
 }
 
-impl ExistingRows {
+impl RowRange {
     /// Returns `None` if an operator must decide.
-    pub(crate) fn of(origin: TableOrigin, config: &Settings) -> Option<ExistingRows> {
+    pub(crate) fn of(origin: TableOrigin, config: &Settings) -> Option<RowRange> {
         match origin {
-            _ if config.is_development => Some(ExistingRows::Unmarked),
-            TableOrigin::New { absent_at } => Some(ExistingRows::Since(absent_at)),
-            TableOrigin::Named { since } => Some(ExistingRows::WrittenSince(since)),
-            TableOrigin::Older => Some(ExistingRows::None),
+            _ if config.is_development => Some(RowRange::Unmarked),
+            TableOrigin::New { absent_at } => Some(RowRange::Since(absent_at)),
+            TableOrigin::Named { since } => Some(RowRange::WrittenSince(since)),
+            TableOrigin::Older => Some(RowRange::None),
             TableOrigin::Replaces(_) => None,
         }
     }
@@ -58,39 +58,39 @@ impl ExistingRows {
         config: &Table,
         table: &TableFacts,
         mapping: &Mapping,
-    ) -> Result<ExistingRows, QueryError> {
+    ) -> Result<RowRange, QueryError> {
         let params: query::Params<'_> = &[&config.postgres.publication, &table.oid];
         let has_schemas = catalog::server_version(client).await? >= catalog::COLUMN_LISTS;
         let in_schema = if has_schemas { statement!(joining, in_schema) } else { "false" };
         let is_unclaimed = statement!(joining, is_unclaimed).replace("{in_schema}", in_schema);
-        let is_own = matches!(self, ExistingRows::WrittenSince(_))
+        let is_own = matches!(self, RowRange::WrittenSince(_))
             && created_at(table, mapping).is_some()
             && query::read(client, "the table").one(&is_unclaimed, params).await?
             && !has_history(client, table, mapping).await?;
-        Ok(if is_own { ExistingRows::Unmarked } else { self })
+        Ok(if is_own { RowRange::Unmarked } else { self })
     }
 
     pub(crate) fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
         // A column that every new row has set is no mark.
         let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(table));
-        let mark = mark.filter(|_| self != ExistingRows::All || config.skip_marked_rows);
+        let mark = mark.filter(|_| self != RowRange::All || config.skip_marked_rows);
         let filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
         RowConditions {
             is_unpublished: format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value)),
             is_wanted: match (self, created_at(table, mapping)) {
-                (ExistingRows::Since(time), Some(created_at)) => {
+                (RowRange::Since(time), Some(created_at)) => {
                     format!("(({created_at} < to_timestamp({})) IS NOT TRUE)", time - LOADED_AFTER_SECONDS)
                 }
-                (ExistingRows::WrittenSince(transaction), _) => {
+                (RowRange::WrittenSince(transaction), _) => {
                     format!("({})", recovery::written_since(transaction.unsigned_abs()))
                 }
-                _ => (self != ExistingRows::None).to_string(),
+                _ => (self != RowRange::None).to_string(),
             },
         }
     }
 }
 
-/// The SQL form of [`ExistingRows`]. An unpublished row that is not wanted needs a decision.
+/// The SQL form of [`RowRange`]. An unpublished row that is not wanted needs a decision.
 #[derive(Clone, Debug)]
 pub(crate) struct RowConditions {
     pub is_unpublished: String,
@@ -175,7 +175,7 @@ pub(crate) struct Joined {
 
 /// Lets the table of `config` join. Returns `None` if it has already joined or was dropped. The client must not be in a
 /// transaction.
-pub(crate) async fn join(client: &Client, config: &Table, rows: ExistingRows) -> Result<Option<Joined>, JoinError> {
+pub(crate) async fn join(client: &Client, config: &Table, rows: RowRange) -> Result<Option<Joined>, JoinError> {
     let version = catalog::server_version(client).await?;
     let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
     check(client, version, &table).await?;
@@ -270,7 +270,7 @@ struct Joining<'a> {
 }
 
 impl Joining<'_> {
-    async fn run(mut self, rows: ExistingRows, first: &TableFacts) -> Result<Joined, JoinError> {
+    async fn run(mut self, rows: RowRange, first: &TableFacts) -> Result<Joined, JoinError> {
         let Joining { client, version, config, table, .. } = self;
         let (name, slot) = (table.sql(), &config.postgres.slot);
         self.remove_predecessor().await?;
@@ -310,14 +310,14 @@ impl Joining<'_> {
         let began = Instant::now();
         let mut has_left = self.copy(&conditions, &words).await?;
         // Writers must not wait for a long scan that could only spare the operator a warning.
-        has_left |= rows == ExistingRows::None && began.elapsed() > WRITERS_END_WITHIN;
+        has_left |= rows == RowRange::None && began.elapsed() > WRITERS_END_WITHIN;
 
         query::to(client, "lock", &name).batch(&lock_briefly(&name, "SHARE")).await?;
         conditions.is_unpublished += &format!(" AND {is_recent}");
         if self.copied.is_some() {
             conditions.is_unpublished += &format!(" AND {}", fill(statement!(joining, is_not_copied), &words));
         }
-        if !has_left || rows != ExistingRows::None {
+        if !has_left || rows != RowRange::None {
             has_left |= self.copy(&conditions, &words).await?;
         }
         if self.copied.is_some() {

@@ -20,7 +20,7 @@ use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::status::State;
-use crate::store::table_list::{ExistingRows, Moment, Watches};
+use crate::store::table_list::{Moment, RowRange, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
 
 /// The [`SetupHook`] of one relay.
@@ -92,7 +92,7 @@ impl Preparation {
             }
             let tables = catalog::inspect_tables(session, session.server_version(), shard.tables()).await?;
             if are_new(session, shard, &tables, moment).await? {
-                first_rows::publish(session, shard, &tables, ExistingRows::Since(moment.time)).await?;
+                first_rows::publish(session, shard, &tables, RowRange::Since(moment.time)).await?;
             } else {
                 tracing::warn!(
                     "the outbox may be an older table under a new name, so any rows from before the slot are not \
@@ -189,7 +189,7 @@ impl Preparation {
         }
         let config = &definition::apply(session, &self.config).await?;
         let tables = catalog::inspect_tables(session, session.server_version(), config.tables()).await?;
-        first_rows::publish(session, config, &tables, ExistingRows::Unmarked).await
+        first_rows::publish(session, config, &tables, RowRange::Unmarked).await
     }
 }
 

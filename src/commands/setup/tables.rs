@@ -14,7 +14,7 @@ use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::steps::{self, FingerprintUpdate};
-use crate::store::table_list::{self, ExistingRows, Watches};
+use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, interval};
 use crate::table::added_entries::{self, Acceptor};
 use crate::table::joining::{self, Joined};
@@ -293,18 +293,18 @@ impl Setup<'_> {
             return Ok(());
         };
         let origin = if self.args.takes_over.is_some() { TableOrigin::Older } else { origin };
-        let rows = match ExistingRows::of(origin, config) {
+        let rows = match RowRange::of(origin, config) {
             Some(rows) => rows,
-            None if self.args.accept_gap => ExistingRows::None,
+            None if self.args.accept_gap => RowRange::None,
             None => {
-                let conditions = ExistingRows::All.conditions(config, &table, &columns::mapping(config, &table)?);
+                let conditions = RowRange::All.conditions(config, &table, &columns::mapping(config, &table)?);
                 if conditions.has_rows(self.client, &table).await?.0 {
                     return Err(decision_required(Diagnosis::new(
                         "it was recreated, and may hold a restored history",
                         RECOVER_ALL,
                     )));
                 }
-                ExistingRows::All
+                RowRange::All
             }
         };
         self.grant(config, &table, database).await?;

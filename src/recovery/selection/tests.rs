@@ -16,7 +16,7 @@ fn with_facts(after_publish: AfterPublish, test: impl FnOnce(SelectionFacts<'_>)
     (mark.type_oid, mark.value_type_oid) = (TIMESTAMPTZ, TIMESTAMPTZ);
     test(SelectionFacts {
         kind: operator(|_| ()),
-        range: ExistingRows::AtRisk(700),
+        range: RowRange::AtRisk(700),
         config: &config,
         table: &table,
         mapping: &columns::mapping(&config, &table).unwrap(),
@@ -58,9 +58,9 @@ fn each_range_selects_its_rows() {
         assert_eq!(selected(facts), only("(recent)"));
         assert_eq!(selected(SelectionFacts { new_children: &[8, 9], ..facts }), only("(recent OR tableoid IN (8, 9))"));
         let of = |range| selected(SelectionFacts { range, is_earlier: Some("earlier"), ..facts });
-        assert_eq!(of(ExistingRows::All), only("true"));
-        assert_eq!(of(ExistingRows::WrittenSince(700)), only("(published_at IS NULL AND (true)) AND ((recent))"));
-        assert_eq!(of(ExistingRows::None), only("(published_at IS NULL AND (true)) AND (false)"));
+        assert_eq!(of(RowRange::All), only("true"));
+        assert_eq!(of(RowRange::WrittenSince(700)), only("(published_at IS NULL AND (true)) AND ((recent))"));
+        assert_eq!(of(RowRange::None), only("(published_at IS NULL AND (true)) AND (false)"));
     });
 }
 
@@ -69,7 +69,7 @@ fn a_mark_omits_a_row_only_on_request() {
     with_facts(AfterPublish::Keep, |facts| {
         let unmarked = SelectionFacts { kind: operator(|choices| choices.unmarked_only = true), ..facts };
         assert_eq!(selected(unmarked), only("(recent) AND (published_at IS NULL)"));
-        let backfill = SelectionFacts { kind: RecoveryKind::Backfill, range: ExistingRows::All, ..facts };
+        let backfill = SelectionFacts { kind: RecoveryKind::Backfill, range: RowRange::All, ..facts };
         assert_eq!(selected(backfill), only("(published_at IS NULL)"));
         let late = SelectionFacts { is_late_backfill: true, is_left_to_slot: Some("in_scope"), ..backfill };
         assert_eq!(selected(late), only("((in_scope) IS NOT TRUE) AND (no_receipt) AND (published_at IS NULL)"));
@@ -93,7 +93,7 @@ fn successors_obey_the_same_exclusions_as_the_rows_at_risk() {
             ..only("(recent) AND ((aggregate_type = 'a')) AND (NOT discarded)")
         };
         assert_eq!(selected(facts), expected);
-        assert_eq!(selected(SelectionFacts { range: ExistingRows::All, ..facts }).successors, None);
+        assert_eq!(selected(SelectionFacts { range: RowRange::All, ..facts }).successors, None);
     });
 }
 
@@ -140,7 +140,7 @@ fn a_filter_on_a_column_that_can_change_needs_a_decision() {
 fn the_rows_that_a_table_has_left_are_omitted_while_their_ids_are_comparable() {
     with_facts(AfterPublish::Keep, |facts| {
         let with = |oldest_open| {
-            let joined = JoinRecord { rows: ExistingRows::None, position: Lsn(1), oldest_open, recent: vec![701] };
+            let joined = JoinRecord { rows: RowRange::None, position: Lsn(1), oldest_open, recent: vec![701] };
             selected(SelectionFacts { joined: Some(&joined), ..facts }).rows
         };
         let was_left = "(NOT (recent) OR xmin = ANY ('{701}'::xid[])) AND (published_at IS NULL AND (true) AND false)";

@@ -10,13 +10,13 @@ use crate::config::{InferredMapping, Settings, Table, TableState};
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, QueryError};
 use crate::store::receipts::{self, ReceiptAccess};
-use crate::store::table_list::ExistingRows;
+use crate::store::table_list::RowRange;
 use crate::units::Lsn;
 
 /// Says which rows a table brought when it joined, so that a recovery omits the others too.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct JoinRecord {
-    pub rows: ExistingRows,
+    pub rows: RowRange,
     /// A WAL position shortly before the commit.
     pub position: Lsn,
     /// A row preceded the joining if its transaction is older than `oldest_open`, or is one of `recent`.
