@@ -75,7 +75,8 @@ impl Comparison<'_> {
 
     /// Returns a template with one column that yields the topic of every pair.
     fn template(&self, needs_whole_word: bool) -> Option<String> {
-        let forms: [(&str, fn(&str) -> &str); 2] = [("", |text| text), ("|last", last_part)];
+        type Filter = fn(&str) -> &str;
+        let forms: [(&str, Filter); 2] = [("", |text| text), ("|last", last_part)];
         for index in 0..self.sample.table.columns.len() {
             for (filter, apply) in forms {
                 let value = |pair: &Pair<'_>| Some(apply(str::from_utf8(&pair.row.row.text(index)?).ok()?).to_owned());
