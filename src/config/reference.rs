@@ -11,13 +11,9 @@ const WIDTH: usize = 120;
 
 const INTRODUCTION: &str = r#"# Configuration
 
-This page lists every setting with its default, its environment variables and its flag. Most installations need only a
-Postgres connection string and the Kafka brokers, and no configuration file.
-
-`walpost config template --markdown` prints this page, and `walpost config template` prints a commented
-[configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
-setting. `walpost config check` validates the settings without connecting to a server. To check them against your table
-and your servers, run `walpost doctor`.
+Most installations need only a Postgres connection string and the Kafka brokers, and no
+[configuration file](../walpost.example.toml). The [`config` commands](commands.md#setting-up) show and validate the
+settings, and `walpost config template --markdown` prints this page.
 
 ## Sources and syntax
 

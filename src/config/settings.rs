@@ -48,8 +48,8 @@ macro_rules! choice {
 macro_rules! header {
     ($field:ident, $help:literal) => {
         Setting::new(concat!("headers.", stringify!($field)), text!(header_name, headers.$field), $help)
-            .unset("headers.profile determines the name", "")
-            .empty("walpost does not write the header")
+            .unset("headers.profile applies", "")
+            .empty("the header is omitted")
     };
 }
 
@@ -70,16 +70,14 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "name",
         text!(printable, name),
-        "The name of the relay. walpost stores the name in the table walpost.checkpoint, and all processes that share \
-         a slot must use the same name",
+        "The name of the relay. All processes that share a slot must use the same name, which the checkpoint stores",
     )
     .flag("name")
     .default("walpost"),
     Setting::new(
         "shard",
         Kind::Integer { min: 0, max: 63, set: |c, value| c.shard = u32::try_from(value).ok() },
-        "The number of the shard that this process relays, starting at 0. `walpost setup --shards` divides an outbox \
-         into shards, each of which has its own slot",
+        "The number of the shard that this process relays (see `walpost setup --shards`)",
     )
     .flag("shard")
     .unset("the process relays all shards", "0"),
@@ -95,9 +93,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
-        "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. Before the \
-         relay first sends to a topic, it reads the topic's newest records to find out which rows are already there. \
-         It repeats the check after it reconnects to Postgres. Read-back requires that headers.token names a header",
+        "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. It reads a \
+         topic's newest records before it first sends to that topic, and again after it reconnects to Postgres. \
+         Read-back requires that headers.token names a header",
     )
     .default("true"),
     failover::AUTO_RECOVER,
@@ -112,18 +110,17 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.on_poison, OnPoison {
             "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
         }),
-        "What the relay does with a message that can never be sent. `park` stores the message in a table until you \
-         retry or discard it. Later messages with the same topic and key wait behind the parked message. `stop` stops \
-         publishing until you fix the cause and restart the relay. `dead_letter` sends the message to \
-         dead_letter.topic. `skip` logs the message and continues",
+        "What the relay does with a message that can never be sent. `park` stores the message, and later ones with the \
+         same topic and key, until you retry or discard it. `stop` stops publishing until you fix the cause and \
+         restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs the message and \
+         continues",
     )
     .default("park"),
     Setting::new(
         "on_route_error",
         choice!(c => c.on_route_error, OnRouteError { "wait" => Wait, "stop" => Stop, "park" => Park }),
         "What the relay does if a topic does not exist or rejects every record. `wait` retries until the topic accepts \
-         records. `stop` stops publishing to all topics until you restart the relay. `park` stores the topic's \
-         messages in a table, from which you can retry them",
+         records. `stop` stops publishing to all topics until you restart the relay. `park` parks the topic's messages",
     )
     .default("wait"),
     Setting::new(
@@ -182,8 +179,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.token_command",
         Kind::Text(|c, text| c.postgres.token.set_command(text)),
-        "A command that prints an access token, which walpost sends as the password. walpost runs the command without \
-         a shell, and runs it again when the token needs to be renewed",
+        "A command that prints an access token, which walpost sends as the password. walpost runs it without a shell, \
+         and again before the token expires",
     )
     .unset("walpost runs no token command", "\"gcloud sql generate-login-token\""),
     Setting::new(
@@ -223,9 +220,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.streaming",
         Kind::Switch(|c, on| c.postgres.streaming = on),
-        "Whether Postgres sends large transactions while they are still in progress. walpost then receives most of a \
-         large transaction before its commit, so the events that are committed after it are delayed less. Regardless \
-         of this setting, rows are published only after their transaction has committed",
+        "Whether Postgres sends large transactions while they are still in progress. Later events are then delayed \
+         less. Rows are still published only after their transaction has committed",
     )
     .default("true"),
     failover::WAIT_UNTIL_VISIBLE,
@@ -247,7 +243,7 @@ pub static SETTINGS: &[Setting] = &[
     .flag("brokers")
     .variable_is("WALPOST_BROKERS")
     .foreign(&["KAFKA_BOOTSTRAP_SERVERS", "KAFKA_BROKERS", "KAFKA_URL"])
-    .unset("no broker is configured, so the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
+    .unset("the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
     Setting::new(
         "kafka.token_file",
         Kind::Path(|c, path| c.kafka.token.file = Some(path)),
@@ -257,8 +253,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "kafka.token_command",
         Kind::Text(|c, text| c.kafka.token.set_command(text)),
-        "A command that prints an access token for SASL/OAUTHBEARER. walpost runs the command without a shell, and \
-         runs it again before the token expires",
+        "A command that prints an access token for SASL/OAUTHBEARER. walpost runs it without a shell, and again before \
+         the token expires",
     )
     .unset("walpost runs no token command", "\"/usr/local/bin/kafka-token\""),
     Setting::new(
@@ -289,9 +285,8 @@ pub static SETTINGS: &[Setting] = &[
             Ok(c.topics.create.to_string())
         }),
         "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
-         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates the \
-         topics with that number of partitions and that replication factor. To use the broker's default replication \
-         factor, write -1 as the factor, as in `partitions=6,replication=-1`",
+         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates them. \
+         `replication=-1` selects the broker's default replication factor",
     )
     .flag("topics-create")
     .default("broker"),
@@ -305,10 +300,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.topic",
         text!(printable, main.topic),
-        "The template for the topic of a row. A name in braces is replaced with a value from the row. For example, \
-         `{aggregate_type}` is the row's aggregate type (see columns.aggregate_type). You can also name a column \
-         directly, as in `{region}`. `{env:NAME}` stands for an environment variable. If a row names its own topic \
-         (see columns.topic), walpost uses that topic instead",
+        "The template for the topic of a row. A name in braces stands for a field such as `{aggregate_type}`, a column \
+         such as `{region}`, or an environment variable, as in `{env:NAME}`. If a row names its own topic (see \
+         columns.topic), walpost uses that topic instead, unless the template contains `{topic}`",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")
@@ -324,15 +318,15 @@ pub static SETTINGS: &[Setting] = &[
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
         "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
-         `stop` refuses to publish, and `continue` publishes anyway. walpost checks this when you switch to it from \
-         another producer, by examining a sample of the existing records in up to 20 topics",
+         `stop` refuses to publish, and `continue` publishes anyway. walpost checks a sample of the existing records \
+         when you switch to it",
     )
     .default("stop"),
     Setting::new(
         "route.row_filter",
         text!(printable, main.row_filter),
-        "A SQL condition that selects the rows to publish. `walpost setup` adds the condition to the publication, and \
-         this requires Postgres 15 or later",
+        "A SQL condition that selects the rows to publish. `walpost setup` adds it to the publication, which requires \
+         Postgres 15 or later",
     )
     .unset("every row is published", "\"destination = 'kafka'\""),
     columns::ID,
@@ -356,10 +350,9 @@ pub static SETTINGS: &[Setting] = &[
             // These are the names of the binary content mode in version 1.0.2 of the CloudEvents binding for Kafka.
             ("cloudevents", |c| set_header_names(c, ["ce_id", "ce_type", "ce_token", "ce_time", "ce_origin"], true)),
         ]),
-        "The set of default header names. With `debezium`, the headers for the message id and the event type are named \
-         id and eventType. With `plain`, they are named message_id and event_type. With `cloudevents`, they are named \
-         ce_id and ce_type, as in the binary content mode of CloudEvents. The next five settings each name one header, \
-         or disable it if they are empty. This page shows their defaults for the profile `debezium`",
+        "The set of default header names. The headers for the message id and the event type are id and eventType with \
+         `debezium`, message_id and event_type with `plain`, and ce_id and ce_type with `cloudevents`. The next five \
+         settings each name one header. The defaults that are shown are those of the profile `debezium`",
     )
     .default("debezium"),
     header!(
@@ -412,11 +405,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. A row stays in the window until Kafka has acknowledged it and all earlier rows. The window can \
-         therefore contain both acknowledged and unacknowledged rows. walpost pauses reading when the window reaches \
-         this limit. It also pauses when the unacknowledged rows alone reach half of the limit, because resending a \
-         row can need a second copy of it in memory. If a process relays several shards, this limit and \
-         window.messages are divided among them, but each shard gets at least 1MiB",
+         bytes. walpost pauses reading at this limit, or when the unacknowledged rows alone reach half of it. If a \
+         process relays several shards, this limit and window.messages are divided among them, but each shard gets at \
+         least 1MiB",
     )
     .default("32MiB"),
     Setting::new(
@@ -429,9 +420,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the parked messages. The size of a message is the size of the payload or row that \
-         walpost has stored for it. If parking another message would exceed this limit, the relay stops publishing \
-         until messages are retried or discarded",
+        "The maximum total size of the parked messages. It counts the stored payloads or rows, and has the same effect \
+         as parked.max_rows",
     )
     .default("1GiB"),
     Setting::new(
@@ -459,8 +449,8 @@ pub static SETTINGS: &[Setting] = &[
             set: |c, value| c.shutdown.timeout = value,
         },
         "The time that the relay has to deliver the rows in flight and exit after SIGTERM or SIGINT. Up to three \
-         seconds of it are reserved for closing the connections. With a very short timeout, the relay may still take \
-         one second to exit. Keep it below the time after which systemd or Kubernetes kills the process",
+         seconds of it are reserved for closing the connections, and exiting can always take one second. Keep it below \
+         the time after which systemd or Kubernetes kills the process",
     )
     .default("25s"),
     Setting::new(
@@ -470,16 +460,15 @@ pub static SETTINGS: &[Setting] = &[
             max: Duration::from_secs(3650 * 86_400),
             set: |c, value| c.main.prune.older_than = Some(value),
         },
-        "The age at which a published row is deleted, measured from the row's creation time. A running relay deletes \
-         such rows, normally once a minute, and `walpost prune` uses this age by default",
+        "The age at which a published row is deleted, measured from the row's creation time. Both the relay and \
+         `walpost prune` use it",
     )
     .unset("the relay does not prune", "\"7d\""),
     Setting::new(
         "messages.prefix",
         text!(printable, messages.prefix),
-        "The prefix of the logical messages that walpost publishes as events. An application writes a logical message \
-         directly to the WAL by calling `pg_logical_emit_message(true, prefix, json)`, so the event needs no row in \
-         the outbox table",
+        "The prefix of the logical messages that walpost publishes as events. An application writes such an event with \
+         `pg_logical_emit_message(true, prefix, json)`, without a row in the outbox table",
     )
     .unset("logical messages are ignored", "\"outbox\""),
     monitoring::HTTP_LISTEN,

@@ -82,7 +82,7 @@ pub(super) fn description(setting: &Setting) -> String {
             text.push_str(&format!(" This setting accepts {}.", alternatives(names.iter().map(String::as_str))));
         }
         Kind::Path(_) => {
-            text.push_str(" A relative path in the configuration file starts at the configuration file's directory.");
+            text.push_str(" A relative path in the configuration file starts at its directory.");
         }
         _ => {}
     }

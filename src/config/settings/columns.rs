@@ -10,8 +10,8 @@ macro_rules! column {
             Kind::List(|c, names| c.main.columns.$field = names),
             $help,
         )
-        .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
-        .empty("walpost tries to detect the column")
+        .unset("the column is detected", concat!("[\"", stringify!($field), "\"]"))
+        .empty("the column is detected")
     };
 }
 
@@ -30,7 +30,8 @@ pub(super) const EVENT_TYPE: Setting = column!(event_type, "The column that cont
 
 pub(super) const TOPIC: Setting = column!(
     topic,
-    "The column that contains the row's topic. A value that is neither NULL nor empty overrides route.topic"
+    "The column that contains the row's topic. A value that is neither NULL nor empty overrides route.topic, unless \
+     that template contains `{topic}`"
 );
 
 pub(super) const PAYLOAD: Setting = column!(payload, "The column that contains the record's value");
@@ -44,9 +45,8 @@ pub(super) const CREATED_AT: Setting = column!(created_at, "The column that cont
 
 pub(super) const AVAILABLE_AT: Setting = column!(
     available_at,
-    "The column that contains the earliest time at which the application wants the row to be delivered. walpost \
-     does not wait for that time. If it publishes a row more than a minute early, it logs a warning and counts \
-     the row in the metric walpost_messages_early_total"
+    "The column that contains the earliest time at which the application wants the row to be delivered. walpost does \
+     not wait for that time, but warns if it publishes a row more than a minute early"
 );
 
 pub(super) const SCHEMA_ID: Setting = column!(
@@ -69,10 +69,9 @@ const PARTITION_DETECTION: &str =
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,
-    "The mark that identifies a row as published. It is either a column, such as `processed_at`, or a comparison of a \
-     column with a constant, such as `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each \
-     row that it has published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the \
-     mark"
+    "The mark that identifies a row as published. It is a column, such as `processed_at`, or a comparison with a \
+     constant, such as `status = 'SENT'`. The setting after_publish and the commands `backfill`, `recover`, \
+     `hand-back` and `tail --compare` use it"
 )
 .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
 .empty("walpost uses the column published_at");

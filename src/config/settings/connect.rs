@@ -61,9 +61,8 @@ pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
 pub(super) const ENVELOPE: Setting = Setting::new(
     "connect.envelope",
     Kind::List(|c, members| c.main.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
-    "The columns that are written next to the payload in the record's value, in the order listed. The resulting \
-     structure is called the envelope. Each entry is the name of a column. To write a column under another name, use \
-     the form `name=column`, as in `event_id=id`",
+    "The columns that are written next to the payload in the record's value, in the order listed. To write a column \
+     under another name, use the form `name=column`, as in `event_id=id`",
 )
 .unset("the value contains only the payload", "[\"event_id=id\", \"created_at\"]")
 .empty("the value contains only the payload");
@@ -71,10 +70,8 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
     text!(printable, main.connect.schema_prefix),
-    "The prefix of the envelope's schema name. It corresponds to the Debezium connector's topic.prefix. If \
-     connect.envelope is set and connect.value is `json_with_schema`, each record contains a Kafka Connect schema with \
-     a name such as `shop.public.outbox.order.Value`. In this example, `shop` is the prefix, `public.outbox` is the \
-     table, and `order` is the aggregate type",
+    "The prefix of the envelope's schema name, as with Debezium's topic.prefix. With `json_with_schema`, the prefix \
+     `shop`, the table `public.outbox` and the aggregate type `order` give the name `shop.public.outbox.order.Value`",
 )
 .unset("the schema name has no prefix", "\"shop\"");
 

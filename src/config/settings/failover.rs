@@ -16,7 +16,7 @@ pub(super) const WAIT_UNTIL_VISIBLE: Setting = Setting::new(
     "postgres.wait_until_visible",
     choice!(c => c.postgres.wait_until_visible, WaitUntilVisible { "auto" => Auto, "true" => Always, "false" => Never }),
     "Whether the relay publishes a row only after other sessions can see it. With synchronous replication, a failover \
-     then cannot undo a published event. `true` always waits, `false` never waits, and `auto` waits while the server \
-     has synchronous standbys",
+     then cannot undo a published event, unless a client has cancelled its commit within 50 ms. `true` always waits, \
+     `false` never waits, and `auto` waits while the server has synchronous standbys",
 )
 .default("auto");

@@ -9,8 +9,8 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
         c.http.listen = values::listen(text)?;
         Ok(c.http.listen.map_or_else(|| "off".to_owned(), |address| address.to_string()))
     }),
-    "The address of the admin server, or `off` to disable it. The admin server provides the health probes, the metrics \
-     and the status over HTTP. If the address has no host, as in `:9464`, the server listens on all IPv4 interfaces",
+    "The address of the admin server, or `off` to disable it. It serves the health probes, the metrics and the status. \
+     An address without a host, such as `:9464`, stands for all IPv4 interfaces",
 )
 .flag("http")
 .variable_is("WALPOST_HTTP")
@@ -54,8 +54,7 @@ pub(super) const TRACES_ENDPOINT: Setting = Setting::new(
     text!(web_address, traces.endpoint),
     "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each streamed row that has a sampled \
      traceparent header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The \
-     variable OTEL_EXPORTER_OTLP_HEADERS adds HTTP headers to the requests to the collector, and OTEL_SERVICE_NAME \
-     sets the service name of the spans",
+     variables OTEL_EXPORTER_OTLP_HEADERS and OTEL_SERVICE_NAME have their standard meaning",
 )
 .unset("no spans are exported", "\"http://localhost:4318\"");
 
