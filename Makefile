@@ -2,7 +2,12 @@
 .DEFAULT_GOAL := help
 .PHONY: help deps test-deps programs build package check lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
-majors := 14 15 16 17 18 19
+# `make test` uses the oldest and the newest version of Postgres, and the first seeds of the simulation.
+quick_majors := 14 19
+slow_majors := 15 16 17 18
+majors := $(quick_majors) $(slow_majors)
+quick_seeds := 2000
+slow_seeds := 18000
 
 fuzzed := any_ no_bytes no_text no_request no_file the_watermark_is every_token every_position what_is_printed \
   both_protocols_ no_secret_ a_tail_contains_ every_record_ all_records_of_a_partition_
@@ -18,7 +23,7 @@ nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(
 target = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # These targets run the binary under test.
-with_binary := on-servers end-to-end library long patroni examples pictures combinations upgrade torture
+with_binary := quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade torture
 $(with_binary): programs binary
 $(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 
@@ -26,6 +31,8 @@ $(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 SEED ?= $(shell date +%s)
 SEED := $(SEED)
 MINUTES ?= 10
+
+.PHONY: test-slow test-all quick-on-servers slow-on-servers direct-producer
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1|\2/p' Makefile | awk -F'|' '{ printf "%-18s %s\n", $$1, $$2 }'
@@ -76,14 +83,28 @@ test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
-postgres on-servers end-to-end library long patroni combinations upgrade: export TMPDIR := $(shell scripts/scratch-dir)
+postgres $(filter-out examples pictures torture,$(with_binary)): export TMPDIR := $(shell scripts/scratch-dir)
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
-test end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
-test: test-deps programs ## all tests except the longer forms, on real servers
+test test-slow end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
+submake = $(MAKE) --no-print-directory
+test: test-deps programs ## the quick tests and the central guarantees, on real servers
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
-	@$(MAKE) --no-print-directory test-programs unit tidy short-simulation postgres on-servers
+	@$(submake) test-programs unit tidy
+	WALPOST_SIM_SEEDS=$(quick_seeds) $(cargo_test) --test simulation -- --skip each_injected_bug
+	@$(submake) postgres quick-on-servers majors="$(quick_majors)"
 	@sort -u $(WALPOST_TEST_SKIPPED)
+
+test-slow: test-deps programs ## the tests that `make test` omits, and those of Kafka again with the direct producer
+	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
+	@$(submake) test-programs
+	WALPOST_SIM_FROM=$(quick_seeds) WALPOST_SIM_SEEDS=$(slow_seeds) $(cargo_test) --test simulation -- every_seed each_injected_bug
+	@$(submake) postgres slow-on-servers direct-producer majors="$(slow_majors)"
+	@sort -u $(WALPOST_TEST_SKIPPED)
+
+test-all: ## `make test` and `make test-slow`
+	@$(submake) test
+	@$(submake) test-slow
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
@@ -98,8 +119,16 @@ postgres: ## the replication protocol and every statement of sql/, on Postgres 1
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
 # These tests run the built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
-on-servers:
-	$(nextest) --test end_to_end --test library --test torture --test packaging
+# .config/nextest.toml decides which of them are quick. The second target runs all others.
+on_servers = $(nextest) --test end_to_end --test library --test torture --test packaging
+quick-on-servers:
+	$(on_servers) --profile quick
+
+slow-on-servers:
+	$(on_servers) --profile quick --ignore-default-filter --filterset 'not default()'
+
+direct-producer:
+	WALPOST_TEST_PRODUCER=direct $(on_servers) --profile direct
 
 end-to-end: ## the end-to-end tests, or those whose name contains a string (only=kafka::outage)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
@@ -109,7 +138,7 @@ end-to-end: ## the end-to-end tests, or those whose name contains a string (only
 library: ## the tests that need both servers and walpost's library (only=TEXT)
 	$(nextest) --test library $(only)
 
-long: ## the end-to-end tests that `make test` omits because of their duration (only=TEXT)
+long: ## the end-to-end tests that `make test-all` omits because of their duration (only=TEXT)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	$(nextest) --profile long --run-ignored only --test end_to_end --test library $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)

@@ -6,7 +6,8 @@ use crate::{RepositoryFile, assert_no_violations, files};
 #[test]
 fn the_schedule_names_tests_that_exist() {
     let sources = files(&["tests"], &[".rs"]);
-    let exists = |name: &str| match name.strip_suffix("::") {
+    // A regular expression selects a module by the beginning of its path.
+    let exists = |name: &str| match name.trim_start_matches("/^").trim_end_matches('/').strip_suffix("::") {
         Some(module) => sources.iter().any(|file| file.path.ends_with(&format!("/{}.rs", module.replace("::", "/")))),
         None => sources.iter().any(|file| file.text.contains(&format!("]\nfn {name}"))),
     };

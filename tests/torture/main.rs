@@ -2,7 +2,7 @@
 //! random fault every few seconds. Afterwards every component is restored, the relays catch up on their own, and every
 //! committed row is compared with every record that arrived.
 //!
-//! `make torture SEED=7 MINUTES=30` runs it, and `make test` runs two minutes of it with a fixed seed. `FAULTS=kills`
+//! `make torture SEED=7 MINUTES=30` runs it, and `make test-slow` runs two minutes of it with a fixed seed. `FAULTS=kills`
 //! only kills processes, `FAULTS=limits` repeatedly lowers the topics' size limit, `FAULTS=promotions` adds failovers
 //! of Postgres, and `READ_BACK=false` keeps the relays from reading the topics back. The folder `torture` in the target
 //! directory, or the one that `OUTPUT` names, has `report.md`, `events.log`, the logs of all processes and, if a row is
@@ -29,7 +29,7 @@ use kit::{IdleOnlyStopwatch, RunningWorkload, WorkloadSettings, pace, seconds};
 use lanes::FaultPlanExecutor;
 use plan::{Fault, FaultMode, FaultPlan, Promotion, SlotCopy};
 
-/// The seed and the duration that `make test` uses.
+/// The seed and the duration that `make test-slow` uses.
 const SEED: u64 = 20_260_729;
 const MINUTES: f64 = 2.0;
 
