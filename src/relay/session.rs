@@ -46,7 +46,7 @@ use crate::relay::read_coalescer::ReadCoalescer;
 use crate::relay::read_state::ReadState;
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
-use crate::status::{Activity, Target, Telemetry};
+use crate::status::{Activity, Target, Telemetry, WarningKind};
 use crate::units::Lsn;
 
 mod finishing;
@@ -435,6 +435,9 @@ impl<'a, S: Transport> Session<'a, S> {
         let sink = self.publisher.sink_mut();
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
         self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
+        if let Some(shortage) = sink.connection_shortage(now) {
+            self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
+        }
         self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server);
         if self.publisher.tracker().is_idle() {
             self.publisher.reset_stall_timer(now);

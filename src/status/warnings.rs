@@ -25,13 +25,15 @@ label_enum! {
         Backlog = "backlog",
         /// Rows were published before they were due.
         EarlyRows = "early_rows",
+        /// Partitions keep waiting for the connections of librdkafka's producers.
+        ConnectionShortage = "connection_shortage",
     }
 }
 
 impl WarningKind {
     fn duration(self) -> Duration {
         match self {
-            WarningKind::PollingRelay => Duration::from_secs(300),
+            WarningKind::PollingRelay | WarningKind::ConnectionShortage => Duration::from_secs(300),
             _ => Duration::from_secs(3600),
         }
     }

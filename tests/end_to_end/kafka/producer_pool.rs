@@ -37,7 +37,15 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
         assert!(producers(&relay) <= 3);
         load.committed() > committed + 1_000
     });
+    wait_for(seconds(60), "the shortage of connections to be named", || {
+        relay.metric("walpost_warning", "connection_shortage") == Some(1.0)
+    });
     let expected = load.stop();
+    let remedy = relay.status()["warnings"][0]["remedy"].to_string();
+    assert!(remedy.contains("kafka.producer") && remedy.contains("direct"), "{remedy}");
+    wait_for(seconds(30), "doctor to repeat the advice", || {
+        fixture.walpost("doctor --json").output(seconds(60)).stdout.contains("WALPOST_KAFKA_PRODUCER")
+    });
     kafka.wait_arrived(&workload, &expected, seconds(60));
     let acknowledgement = relay.status()["recent"]["acknowledgement_p50_seconds"].as_f64();
     assert!(acknowledgement.is_some_and(|seconds| seconds >= 0.05), "the proxies delay each round trip by 50 ms");
