@@ -102,7 +102,8 @@ pub(crate) async fn run(mut config: Settings, options: RunOptions, events: Event
         publication = config.postgres.publication,
         topic = config.main.topic,
         partitioner = ?config.route.partitioner,
-        "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
+        producer = ?config.kafka.producer,
+        "walpost is starting"
     );
     let cleanup = CleanupThread::start(&config, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;

@@ -29,6 +29,8 @@ use sasl::Login;
 use tls::Tls;
 
 const DEFAULT_PORT: u16 = 9092;
+/// A listener with TLS answers a plaintext request with these bytes, and closes the connection.
+const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 /// The time after which the next address of a host is tried.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit of the requests that a broker answers from its memory.
@@ -230,6 +232,9 @@ impl Connection<'_> {
             self.stream.write_all(&part).await?;
         }
         let length = self.stream.read_u32().await?;
+        if length.to_be_bytes().starts_with(&TLS_ALERT) {
+            return Err(ConnectionError::Disconnected);
+        }
         if length as usize > self.options.response_bytes_max {
             return Err(ConnectionError::Transport(format!(
                 "a response of {length} bytes exceeds receive.message.max.bytes; check that the address belongs to a \
