@@ -114,7 +114,7 @@ test-programs:
 binary:
 	cargo build $(test_build) --profile test --bin walpost --test end_to_end
 
-postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 19
+postgres: ## the replication protocol and the tests of SQL statements, on Postgres 14 to 19
 	$(cargo_test) --test wire --test sql --no-run
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
