@@ -36,6 +36,10 @@ impl RecordBatch {
         RecordBatch { base_sequence, count: 0, first_timestamp, max_timestamp: first_timestamp, records }
     }
 
+    pub(super) fn record_count(&self) -> usize {
+        self.count as usize
+    }
+
     pub(super) fn push(&mut self, record: &Record, timestamp: i64) {
         let timestamp_delta = timestamp.wrapping_sub(self.first_timestamp);
         let offset_delta = i64::from(self.count);

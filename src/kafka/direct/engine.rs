@@ -32,6 +32,8 @@ use queues::{PartitionKey, Queues};
 
 /// The size up to which batches share a request. Some services close the connection on a larger one.
 const SHARED_REQUEST_BYTES: usize = 1_000_000;
+/// The longest time for which records gather behind a request, although another connection could take them.
+const GATHER_MAX: Duration = Duration::from_millis(50);
 /// The interval at which back-offs and other waits are checked, while anything waits.
 const TICK: Duration = Duration::from_millis(25);
 
@@ -72,6 +74,8 @@ struct ReadyPartitions {
     keys: Vec<PartitionKey>,
     /// The earliest time at which one of them stops waiting for further records.
     due_at: Option<Instant>,
+    /// Whether one of them has a full batch, or has waited for [`GATHER_MAX`].
+    is_urgent: bool,
 }
 
 impl Engine {
@@ -147,12 +151,16 @@ impl Engine {
             self.lookups.hurry();
             self.needs_poll = true;
         }
-        // A broker whose connections are all busy causes a poll with its next response.
-        if let Some(is_full) = change
-            && !self.queues.get(key).leader.is_some_and(|leader| self.brokers.is_saturated(leader))
-        {
-            self.has_lingering = true;
-            self.poll_by(if is_full { now } else { now + self.limits.linger });
+        let Some(is_full) = change else { return Ok(()) };
+        match self.queues.get(key).leader {
+            // The broker's next response causes a poll.
+            Some(leader) if self.brokers.is_saturated(leader) => {}
+            _ if is_full => self.poll_by(now),
+            Some(leader) if self.brokers.gathers(leader) => self.poll_by(now + GATHER_MAX),
+            _ => {
+                self.has_lingering = true;
+                self.poll_by(now + self.limits.linger);
+            }
         }
         Ok(())
     }
@@ -186,11 +194,11 @@ impl Engine {
             self.brokers.close_seeds(actions);
         }
         let mut next_poll = (needs_lookup || self.queues.has_waiting()).then(|| now + TICK);
-        for (broker, ReadyPartitions { keys, due_at }) in ready {
+        for (broker, ReadyPartitions { keys, due_at, is_urgent }) in ready {
             if let Some(due_at) = due_at.filter(|due_at| *due_at > now) {
                 self.has_lingering = true;
                 next_poll = next_poll.map(|tick| tick.min(due_at));
-            } else if let Some(producer_id) = self.producer_id {
+            } else if let Some(producer_id) = self.producer_id.filter(|_| is_urgent || !self.brokers.gathers(broker)) {
                 self.produce(broker, &keys, producer_id, now, actions);
             }
         }
@@ -214,6 +222,7 @@ impl Engine {
             let due_at = if is_released { now } else { batch.created_at + self.limits.linger };
             let of_leader = ready.entry(leader).or_default();
             of_leader.keys.push(key);
+            of_leader.is_urgent |= batch.is_closed || now >= batch.created_at + GATHER_MAX;
             of_leader.due_at = Some(of_leader.due_at.map_or(due_at, |earlier| earlier.min(due_at)));
         }
         lacks_leader |= ready.keys().any(|leader| self.brokers.is_unreachable(*leader, now));
@@ -246,7 +255,8 @@ impl Engine {
             keys = rest;
             let mut taken = taken.to_vec();
             taken.sort_unstable();
-            let batches = taken.iter().filter_map(|key| self.queues.begin_attempt(*key)).collect();
+            let batches = Vec::from_iter(taken.iter().filter_map(|key| self.queues.begin_attempt(*key)));
+            self.brokers.count_records(broker, batches.iter().map(|it| it.batch.record_count()).sum());
             self.brokers.occupy(link, taken);
             actions.push(Action::Send { link, request: Request::Produce(producer_id, batches) });
         }

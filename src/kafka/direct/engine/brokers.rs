@@ -11,6 +11,10 @@ use super::queues::PartitionKey;
 use crate::kafka::backoff;
 
 const LINKS: usize = 2;
+/// From this mean number of records in a request, a second request in flight costs the broker more time than it saves.
+const GATHERS_FROM: f64 = 4.0;
+/// The number of requests over which that mean is taken.
+const MEAN_OF_REQUESTS: f64 = 16.0;
 /// A broker that has not accepted a connection within this time may no longer be the leader.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
 
@@ -35,6 +39,7 @@ struct Broker {
     address: String,
     slots: [Slot; LINKS],
     throttled_until: Option<Instant>,
+    mean_records: f64,
 }
 
 /// Each connection has its own back-off, because a broker may accept only one.
@@ -122,6 +127,19 @@ impl Brokers {
     /// Whether every connection to the broker has a request in flight.
     pub(super) fn is_saturated(&self, id: BrokerId) -> bool {
         self.all.get(&id).is_some_and(|broker| broker.slots.iter().all(|slot| matches!(slot.state, LinkState::Busy(_))))
+    }
+
+    /// Whether records arrive so quickly that they should gather until the broker has answered its current request.
+    pub(super) fn gathers(&self, id: BrokerId) -> bool {
+        let is_busy = |broker: &Broker| broker.slots.iter().any(|slot| matches!(slot.state, LinkState::Busy(_)));
+        self.all.get(&id).is_some_and(|broker| broker.mean_records >= GATHERS_FROM && is_busy(broker))
+    }
+
+    /// Notes the size of a Produce request.
+    pub(super) fn count_records(&mut self, id: BrokerId, records: usize) {
+        if let Some(broker) = self.all.get_mut(&id) {
+            broker.mean_records += (records as f64 - broker.mean_records) / MEAN_OF_REQUESTS;
+        }
     }
 
     pub(super) fn is_throttled(&self, id: BrokerId, now: Instant) -> bool {

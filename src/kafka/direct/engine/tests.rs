@@ -184,6 +184,22 @@ fn a_record_waits_for_others_until_a_flush_a_full_batch_or_the_end_of_linger() {
 }
 
 #[test]
+fn at_a_high_rate_records_gather_behind_a_request_unless_it_is_slow_or_their_batch_is_full() {
+    let mut fixture = Fixture::new(|_| {});
+    let large = fixture.send(&[0; 100]);
+    assert!(fixture.send(&[1]).is_empty() && fixture.run_for(40).is_empty());
+    let late = fixture.run_for(35);
+    assert_eq!(shapes(&late), [(1, vec![1])]);
+    fixture.respond(&late[0], Code::NoError, &[], 0);
+    fixture.append(1, BATCH_BYTES).unwrap();
+    let full = fixture.run_for(0);
+    fixture.respond(&full[0], Code::NoError, &[], 0);
+    assert!(fixture.send(&[2]).is_empty());
+    fixture.respond(&large[0], Code::NoError, &[], 0);
+    assert_eq!(shapes(&fixture.run_for(0)), [(1, vec![2])]);
+}
+
+#[test]
 fn one_connection_suffices_and_a_refused_one_backs_off() {
     let mut fixture = Fixture::new(|_| {});
     fixture.connections_max = 1;
