@@ -36,11 +36,7 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
             last_sent = Some(sent);
         }
         let Some(age) = last_sent.and_then(|sent| sent.elapsed().ok()) else { continue };
-        coalescer.on_decoded(
-            LastFrame { lag: Duration::MAX, age, ends_transaction: true },
-            None,
-            Instant::now().into(),
-        );
+        coalescer.on_decoded(LastFrame { lag: Duration::MAX, age, ends_transaction: true }, Instant::now().into());
         if let Some(until) = coalescer.paused_until {
             stream.listen(false);
             pace(until.into());
