@@ -12,7 +12,7 @@ use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping, QuotedBytes, is_ahead, is_schedule, plain_name};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
-use crate::postgres::{Client, query};
+use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill;
 use crate::store::{backlog, interval, shard_layout};
 use crate::units::counted;
@@ -99,8 +99,12 @@ impl MarkProbe {
         Some(has_marks)
     }
 
-    pub(crate) fn has_looked(&self) -> bool {
-        self.since.is_some()
+    /// Makes the next look ignore all marks that exist now. This does not read the table.
+    pub(crate) async fn skip_existing(&mut self, client: &Client) -> Result<(), QueryError> {
+        let next: String =
+            query::read(client, "the snapshot").one(statement!(polling_relay, next_transaction), &[]).await?;
+        self.since = next.parse().ok();
+        Ok(())
     }
 }
 

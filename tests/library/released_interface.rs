@@ -86,9 +86,9 @@ fn settings(offered: &mut BTreeSet<String>) {
     }
 }
 
-/// Collects the exit codes from `--help`, because users write their scripts from that list.
+/// Collects the exit codes from `walpost help`, because users write their scripts from that list.
 fn exit_codes(offered: &mut BTreeSet<String>) {
-    let help = walpost("--help").succeeds(seconds(10)).stdout;
+    let help = walpost("help").succeeds(seconds(10)).stdout;
     let (_, codes) = help.split_once("Exit codes:").expect("the exit codes in the help");
     let numbers = codes.lines().filter_map(|line| line.split_whitespace().next()?.parse::<u8>().ok());
     let before = offered.len();

@@ -133,10 +133,10 @@ impl WatchedTable {
         let before = self.updates.replace(updated).unwrap_or(updated);
         // Marking rows as published also causes about one update per row.
         let is_updated = updated > before && (!self.is_marked || updated > inserted + inserted / 2);
-        if let Some(marks) = self.marks.as_mut().filter(|_| is_updated || is_first) {
-            // The first look also finds the marks from before the switch.
-            let has_looked = marks.has_looked();
-            if marks.look(client).await == Some(true) && has_looked {
+        if let Some(marks) = &mut self.marks {
+            if is_first {
+                marks.skip_existing(client).await?;
+            } else if is_updated && marks.look(client).await == Some(true) {
                 telemetry.warn(WarningKind::PollingRelay, &still_running(&self.name));
                 return Ok(());
             }

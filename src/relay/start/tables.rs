@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use super::{SessionStarter, StartBlocked, StartWarning};
-use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::{InspectedTable, Inspection, columns};
-use crate::config::TableState;
+use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
+use crate::catalog::{self, InspectedTable, Inspection, columns};
+use crate::config::{Outbox, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError, grants_command};
@@ -105,7 +105,11 @@ impl SessionStarter {
                 self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
             }
         }
+        // A relay with the default settings does not read the table without a reason.
+        let is_switch =
+            inspection.checkpoint.as_ref().is_none_or(|it| it.is_unused() || it.is_held_by(HoldingCommand::Backfill));
         if self.warned.insert(StartWarning::UnmarkedRows)
+            && (is_switch || has_updates(client, &self.config, tables).await?)
             && let Some(warning) = unmarked_rows(client, &self.config).await
         {
             self.telemetry.warn(WarningKind::UnmarkedRows, &warning);
@@ -170,4 +174,16 @@ impl SessionStarter {
         let outbox = self.config.postgres.outbox().to_owned();
         Ok((ReceiptStore { outbox, access, queue: self.receipts.clone() }, policies))
     }
+}
+
+/// Whether the statistics count an update of one of the tables. Only one table of a pattern is asked for.
+async fn has_updates(client: &Client, outbox: &Outbox, tables: &[InspectedTable]) -> Result<bool, QueryError> {
+    let samples = outbox.sample_tables();
+    for table in tables.iter().filter(|table| samples.iter().any(|sample| sample.own.name == table.config.own.name)) {
+        let (_inserted, updated) = catalog::row_activity(client, table.facts.oid).await?;
+        if updated > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -199,8 +199,9 @@ fn rows_that_a_partition_held_before_it_was_attached_stay() {
     let outbox = ShortPayloadOutbox::with(
         &postgres,
         &format!(
-            "create table outbox_messages (id bigserial, day int not null default 1, {EVENT_COLUMNS}) partition by range (day);
-             create table day_1 partition of outbox_messages for values from (1) to (2)"
+            "create table outbox_messages (id bigserial, day date not null default '2026-01-01', {EVENT_COLUMNS})
+             partition by range (day);
+             create table day_1 partition of outbox_messages for values from ('2026-01-01') to ('2026-01-02')"
         ),
     );
     outbox.run("setup");
@@ -208,16 +209,20 @@ fn rows_that_a_partition_held_before_it_was_attached_stay() {
     outbox.add("a");
     outbox.wait_horizon();
     let like = "(like outbox_messages including defaults)";
-    outbox.sql.execute(&format!("create table day_2 {like}; insert into day_2 (day, payload) values (2, 'filled')"));
-    outbox.sql.execute("alter table outbox_messages attach partition day_2 for values from (2) to (3)");
     outbox.sql.execute(&format!(
-        "create table day_3 {like}; insert into day_3 (day, payload) values (3, 'at-once');
-         alter table outbox_messages attach partition day_3 for values from (3) to (4)"
+        "create table day_2 {like}; insert into day_2 (day, payload) values ('2026-01-02', 'filled')"
+    ));
+    outbox
+        .sql
+        .execute("alter table outbox_messages attach partition day_2 for values from ('2026-01-02') to ('2026-01-03')");
+    outbox.sql.execute(&format!(
+        "create table day_3 {like}; insert into day_3 (day, payload) values ('2026-01-03', 'at-once');
+         alter table outbox_messages attach partition day_3 for values from ('2026-01-03') to ('2026-01-04')"
     ));
     assert_eq!(receipts(&outbox), 0);
     relay.wait_log("was attached", seconds(30));
     outbox.sql.execute(
-        "update day_2 set aggregate_id = 'updated'; insert into outbox_messages (day, payload) values (2, 'b')",
+        "update day_2 set aggregate_id = 'updated'; insert into outbox_messages (day, payload) values ('2026-01-02', 'b')",
     );
     outbox.wait_horizon();
     assert_eq!(outbox.run("prune --older-than 1d --yes --json").json()["kept"]["unknown"], 2);
