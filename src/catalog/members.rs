@@ -126,10 +126,9 @@ pub(crate) async fn compare(
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
     let stores_members = super::has_current_format(client).await?;
-    let (last, was_served) = match stores_members {
-        true => (statement!(table_list, stored_members), statement!(table_list, was_served)),
-        false => ("NULL", "true"),
-    };
+    let last = if stores_members { statement!(table_list, stored_members) } else { "NULL" };
+    let stores_definitions = stores_members && super::has_own_table(client, "definitions").await?;
+    let was_served = if stores_definitions { statement!(table_list, was_served) } else { "true" };
     let statement = statement!(table_list, compare)
         .replace("{last}", last)
         .replace("{was_served}", was_served)

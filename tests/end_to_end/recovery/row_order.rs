@@ -39,7 +39,8 @@ fn a_backfill_warns_of_rows_that_are_not_due_and_exposes_no_marked_row_to_prunin
     outbox.add("marked a b");
     outbox.sql.execute("update outbox_messages set published_at = now() where id = 1");
     outbox.run("setup");
-    let preview = outbox.run("backfill --where-unpublished --dry-run").stdout;
+    let preview = outbox.walpost("backfill --where-unpublished --dry-run").env("WALPOST_PRUNE_OLDER_THAN", "1d");
+    let preview = preview.succeeds(seconds(60)).stdout;
     assert!(
         preview.contains("available_at is in the future for 2 rows") && preview.contains("--include-earlier"),
         "{preview}"

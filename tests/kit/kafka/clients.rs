@@ -2,7 +2,7 @@
 //! A test may stop or freeze its own brokers, after which a client can hang, so those always get a new one.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Once};
 
 use rdkafka::admin::AdminClient;
 use rdkafka::client::DefaultClientContext;
@@ -23,6 +23,18 @@ fn kept() -> MutexGuard<'static, BTreeMap<u16, KeptClients>> {
     KEPT.lock().expect("no panic under this lock")
 }
 
+/// The exit handlers of OpenSSL and other libraries free memory that librdkafka's threads use. Handlers run in reverse
+/// order, so this must be called after the first client was created.
+fn close_at_exit() {
+    extern "C" fn close() {
+        let clients = std::mem::take(&mut *kept());
+        drop(clients);
+    }
+    static REGISTERED: Once = Once::new();
+    // SAFETY: the function has no preconditions.
+    REGISTERED.call_once(|| assert_eq!(unsafe { libc::atexit(close) }, 0));
+}
+
 impl Kafka {
     /// Keeps the clients of this broker from now on.
     pub(super) fn keeping_clients(self) -> Kafka {
@@ -31,7 +43,11 @@ impl Kafka {
     }
 
     fn kept_clients<T>(&self, access: impl FnOnce(&mut KeptClients) -> T) -> Option<T> {
-        kept().get_mut(&self.brokers[0].port).map(access)
+        let result = kept().get_mut(&self.brokers[0].port).map(access);
+        if kept().values().any(|kept| kept.admin.is_some() || !kept.idle_consumers.is_empty()) {
+            close_at_exit();
+        }
+        result
     }
 
     pub(super) fn admin(&self) -> Arc<AdminClient<DefaultClientContext>> {
