@@ -39,6 +39,8 @@ pub struct DirectProducer {
     pub unreported: BTreeMap<usize, (RowId, Place)>,
     /// The attempts with each first sequence number.
     batches: BTreeMap<(Place, u64), Attempts>,
+    /// The first sequence number of the batch in which each unreported row was sent.
+    sent_in: BTreeMap<RowId, u64>,
 }
 
 struct Attempts {
@@ -77,8 +79,8 @@ impl Exchange {
 
 impl DirectProducer {
     pub fn new(engine: Engine) -> DirectProducer {
-        let (connections, unreported, batches) = Default::default();
-        DirectProducer { engine, connections, unreported, batches }
+        let (connections, unreported, batches, sent_in) = Default::default();
+        DirectProducer { engine, connections, unreported, batches, sent_in }
     }
 }
 
@@ -142,6 +144,7 @@ impl WorldState {
         for batch in batches {
             let key = (self.place(batch), batch.batch.base_sequence as u64);
             let rows = Vec::from_iter(records_of(batch).iter().map(|record| record.row));
+            self.direct(number).sent_in.extend(rows.iter().map(|row| (*row, key.1)));
             let fresh = || Attempts { rows: rows.clone(), count: 0, is_stored: false, is_rejected: false };
             let attempts = self.direct(number).batches.entry(key).or_insert_with(fresh);
             if attempts.is_rejected && attempts.count == 1 {
@@ -351,6 +354,7 @@ impl WorldState {
 
     fn pass_on_delivery(&mut self, number: usize, report: DeliveredReport) {
         let (row, (topic, partition)) = self.direct(number).unreported.remove(&report.ticket).expect("one report");
+        self.direct(number).sent_in.remove(&row);
         let records = &self.kafka.topics[topic].partitions[partition].records;
         if usize::try_from(report.offset).ok().and_then(|offset| records.get(offset)).is_none_or(|it| it.row != row) {
             self.violated(format!("producer {number} reports row {row} at offset {}, which lacks it", report.offset));
@@ -366,8 +370,8 @@ impl WorldState {
             let has_row = matches!(&exchange.request, Some(Request::Produce(_, all)) if all.iter().any(contains));
             exchange.producer == number && exchange.is_unserved() && has_row
         });
-        let of_partition = self.direct(number).batches.range((place, 0)..=(place, u64::MAX));
-        let attempts = of_partition.map(|(_, attempts)| attempts).rfind(|attempts| attempts.rows.contains(&row));
+        let DirectProducer { sent_in, batches, .. } = self.direct(number);
+        let attempts = sent_in.remove(&row).map(|first| &batches[&(place, first)]);
         let (count, is_stored) = attempts.map_or((0, false), |attempts| (attempts.count, attempts.is_stored));
         let is_proof = report.code == Code::InvalidRecord && report.detail.is_some();
         let faults = [
