@@ -62,10 +62,8 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
             assert_eq!(step.done, round == 1 && step.kind != SetupObjectKind::Grants, "round {round}: {step:?}");
             database.sql(&step.script()).await;
         }
-        // Only the round that creates the schema has the note about tools that compare schemas.
-        let (last, earlier) = plan.notes.split_last().unwrap();
-        assert_eq!(earlier.len(), usize::from(round == 0), "{:?}", plan.notes);
-        assert!(last.contains("ALTER ROLE \"Relay o'neil\" LOGIN REPLICATION"), "{:?}", plan.notes);
+        let [note] = plan.notes.as_slice() else { panic!("not one note: {:?}", plan.notes) };
+        assert!(note.contains("ALTER ROLE \"Relay o'neil\" LOGIN REPLICATION"), "{note}");
     }
     let relay = database.as_role("Relay o'neil").await;
     assert_eq!(checkpoint::read(&relay, &database.slot).await.unwrap(), None);
