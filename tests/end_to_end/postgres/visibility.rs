@@ -49,15 +49,21 @@ fn later_rows_wait_behind_an_invisible_one_on_every_version() {
         outbox.wait_published("1");
         // The wildcard also makes walpost itself a candidate for a synchronous standby.
         require_standbys(&outbox, if major == 18 { "*" } else { "absent" });
-        wait_for(seconds(30), "the relay to notice the setting", || {
-            outbox.sql.grow_wal();
-            relay.log().contains("walpost opts out") || is_waiting(&outbox, "application_name = 'walpost control'")
-        });
-        commit_invisibly(&postgres, &outbox);
-        outbox.add("3");
+        outbox.sql.grow_wal();
         (relay, outbox, postgres)
     };
-    for (relay, outbox, _) in &[14, 15, 16, 17, 18, 19].map(start) {
+    let servers = [14, 15, 16, 17, 18, 19].map(start);
+    for (relay, outbox, postgres) in &servers {
+        // A checkpoint that waits is no proof, because the setting may have changed just after the relay had read it.
+        wait_for(seconds(60), "the relay to notice the setting", || {
+            outbox.sql.grow_wal();
+            let log = relay.log();
+            log.contains("walpost opts out") || log.contains("are waiting for a standby")
+        });
+        commit_invisibly(postgres, outbox);
+        outbox.add("3");
+    }
+    for (relay, outbox, _) in &servers {
         wait_stalled(relay, "postgres.wait_until_visible");
         assert_eq!(outbox.published(), "1");
         require_standbys(outbox, "");
