@@ -14,7 +14,7 @@ pub(crate) fn line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }
 
-/// Does the same as [`line`], but keeps line feeds and tabs.
+/// Does the same as [`line()`], but keeps line feeds and tabs.
 pub(crate) fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |character| is_control(character) && !matches!(character, '\n' | '\t'))
 }
