@@ -271,3 +271,15 @@ async fn analyze_does_not_read_the_arrays_of_receipts() {
     assert_eq!(database.client.query_one(analyzed, &[]).await.unwrap().get::<_, &str>(0), "stage");
     database.clean_up().await;
 }
+
+#[tokio::test]
+async fn the_default_table_file_indexes_only_a_bigint_inserted_by() {
+    let database = TestDatabase::new("other_inserted_by").await;
+    for (column, indexes) in [("inserted_by bigint", "1"), ("inserted_by text", "0"), ("author text", "0")] {
+        database.sql(&format!("CREATE TABLE outbox_messages (created_at timestamptz, {column})")).await;
+        database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+        let count = "SELECT count(*)::text FROM pg_indexes WHERE indexname = 'outbox_recent_rows'";
+        assert_eq!(database.one(count).await, indexes, "{column}");
+        database.sql("DROP TABLE outbox_messages").await;
+    }
+}
