@@ -3,5 +3,5 @@
 
 pub(crate) mod identity;
 pub mod outbox;
-pub(crate) mod receipt;
+pub mod receipt;
 pub mod router;

@@ -3,6 +3,6 @@
 
 pub(crate) mod background;
 pub(crate) mod connect;
-pub(crate) mod outbox;
+pub mod outbox;
 pub(crate) mod shards;
 pub mod slot_admin;

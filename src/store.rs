@@ -3,13 +3,13 @@
 pub(crate) mod backlog;
 pub mod checkpoint;
 pub(crate) mod closing;
-pub(crate) mod receipts;
+pub mod receipts;
 pub mod shard_layout;
 pub(crate) mod definition;
 mod earlier_rows;
 pub(crate) mod epoch;
 pub(crate) mod failovers;
-pub(crate) mod gaps;
+pub mod gaps;
 pub(crate) mod interval;
 pub(crate) mod leader;
 pub(crate) mod notes;

@@ -17,7 +17,7 @@ pub(crate) async fn find_table(session: &Client, config: &Table) -> Fallible<Tab
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub(crate) async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
+pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;

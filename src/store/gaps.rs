@@ -77,15 +77,15 @@ impl GapDetails {
 
 /// An open gap.
 #[derive(Clone, Debug)]
-pub(crate) struct Gap {
+pub struct Gap {
     pub id: i64,
     pub system_identifier: String,
     /// The stream has all of the table's rows that commit at or after this position.
     pub ends_at: Lsn,
-    pub details: GapDetails,
+    pub(crate) details: GapDetails,
 }
 
-pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Gap>, QueryError> {
+pub async fn list(client: &Client, slot: &str) -> Result<Vec<Gap>, QueryError> {
     let gap = |(id, system_identifier, Lsn(position), Json(details))| Gap {
         id,
         system_identifier,
@@ -157,14 +157,14 @@ async fn insert(
 
 impl Gap {
     /// Stores why the rows could not be read.
-    pub(crate) async fn explain(&self, client: &Client, why: Diagnosis) -> Result<(), QueryError> {
+    pub async fn explain(&self, client: &Client, why: Diagnosis) -> Result<(), QueryError> {
         let details = GapDetails { obstacle: Some((why.reason, why.remedy)), ..self.details.clone() };
         let params: Params<'_> = &[&self.id, &details.to_json(), &details.error()];
         query::write(client, WHAT).execute(statement!(gaps, explain), params).await.map(drop)
     }
 
     /// Releases the queue, in the transaction that has parked the rows. Returns false if the gap is no longer open.
-    pub(crate) async fn close(&self, client: &Client) -> Result<bool, QueryError> {
+    pub async fn close(&self, client: &Client) -> Result<bool, QueryError> {
         Ok(query::write(client, WHAT).execute(statement!(gaps, close), &[&self.id]).await? > 0)
     }
 }

@@ -29,7 +29,7 @@ const ROW_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '50ms'";
 
 /// What cleanup does with a published row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CleanupMode {
+pub enum CleanupMode {
     /// Set the row's published mark.
     Mark,
     /// Delete the row once it has reached this age.
@@ -90,7 +90,7 @@ pub(crate) async fn tune_session(client: &Client) -> Result<(), QueryError> {
 
 /// Marks or deletes the published rows of one table.
 #[derive(Clone, Debug)]
-pub(crate) struct Cleaner {
+pub struct Cleaner {
     pub outbox: InspectedOutbox,
     pub mode: CleanupMode,
     /// The values of the placeholders in `cleanup.sql`.

@@ -13,7 +13,7 @@ const UUID_OID: u32 = 2950;
 
 /// A point in time, as Postgres prints it and in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TimeBound {
+pub struct TimeBound {
     pub text: String,
     pub ms: i64,
 }
@@ -33,7 +33,7 @@ pub enum RowIds {
 
 /// A row must meet all criteria, and have one of the values of each list that is not empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RowCriteria {
+pub struct RowCriteria {
     pub since: Option<TimeBound>,
     pub until: Option<TimeBound>,
     pub ids: Option<RowIds>,
@@ -44,7 +44,7 @@ pub(crate) struct RowCriteria {
 
 /// The reasons why criteria do not apply to a table.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CriteriaError {
+pub enum CriteriaError {
     #[error(
         "rows of {0} cannot be selected by a range of ids, because its ids do not have the type integer or bigint; \
          select them with --message-id, or by another criterion"

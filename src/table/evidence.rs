@@ -136,7 +136,7 @@ pub enum HorizonUnavailable {
 
 /// An outbox table with its mapping and publications.
 #[derive(Clone, Debug)]
-pub(crate) struct InspectedOutbox {
+pub struct InspectedOutbox {
     /// The setting `postgres.slot`, even if the outbox has shards.
     pub name: String,
     pub table: TableFacts,
@@ -144,13 +144,13 @@ pub(crate) struct InspectedOutbox {
     pub shared_fingerprint: Option<Arc<str>>,
     pub mapping: Mapping,
     /// The publication of each open shard. Together, they pass every row that should be published.
-    pub publications: Vec<SlotPublication>,
+    pub(crate) publications: Vec<SlotPublication>,
     /// The slots that still have rows to send after a resharding.
     pub closing_slots: Vec<String>,
     pub identity: IdentityColumns,
     /// The columns and expressions that have served as the message id.
     pub earlier_message_ids: Vec<String>,
-    pub scope: HorizonScope,
+    pub(crate) scope: HorizonScope,
     pub receipts: ReceiptAccess,
 }
 

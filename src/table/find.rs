@@ -19,7 +19,7 @@ use crate::store::receipts::ReceiptAccess;
 
 /// What Postgres knows about a row. None of it proves that its record is in Kafka.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(crate) struct TableRowFacts {
+pub struct TableRowFacts {
     pub created_ms: Option<i64>,
     pub id: Option<String>,
     pub is_marked: bool,
@@ -38,7 +38,7 @@ pub(crate) struct TableRowFacts {
 }
 
 /// Reads up to `limit` of the newest rows that meet a condition, as the stream would send them.
-pub(crate) async fn rows(
+pub async fn rows(
     client: &Client,
     version: u32,
     outbox: &InspectedOutbox,

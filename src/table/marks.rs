@@ -12,7 +12,7 @@ use crate::units::Lsn;
 
 /// Reads the marks of one table. All fields are SQL fragments.
 #[derive(Clone, Debug)]
-pub(crate) struct PollerMarkReader {
+pub struct PollerMarkReader {
     table: String,
     message_id: String,
     message_id_type: String,
@@ -24,7 +24,7 @@ pub(crate) struct PollerMarkReader {
 
 impl PollerMarkReader {
     /// Returns `None` if the table has no mark, or no id that SQL can compute.
-    pub(crate) fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarkReader> {
+    pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarkReader> {
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
         let micros = |time| format!("CASE WHEN isfinite({time}) THEN (extract(epoch FROM {time}) * 1e6)::int8 END");
@@ -38,7 +38,7 @@ impl PollerMarkReader {
     }
 
     /// Returns the largest id, or 0 if the table is empty. Returns `None` if no column grows with each insert.
-    pub(crate) async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
+    pub async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
         if self.row_id.is_none() {
             return Ok(None);
         }
@@ -47,12 +47,12 @@ impl PollerMarkReader {
     }
 
     /// Returns the message ids of up to a million marked rows after `last_id`.
-    pub(crate) async fn marked_since(&self, client: &Client, last_id: i64) -> Result<Vec<String>, QueryError> {
+    pub async fn marked_since(&self, client: &Client, last_id: i64) -> Result<Vec<String>, QueryError> {
         self.select(client, statement!(marks, marked), &[&last_id]).await
     }
 
     /// Returns those of `message_ids` whose rows exist and are not marked.
-    pub(crate) async fn unmarked(&self, client: &Client, message_ids: &[&String]) -> Result<Vec<String>, QueryError> {
+    pub async fn unmarked(&self, client: &Client, message_ids: &[&String]) -> Result<Vec<String>, QueryError> {
         self.select(client, statement!(marks, unmarked), &[&message_ids]).await
     }
 

@@ -48,7 +48,7 @@ impl FromRow for StoredReceipt {
 
 /// The progress of one pass over the receipts of a table.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReceiptScan {
+pub struct ReceiptScan {
     /// The index into [`STAGES`].
     stage: usize,
     /// The last id that was read in that stage.
@@ -65,11 +65,11 @@ pub(crate) struct ReceiptScan {
 impl ReceiptScan {
     /// Starts a pass that leaves a batch alone if a small sample of its rows exists and is too young to be deleted. Such
     /// a pass is cheap enough to be repeated.
-    pub(crate) fn sampling() -> ReceiptScan {
+    pub fn sampling() -> ReceiptScan {
         ReceiptScan { is_sampling: true, ..ReceiptScan::default() }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.stage >= STAGES.len()
     }
 
@@ -80,7 +80,7 @@ impl ReceiptScan {
 
     /// Handles the next batch, and returns how many rows were marked or deleted. Without a `cleaner`, this only removes
     /// the receipts whose rows the application has deleted.
-    pub(crate) async fn step(
+    pub async fn step(
         &mut self,
         client: &Client,
         outbox: &InspectedOutbox,

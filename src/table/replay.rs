@@ -20,7 +20,7 @@ use crate::store::interval::integer_id;
 
 /// The reasons why rows cannot be selected for a replay.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReplayFilterError {
+pub enum ReplayFilterError {
     #[error("no single column identifies the rows of {0}; set columns.id or columns.message_id to such a column")]
     NoId(String),
     #[error(transparent)]
@@ -31,7 +31,7 @@ pub(crate) enum ReplayFilterError {
 
 /// The rows that a replay publishes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RowsToReplay {
+pub struct RowsToReplay {
     /// Their ids, in the order in which they are published.
     pub ids: Vec<String>,
     /// The ORDER BY list that produces that order.
@@ -45,7 +45,7 @@ pub(crate) struct RowsToReplay {
 
 /// The numbers of selected rows that a replay does not publish.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub(crate) struct SkippedRowCounts {
+pub struct SkippedRowCounts {
     pub parked: u64,
     pub discarded: u64,
     /// Rows that the publication excludes.
@@ -54,7 +54,7 @@ pub(crate) struct SkippedRowCounts {
 
 /// Selects the chosen rows. If `ordering_scope` is given, all later rows for which that SQL expression has the same
 /// value are included.
-pub(crate) async fn rows(
+pub async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
     choice: &RowCriteria,

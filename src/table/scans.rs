@@ -13,7 +13,7 @@ const LARGE_SCAN_COST: f64 = 1_000.0;
 
 /// How Postgres finds the rows that meet a condition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ScanKind {
+pub enum ScanKind {
     /// The table is small, or the planner chooses an index.
     #[default]
     Cheap,
