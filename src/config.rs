@@ -58,7 +58,7 @@ pub use inferred::{InferredColumn, InferredMapping, StoredColumnFacts};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub(crate) use normalize::names_postgres;
-pub use outbox::{Outbox, OutboxKind, Table};
+pub use outbox::{Outbox, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{
     RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse,

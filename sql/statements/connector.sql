@@ -61,18 +61,6 @@ WHERE database = current_database() AND NOT temporary AND confirmed_flush_lsn IS
   AND NOT EXISTS (SELECT FROM walpost.checkpoint c WHERE c.slot_name = s.slot_name)
 ORDER BY s.confirmed_flush_lsn
 
--- name: descendants
--- Lists a table's partitions and child tables. $1 its oid.
-WITH RECURSIVE tree AS (
-    SELECT inhrelid FROM pg_inherits WHERE inhparent = $1::oid
-    UNION ALL SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.inhrelid
-)
-SELECT inhrelid FROM tree
-
--- name: is_partition
--- Returns no row if the table was dropped. $1 its oid.
-SELECT relispartition FROM pg_class WHERE oid = $1::oid
-
 -- name: passes_filter
 -- Applies a row filter to rows that are given as one array for each column. It reads no table.
 SELECT (row_filter) IS TRUE

@@ -1,6 +1,6 @@
 -- name: current
 -- The publication $2, as its part of the fingerprint, its owner and its other attributes.
-SELECT 'publication=' || p.oid || '/' || p.xmin::text || ' ' AS version, p.pubowner::text AS owner, p.ctid AS place,
+SELECT 'publication=' || p.oid || '/' || p.xmin::text || ' ' AS version, p.pubowner::text AS owner,
        to_jsonb(p) - 'pubowner' AS options,
        EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND to_jsonb(r) ->> 'prqual' IS NOT NULL) AS filters
 FROM pg_publication p WHERE p.pubname = $2::text
@@ -14,12 +14,7 @@ WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, live.version)
 
 -- name: change
 -- Returns a row if the publication differs from the stored one only in its owner.
---
--- The slot keeps every version of the catalog row since the stored one from being vacuumed. If the stored version and
--- the live rows fill the start of the catalog without a hole, there is no version between the stored and the current one.
-SELECT stored ->> 'version' AS old_version, live.version, to_jsonb(live) AS note,
-       (SELECT (stored ->> 'place')::tid < live.place AND live.place = max(ctid)
-               AND live.place = format('(0,%s)', count(*) + 1)::tid FROM pg_publication) IS TRUE AS is_only_change
+SELECT stored ->> 'version' AS old_version, live.version, to_jsonb(live) AS note
 FROM walpost.checkpoint c, jsonb_extract_path(c.notes, 'publication') stored, ({current}) live
 WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, stored ->> 'version') AND c.fingerprint NOT LIKE '% changed'
   AND stored ->> 'owner' <> live.owner AND stored -> 'options' = live.options
@@ -32,7 +27,6 @@ WITH change AS ({change}),
 UPDATE walpost.checkpoint
 SET fingerprint = replace(fingerprint, old_version, version), notes = jsonb_set(notes, '{publication}', note)
 FROM change WHERE slot_name = $1::text AND starts_with(fingerprint, old_version)
-RETURNING is_only_change
 
 -- name: sent_every_row
 -- Returns whether the publication in the checkpoint of slot $1 had no row filter.

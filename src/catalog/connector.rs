@@ -46,13 +46,3 @@ pub(crate) async fn publications_in_use(client: &Client, slot: &str) -> Result<V
 pub(crate) async fn other_slots(client: &Client) -> Result<Vec<(String, Lsn)>, QueryError> {
     query::read(client, "the replication slots").all(statement!(connector, other_slots), &[]).await
 }
-
-/// Returns the OIDs of a table's partitions and child tables.
-pub(crate) async fn descendants(client: &Client, table_oid: u32) -> Result<Vec<u32>, QueryError> {
-    query::read(client, "the partitions").all(statement!(connector, descendants), &[&table_oid]).await
-}
-
-/// Returns whether a table is a partition, or `None` if it was dropped.
-pub(crate) async fn is_partition(client: &Client, table_oid: u32) -> Result<Option<bool>, QueryError> {
-    query::read(client, "the table").first(statement!(connector, is_partition), &[&table_oid]).await
-}

@@ -65,7 +65,7 @@ impl Inspection {
         let lookup = catalog::table(client, name).await?;
         let mut publication = catalog::publication_of(client, version, &config.outbox, lookup.found()).await?;
         let recorded = match lookup.found() {
-            Some(table) if !config.outbox.kind().tables_can_change() => table.clone(),
+            Some(table) if config.listed.is_found_by_name() => table.clone(),
             _ => catalog::recorded_table(client, config).await?,
         };
         let mut fingerprint =
@@ -297,16 +297,12 @@ impl Inspection {
         client: &Client,
         config: &Outbox,
     ) -> Result<Result<Vec<InspectedTable>, Diagnosis>, QueryError> {
-        let tables = match self.usable_table() {
-            _ if config.kind().tables_can_change() => {
-                catalog::inspect_tables(client, self.version, config.tables()).await?
+        let tables = match (config.only_table(), self.usable_table()) {
+            (None, _) => catalog::inspect_tables(client, self.version, config.tables()).await?,
+            (Some(only), Ok(table)) => {
+                vec![InspectedTable { config: only, facts: table.clone(), publication: self.publication.clone() }]
             }
-            Ok(table) => vec![InspectedTable {
-                config: config.first(),
-                facts: table.clone(),
-                publication: self.publication.clone(),
-            }],
-            Err(problem) => return Ok(Err(problem.diagnosis)),
+            (Some(_), Err(problem)) => return Ok(Err(problem.diagnosis)),
         };
         if config.list.with_oid(self.recorded.oid).is_some_and(|it| it.entry > 0 && !config.list.is_pattern(it.entry)) {
             let reason = format!(

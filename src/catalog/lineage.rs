@@ -1,5 +1,7 @@
-//! Reads what the catalogs show about the table to which a streamed relation belongs.
+//! Decides whether a streamed relation is a partition or a child of a table.
 
+use super::{RelationKind, TableFacts};
+use crate::pgoutput::Relation;
 use crate::postgres::query::{self, Json};
 use crate::postgres::{Client, QueryError};
 
@@ -14,4 +16,37 @@ pub struct Lineage {
 
 pub(crate) async fn read(client: &Client, oid: u32) -> Result<Lineage, QueryError> {
     Ok(query::read(client, "the table").one::<Json<_>>(statement!(catalog, lineage), &[&oid]).await?.0)
+}
+
+/// Recognizes the partitions and children of one table.
+#[derive(Clone, Debug)]
+pub struct TableParts {
+    table_oid: u32,
+    /// The table's columns, if its parts are streamed under their own OIDs. Only the columns show that an orphan was one
+    /// of them.
+    columns: Vec<String>,
+}
+
+impl TableParts {
+    /// `is_via_root` says whether the rows of partitions are streamed as rows of the table itself.
+    pub fn of(table: &TableFacts, is_via_root: bool) -> TableParts {
+        let are_streamed = table.kind == RelationKind::Partitioned && !is_via_root || !table.children.is_empty();
+        let columns = table.columns.iter().filter(|_| are_streamed).map(|column| column.name.clone());
+        TableParts { table_oid: table.oid, columns: columns.collect() }
+    }
+
+    /// Describes a table whose rows all have its own OID.
+    pub fn none(table: &TableFacts) -> TableParts {
+        TableParts { table_oid: table.oid, columns: Vec::new() }
+    }
+
+    pub fn include(&self, relation: &Relation, lineage: &Lineage) -> bool {
+        lineage.ancestors.contains(&self.table_oid) || lineage.is_orphan && self.resemble(relation)
+    }
+
+    /// A migration may have added or dropped some columns since the row was written.
+    fn resemble(&self, relation: &Relation) -> bool {
+        let shared = relation.columns.iter().filter(|column| self.columns.contains(&column.name));
+        shared.count() * 2 > self.columns.len()
+    }
 }

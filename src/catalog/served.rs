@@ -57,11 +57,8 @@ pub async fn inspect_tables(
     tables: Vec<Table>,
 ) -> Result<Vec<InspectedTable>, QueryError> {
     let Some(first) = tables.first() else { return Ok(Vec::new()) };
-    let oids = if first.outbox.kind().tables_can_change() {
-        tables.iter().map(|table| table.listed.oid).collect()
-    } else {
-        vec![super::recorded_table(client, first).await?.oid]
-    };
+    let recorded = if first.listed.is_found_by_name() { super::recorded_table(client, first).await?.oid } else { 0 };
+    let oids = Vec::from_iter(tables.iter().map(|table| table.listed.oid_or(recorded)));
     let mut found: HashMap<u32, TableFacts> =
         super::tables_with_oids(client, &oids).await?.into_iter().map(|table| (table.oid, table)).collect();
     let entries = PublicationEntries::read(client, version, &first.outbox, &oids).await?;

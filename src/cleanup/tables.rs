@@ -60,20 +60,21 @@ impl ScheduledTables {
         running: mpsc::Sender<()>,
     ) -> ScheduledTables {
         let modes = Vec::from_iter(config.tables().iter().flat_map(CleanupMode::asked_for));
+        let only_table = config.only_table();
         let mut tables = ScheduledTables {
             running: modes.iter().any(|mode| mode.is_immediate()).then_some(running),
             has_cleanup: !modes.is_empty(),
             listed: BTreeMap::new(),
             digest: String::new(),
-            survey_at: config.kind().tables_can_change().then(Instant::now),
+            survey_at: only_table.is_none().then(Instant::now),
             started: BTreeMap::new(),
             turn: (0, Instant::now()),
             config,
             status,
             last_pass,
         };
-        if tables.survey_at.is_none() {
-            tables.add(0, tables.config.first());
+        if let Some(only) = only_table {
+            tables.add(0, only);
             tables.running = None;
         }
         tables

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::teardown::{self, TeardownArgs};
 use super::{Console, relay_settings};
 use crate::catalog::slot;
-use crate::config::{OnPoison, Outbox, OutboxKind, Settings};
+use crate::config::{OnPoison, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
@@ -93,11 +93,11 @@ impl HandBackArgs {
         relayed: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible {
-        if config.kind() == OutboxKind::List {
+        let Some(only) = config.only_table() else {
             let reason =
                 "the slot also serves other tables ([tables] or a pattern), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
-        }
+        };
         if config.messages.prefix.is_some() {
             let reason = "a polling relay cannot see logical messages (messages.prefix)";
             return refuse(
@@ -108,7 +108,7 @@ impl HandBackArgs {
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         receipts::create_if_missing(session, config).await?;
-        let cleaner = &outbox::usable_cleaner(session, &config.first(), CleanupMode::Mark).await?;
+        let cleaner = &outbox::usable_cleaner(session, &only, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
             let reason =
                 format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());

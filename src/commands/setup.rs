@@ -158,10 +158,10 @@ impl SetupArgs {
 
     /// Plans the steps that all tables share, and those of a table that the outbox requires.
     fn plan_slot(&self, config: &Outbox, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
-        let first = config.first();
-        if config.kind().requires_its_table() {
-            return self.plan(&first, database, shard_filter);
+        if let Some(only) = config.only_table() {
+            return self.plan(&only, database, shard_filter);
         }
+        let first = config.first();
         let wanted = DesiredState { without_table: true, ..self.wanted(&first, &database.table_name) };
         Ok(setup_plan::plan(&wanted, &database.present()))
     }
@@ -396,10 +396,9 @@ impl Setup<'_> {
         shard_filter: Option<&str>,
         is_gapless: bool,
     ) -> Fallible<bool> {
-        let table = if config.kind().requires_its_table() {
-            self.ensure_table(&config.first(), database).await?
-        } else {
-            database.recorded.clone()
+        let table = match config.only_table() {
+            Some(only) => self.ensure_table(&only, database).await?,
+            None => database.recorded.clone(),
         };
         let mut plan = self.args.plan_slot(config, database, shard_filter)?;
         if let Some(role) = &self.args.grants

@@ -112,6 +112,11 @@ impl Outbox {
         self.for_table(&Arc::new(self.list.table(entry, 0, self.list.entries()[entry].pattern.literal())))
     }
 
+    /// Returns the table of an outbox whose settings name exactly one.
+    pub fn only_table(&self) -> Option<Table> {
+        (self.kind() == OutboxKind::Single).then(|| self.first())
+    }
+
     /// Returns the first served table, or else `postgres.table`. The slot is inspected together with this table.
     /// Anything that concerns each table of a list needs [`Outbox::tables`] instead.
     pub fn first(&self) -> Table {

@@ -59,6 +59,18 @@ pub struct ListedTable {
     pub columns: Columns,
 }
 
+impl ListedTable {
+    /// Returns the table's OID. `recorded` is that of the table which has the name `postgres.table`.
+    pub fn oid_or(&self, recorded: u32) -> u32 {
+        if self.is_found_by_name() { recorded } else { self.oid }
+    }
+
+    /// Returns whether this stands for whichever table has the name `postgres.table`.
+    pub fn is_found_by_name(&self) -> bool {
+        (self.oid, self.entry, self.state) == (0, 0, TableState::Served)
+    }
+}
+
 /// The entries of the settings and their tables. A clone copies neither.
 #[derive(Clone, Debug, Default)]
 pub struct TableList {

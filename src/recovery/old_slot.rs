@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{Recovery, RecoveryPlan, start_sink};
-use crate::catalog::{self, InspectedTable, Inspection, PublicationFacts, TableFacts, slot};
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::message::router::Router;
@@ -31,18 +31,15 @@ impl Recovery<'_> {
     ) -> Fallible<Option<Vec<WantedTable>>> {
         let client = &self.control;
         let keeps_slot = self.was_requested(database).await?;
-        let unfiltered = PublicationFacts::default();
-        let mut wanted = Vec::new();
-        for table in lost {
-            wanted.push(WantedTable::read(client, table.clone(), &unfiltered).await?);
-        }
+        let wanted_table = |facts: &TableFacts| WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
+        let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
         for InspectedTable { config, facts, .. } in tables {
             let watch = LastRowWatch::new(config, facts);
             let is_in_doubt = is_replaced || !matches!(watch.missing_rows(client).await, Ok(None));
             // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
             let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
             if keeps_slot || is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
-                let mut table = WantedTable::read(client, facts.clone(), &unfiltered).await?;
+                let mut table = wanted_table(facts);
                 // If deletions have reached the last published row, a row could disappear right after its lookup.
                 table.row_filter = (facts.has_primary_key && !is_in_doubt).then(|| is_deleted(facts));
                 table.filter_is_optional = true;

@@ -157,14 +157,11 @@ impl Recovery<'_> {
         situation: &SlotSituation<'_>,
     ) -> Fallible<RecoveryPlan> {
         // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
-        let config = &if self.config.kind().tables_can_change() {
-            definition::apply(&self.control, self.config).await?
-        } else {
-            self.config.clone()
-        };
+        let config = &definition::apply(&self.control, self.config).await?;
         let is_replaced = self.assume_published(&mut database).await?.is_some();
-        if !config.kind().tables_can_change() {
-            super::rows::require_publication(&config.first(), &database)?;
+        let only_table = config.only_table();
+        if let Some(only) = &only_table {
+            super::rows::require_publication(only, &database)?;
         }
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
@@ -197,16 +194,13 @@ impl Recovery<'_> {
             );
             Some(horizon.map_err(|cause| rows_unknown(&reason, &cause))?)
         };
-        let mut inspected = match database.table().filter(|_| !config.kind().tables_can_change()) {
-            Some(table) => {
+        let is_other_table = only_table.is_some() && table_oid != checkpoint.table_oid;
+        let mut inspected = match only_table.zip(database.table()) {
+            Some((only, table)) => {
                 if !is_replaced {
-                    refuse_if(database.row_filter_mismatch(&self.control, &config.first()).await?)?;
+                    refuse_if(database.row_filter_mismatch(&self.control, &only).await?)?;
                 }
-                vec![InspectedTable {
-                    config: config.first(),
-                    facts: table.clone(),
-                    publication: database.publication.clone(),
-                }]
+                vec![InspectedTable { config: only, facts: table.clone(), publication: database.publication.clone() }]
             }
             None => database.all_tables(&self.control, config).await?.or_else(|why| refuse(why.reason, why.remedy))?,
         };
@@ -216,7 +210,6 @@ impl Recovery<'_> {
         let progress = self.stored_progress(&database).await?;
         let mut only_copies = None;
         if situation.drops_readable_events(self.kind) && progress.is_none() {
-            let is_other_table = !config.kind().tables_can_change() && table_oid != checkpoint.table_oid;
             // The settings must still say how the rows of a lost table are mapped.
             let dropped = Vec::from_iter(lost.iter().filter(|it| config.list.with_oid(it.oid).is_some()).cloned());
             only_copies = self.only_copies(&database, &inspected, &dropped, is_other_table).await?;

@@ -76,15 +76,14 @@ impl Recovery<'_> {
     /// publishes it.
     pub(super) async fn assume_published(&self, database: &mut Inspection) -> Fallible<Option<SetupStep>> {
         let config = self.config;
-        let (Some(table), Some(checkpoint), Some(publication)) =
-            (database.lookup.found(), &database.checkpoint, &mut database.publication)
+        let (Some(only), Some(table), Some(checkpoint), Some(publication)) =
+            (config.only_table(), database.lookup.found(), &database.checkpoint, &mut database.publication)
         else {
             return Ok(None);
         };
         let has_old_entry =
             database.was_partitioned && publication.tables.iter().any(|it| it.oid == checkpoint.table_oid);
-        if config.kind().tables_can_change()
-            || checkpoint.table_oid == table.oid
+        if checkpoint.table_oid == table.oid
             || publication.covers()
             || publication.other_tables.len() > usize::from(has_old_entry)
         {
@@ -92,8 +91,8 @@ impl Recovery<'_> {
         }
         let layout = shard_layout::read(&self.control, config.postgres.outbox()).await?;
         let row_filter = match layout.places.iter().find(|shard| shard.slot == config.postgres.slot) {
-            Some(shard) => shards::row_filter(&config.first(), table, shard)?,
-            None => Some(config.first().own.row_filter.clone()).filter(|filter| !filter.is_empty()),
+            Some(shard) => shards::row_filter(&only, table, shard)?,
+            None => Some(only.own.row_filter.clone()).filter(|filter| !filter.is_empty()),
         };
         let (name, sql) = (quote_ident(&publication.name), table.sql());
         let filter = row_filter.as_deref().map(filter_clause).unwrap_or_default();

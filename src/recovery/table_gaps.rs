@@ -46,10 +46,7 @@ pub(crate) struct ClosedGaps {
 
 impl Recovery<'_> {
     pub(crate) async fn gaps(&self) -> Fallible<Vec<Gap>> {
-        if self.kind.is_backfill()
-            || !self.config.kind().tables_can_change()
-            || !gaps::are_available(&self.control).await?
-        {
+        if self.kind.is_backfill() || !gaps::are_available(&self.control).await? {
             return Ok(Vec::new());
         }
         let mut gaps = gaps::list(&self.control, &self.config.postgres.slot).await?;
@@ -73,7 +70,7 @@ impl Recovery<'_> {
         let joined = JoinRecord::read_all(&self.control, &config).await?;
         for gap in self.gaps().await? {
             let name = &gap.details.table_name;
-            let listed = config.tables_where(|table| table.oid == gap.details.table_oid);
+            let listed = config.tables_where(|table| table.oid_or(database.recorded.oid) == gap.details.table_oid);
             let result = match catalog::inspect_tables(&self.control, database.version, listed).await?.pop() {
                 Some(table) => self.close_gap(&gap, &table, &database, joined.get(&table.facts.oid)).await,
                 // This process may have other settings than the relay, which is no reason to give rows up.

@@ -372,7 +372,7 @@ impl<'a> TablePublisher<'a> {
             tally.parked += 1;
             return TableRowRouting::LeftOut;
         }
-        if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
+        if queues.has(&layout.scope) {
             return TableRowRouting::WaitsWithTable { message_id: id };
         }
         let unreadable = |poison| {

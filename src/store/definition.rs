@@ -146,10 +146,8 @@ pub(crate) enum ProgressWhenCheckFailed {
 /// Finds the tables of the settings, and completes each with its stored definition.
 pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox, QueryError> {
     let outbox = Outbox::declared(&complete(client, settings).await?);
-    if outbox.kind().tables_can_change() {
-        return list::resolve(client, &outbox).await;
-    }
-    let table = apply_to_table(client, &outbox.first()).await?;
+    let Some(only) = outbox.only_table() else { return list::resolve(client, &outbox).await };
+    let table = apply_to_table(client, &only).await?;
     let listed = ListedTable { columns: table.own.columns, ..Arc::unwrap_or_clone(table.listed) };
     Ok(outbox.with_list(outbox.list.with_tables(vec![Arc::new(listed)])))
 }

@@ -33,21 +33,17 @@ pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, 
         && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
 }
 
-/// Accepts a new owner, if there is one. That takes a recovery, unless the catalog shows that nothing else has changed.
+/// Accepts a new owner, if there is one. That takes a recovery, because no catalog shows what else has changed.
 pub(crate) async fn follow(client: &Client, config: &Settings) -> Result<(), QueryError> {
     if !has_changed(client, config).await? {
         return Ok(());
     }
     let (table, postgres) = (query::checkpoint(client, "write"), &config.postgres);
     let transaction = table.begin("").await?;
-    let reason = format!("the publication {} has a new owner", postgres.publication);
-    match table.first(&sql(statement!(owner, follow)), &[&postgres.slot, &postgres.publication]).await? {
-        Some(true) => tracing::info!("{reason}, and is otherwise unchanged"),
-        Some(false) => {
-            checkpoint::request_recovery(client, config, &format!("{reason}, which can hide other changes")).await?;
-        }
-        // Another relay has accepted the owner.
-        None => {}
+    // Another relay may have accepted the owner in the meantime.
+    if table.execute(&sql(statement!(owner, follow)), &[&postgres.slot, &postgres.publication]).await? > 0 {
+        let reason = format!("the publication {} has a new owner, which can hide other changes", postgres.publication);
+        checkpoint::request_recovery(client, config, &reason).await?;
     }
     table.commit(transaction).await
 }

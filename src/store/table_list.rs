@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::backlog::{self, SlotCreationSnapshot};
 use super::checkpoint;
 use crate::catalog::{TableFacts, has_current_format, members};
-use crate::config::{Outbox, Settings, TableState};
+use crate::config::{Outbox, Settings, TableEntry, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::Params;
 use crate::postgres::{Client, QueryError, query};
@@ -133,7 +133,7 @@ impl Watches {
     /// Stores the moment of each entry that the leader does not know. It would otherwise advance with the leader's
     /// horizon, past the rows that are written during a rolling update.
     pub(crate) async fn announce(&self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
-        let names = config.list.entries().iter().map(|entry| &entry.settings.name);
+        let names = watched_entries(config).map(|entry| &entry.settings.name);
         let unknown = names.filter(|name| self.stored_for(name).is_none());
         let watches = BTreeMap::from_iter(unknown.map(|name| (format!("{ANNOUNCED}{name}"), self.of(name))));
         if watches.is_empty() { Ok(()) } else { write_watches(client, config, &watches, &[]).await }
@@ -141,7 +141,7 @@ impl Watches {
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
     pub(crate) fn expect(&self, config: &Outbox) -> bool {
-        config.list.entries().iter().all(|entry| self.stored.contains_key(&entry.settings.name))
+        watched_entries(config).all(|entry| self.stored.contains_key(&entry.settings.name))
     }
 
     /// Returns the moment at which a relay that has not streamed yet found none of its tables.
@@ -161,8 +161,7 @@ impl Watches {
     /// Stores a watch for each entry of the settings, and removes the others unless they are only announced.
     pub(crate) async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
         let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
-        let entries = config.list.entries().iter().filter(|_| config.kind().tables_can_change());
-        let watches = entries.map(|entry| {
+        let watches = watched_entries(config).map(|entry| {
             let moment = self.of(&entry.settings.name);
             (entry.settings.name.clone(), if has_waiting { moment } else { Moment { time: self.now.time, ..moment } })
         });
@@ -184,6 +183,11 @@ impl Watches {
     ) -> Result<(), QueryError> {
         if watches == self.stored { Ok(()) } else { write_watches(client, config, &watches, &self.keys).await }
     }
+}
+
+/// No release stores a watch for a single table.
+fn watched_entries(config: &Outbox) -> impl Iterator<Item = &TableEntry> {
+    config.list.entries().iter().filter(|_| config.kind().tables_can_change())
 }
 
 async fn write_watches(

@@ -109,8 +109,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
             CheckResult::warn(name, scan.reason, "after a lost slot, nothing is published until then", scan.remedy)
         });
     }
-    if input.config.kind().tables_can_change()
-        && gaps::are_available(session).await?
+    if gaps::are_available(session).await?
         && let Some(problem) = gaps::problem(&gaps::list(session, &input.config.postgres.slot).await?)
     {
         let why = "the table's new rows are parked, and all tables stop when parking is full";

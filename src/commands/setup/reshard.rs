@@ -18,7 +18,7 @@ use crate::catalog::row_filter::RowFilter;
 use crate::catalog::setup_plan::SetupObjectKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
 use crate::commands::teardown::drop_publication;
-use crate::config::{Outbox, OutboxKind, Settings};
+use crate::config::{Outbox, Settings, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards::row_filter;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
@@ -52,7 +52,8 @@ impl Setup<'_> {
         }
         for shard in layout.in_state(ShardState::Open) {
             if config.shard.is_none_or(|only| shard.index == only) {
-                let filter = row_filter(&config.first(), inspect(client, config).await?.usable_table()?, shard)?;
+                let filter =
+                    row_filter(&sharded_table(config)?, inspect(client, config).await?.usable_table()?, shard)?;
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
             }
         }
@@ -114,6 +115,7 @@ impl Setup<'_> {
         let client = self.client;
         let outbox = &config.postgres.slot;
         refuse_if(shards::conflict(config, count))?;
+        let only = &sharded_table(config)?;
         let table = self.prepare_schema(config).await?;
         lock(client, outbox, "resharded or recovered").await?;
         let layout = shard_layout::read(client, outbox).await?;
@@ -145,15 +147,15 @@ impl Setup<'_> {
         let mut filters = Vec::new();
         for shard in &old {
             require_replaceable(client, config, shard).await?;
-            filters.push((shard, Some(closed_filter(row_filter(&config.first(), &table, shard)?.as_deref()))));
+            filters.push((shard, Some(closed_filter(row_filter(only, &table, shard)?.as_deref()))));
         }
         for shard in &new {
-            filters.push((shard, row_filter(&config.first(), &table, shard)?));
+            filters.push((shard, row_filter(only, &table, shard)?));
             require_unused_names(client, config, shard).await?;
         }
         let existing_rows = SlotCreationSnapshot::now(client).await?;
         if let [ShardSlot { count: 1, .. }] = old[..]
-            && let Some(rows) = backlog::of_slot(client, &config.first(), &table).await?
+            && let Some(rows) = backlog::of_slot(client, only, &table).await?
         {
             writeln!(self.out, "warning: {rows}; {}", backlog::REMEDY_AFTER_SHARDING)?;
         }
@@ -186,18 +188,14 @@ impl Setup<'_> {
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
         if old.is_empty() {
-            self.print_backlog(&config.first(), &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
+            self.print_backlog(only, &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
         }
         self.wait_until_drained(config, &old).await
     }
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, config: &Outbox) -> Fallible<TableFacts> {
-        if config.kind() == OutboxKind::List {
-            let reason = "the slot serves several tables ([tables] or a pattern), but only a slot with one table \
-                can be sharded";
-            return refuse(reason, "give the busiest table its own relay and slot");
-        }
+        let only = &sharded_table(config)?;
         if let Some(gap) = held_tables::list(self.client, config).await?.first() {
             let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
             return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
@@ -207,13 +205,9 @@ impl Setup<'_> {
             let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);
             return refuse(reason, "shards require PostgreSQL 15 or later");
         }
-        let table = self.ensure_table(&config.first(), &mut database).await?;
-        for step in self
-            .args
-            .plan(&config.first(), &database, None)?
-            .steps
-            .iter()
-            .filter(|step| step.kind == SetupObjectKind::Schema)
+        let table = self.ensure_table(only, &mut database).await?;
+        for step in
+            self.args.plan(only, &database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Schema)
         {
             self.run_step(step, None).await?;
         }
@@ -293,15 +287,25 @@ impl Setup<'_> {
     }
 }
 
+/// Returns the table whose rows the shards divide.
+fn sharded_table(config: &Outbox) -> Fallible<Table> {
+    let Some(only) = config.only_table() else {
+        let reason =
+            "the slot serves several tables ([tables] or a pattern), but only a slot with one table can be sharded";
+        return refuse(reason, "give the busiest table its own relay and slot");
+    };
+    Ok(only)
+}
+
 /// The old shards and then the new ones, each with its publication's row filter.
 type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
 /// Runs the transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Outbox, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
     let version = catalog::server_version(client).await?;
-    let mut mapped = columns::mapped_columns(&config.first(), table)?;
-    let key: Vec<String> =
-        columns::key_columns(&config.first(), table).into_iter().filter(|it| !mapped.contains(it)).collect();
+    let only = &sharded_table(config)?;
+    let mut mapped = columns::mapped_columns(only, table)?;
+    let key: Vec<String> = columns::key_columns(only, table).into_iter().filter(|it| !mapped.contains(it)).collect();
     mapped.extend(key);
     let mut has_list = false;
     for (shard, _) in filters {
@@ -378,13 +382,14 @@ async fn require_replaceable(client: &Client, config: &Outbox, shard: &ShardSlot
         );
     }
     // Without the setting, the new shards would include rows that the old ones exclude.
+    let only = &sharded_table(config)?;
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
-    if let Some(filter) = filter.filter(|_| config.first().own.row_filter.is_empty()) {
+    if let Some(filter) = filter.filter(|_| only.own.row_filter.is_empty()) {
         let reason =
             format!("publication {publication} includes only rows for which {filter}, but route.row_filter is not set");
         return refuse(reason, "set route.row_filter to that condition, so that the new shards apply it too");
     }
-    refuse_if(database.row_filter_mismatch(client, &config.first()).await?)?;
+    refuse_if(database.row_filter_mismatch(client, only).await?)?;
     if !database.publication.is_some_and(|found| found.in_itself && found.is_only_for(&database.table_name)) {
         let reason = format!("publication {publication} cannot be sharded, because it includes other tables");
         return refuse(reason, "give walpost its own publication that includes only the outbox");

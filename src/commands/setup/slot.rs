@@ -3,7 +3,7 @@
 use super::{APPLICATION_NAME, Setup};
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::{Inspection, slot};
-use crate::config::{Outbox, OutboxKind};
+use crate::config::Outbox;
 use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
@@ -24,7 +24,7 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         let name = &config.postgres.slot;
-        let table = if config.kind() == OutboxKind::List { "the tables" } else { &config.main.name };
+        let table = config.only_table().map_or_else(|| "the tables".to_owned(), |only| only.own.name);
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();

@@ -212,7 +212,7 @@ impl Setup<'_> {
             self.finish_table(config).await?;
         }
         definition::store_settings(client, config, DefinitionWriter::Setup).await?;
-        let joined = if config.kind().tables_can_change() { self.join_tables(config, watches).await } else { Ok(()) };
+        let joined = self.join_tables(config, watches).await;
         if self.args.accept_gap {
             for table in table_list::decide(client, config).await? {
                 writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;

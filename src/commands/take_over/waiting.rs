@@ -254,7 +254,7 @@ impl<'a> WaitingEvents<'a> {
             let Some(own) = own else {
                 return refuse(format!("there is no publication {name}"), "run this command again");
             };
-            wanted.push(WantedTable::read(self.session, table.clone(), &own).await?);
+            wanted.push(WantedTable::in_other_slot(table.clone(), &own));
         }
         Ok(wanted)
     }

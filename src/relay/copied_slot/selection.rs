@@ -5,15 +5,17 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::CopiedSlotError;
+use crate::catalog::lineage::{self, TableParts};
 use crate::catalog::row_filter::RowFilter;
-use crate::catalog::{PublicationFacts, RelationKind, TableFacts, connector};
+use crate::catalog::{PublicationFacts, TableFacts};
 use crate::diagnosis::Diagnosis;
-use crate::names::quote_ident;
+use crate::names::{TableName, quote_ident};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, SourceEvent};
 use crate::postgres::query::{self, Param};
 use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
+use crate::store::table_list::some_of;
 use crate::units::Lsn;
 
 /// An outbox table, and what walpost's publication sends of it.
@@ -25,32 +27,39 @@ pub struct WantedTable {
     pub filter_is_optional: bool,
     /// The filter applies only to the transactions that commit after this position.
     pub filtered_after: Lsn,
-    descendants: Vec<u32>,
+    parts: TableParts,
+    /// Whether a dropped or detached relation counts as a part only if its name begins with the table's name.
+    requires_prefix: bool,
     omitted_columns: Vec<String>,
 }
 
 impl WantedTable {
-    pub async fn read(client: &Client, facts: TableFacts, own: &PublicationFacts) -> Result<WantedTable, QueryError> {
+    /// Selects all rows that walpost's own publication sends of a table.
+    pub fn in_own_slot(facts: TableFacts, own: Option<&PublicationFacts>) -> WantedTable {
+        WantedTable {
+            row_filter: None,
+            filter_is_optional: false,
+            filtered_after: Lsn::INVALID,
+            parts: TableParts::of(&facts, own.is_none_or(|publication| publication.via_root)),
+            requires_prefix: false,
+            omitted_columns: Vec::new(),
+            facts,
+        }
+    }
+
+    /// Selects what the publication `own` would have sent. Another relay's publication may have every table of the
+    /// database, so similar columns alone do not identify a former partition.
+    pub fn in_other_slot(facts: TableFacts, own: &PublicationFacts) -> WantedTable {
         let columns: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
-        Ok(WantedTable {
+        WantedTable {
             row_filter: own.row_filter().map(str::to_owned),
             filter_is_optional: false,
             filtered_after: Lsn::INVALID,
-            descendants: connector::descendants(client, facts.oid).await?,
+            parts: TableParts::of(&facts, false),
+            requires_prefix: true,
             omitted_columns: own.without(&columns).into_iter().map(str::to_owned).collect(),
             facts,
-        })
-    }
-
-    fn contains(&self, relation: &Relation) -> bool {
-        self.facts.oid == relation.oid || self.descendants.contains(&relation.oid)
-    }
-
-    /// Returns whether the relation has the columns of a partition of this table.
-    fn resembles(&self, relation: &Relation) -> bool {
-        self.facts.kind == RelationKind::Partitioned
-            && relation.columns.len() == self.facts.columns.len()
-            && relation.columns.iter().all(|column| self.facts.has_column(&column.name))
+        }
     }
 
     /// Returns for each row whether it passes `filter`. Only Postgres can evaluate the condition.
@@ -189,27 +198,25 @@ impl<'a> RowSelector<'a> {
     /// Returns the position of the table to which a relation belongs.
     async fn table_of(&self, client: &Client, relation: &Relation) -> Result<Option<usize>, QueryError> {
         let has_name = |table: &&WantedTable| table.facts.table_name().is(&relation.schema, &relation.name);
-        let by_oid = self.tables.iter().position(|table| table.contains(relation));
+        let by_oid = self.tables.iter().position(|table| table.facts.oid == relation.oid);
         if let index @ Some(_) = by_oid.or_else(|| self.tables.iter().position(has_name)) {
             return Ok(index);
         }
-        // The catalogs no longer show to which table a dropped or detached partition belonged.
-        let similar = self.tables.iter().enumerate().filter(|(_, table)| table.resembles(relation));
+        let lineage = lineage::read(client, relation.oid).await?;
+        let owners = self.tables.iter().enumerate().filter(|(_, table)| table.parts.include(relation, &lineage));
         let is_prefix = |table: &WantedTable| relation.name.starts_with(&table.facts.name);
-        let Some((index, table)) = similar.max_by_key(|(_, table)| (is_prefix(table), table.facts.name.len())) else {
+        let Some((index, table)) = owners.max_by_key(|(_, table)| (is_prefix(table), table.facts.name.len())) else {
             return Ok(None);
         };
-        match connector::is_partition(client, relation.oid).await? {
-            None if is_prefix(table) => return Ok(Some(index)),
-            Some(true) => {}
-            None | Some(false) => tracing::warn!(
-                "the waiting rows of {}.{} are not published, because that table is not a partition of {}, although it \
-                 has the same columns",
-                relation.schema,
-                relation.name,
+        if lineage.is_orphan && table.requires_prefix && !is_prefix(table) {
+            tracing::warn!(
+                "the waiting rows of {} are not published, because that table is not a partition of {}, although it has \
+                 similar columns",
+                some_of(&[TableName::qualified(&relation.schema, &relation.name).to_string()]),
                 table.facts.sql()
-            ),
+            );
+            return Ok(None);
         }
-        Ok(None)
+        Ok(Some(index))
     }
 }

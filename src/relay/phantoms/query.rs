@@ -72,9 +72,6 @@ pub(crate) async fn query(
 /// Returns the message ids in the tables that had not joined at the fork. They may have joined in the lost WAL.
 async fn surviving_ids(client: &Client, config: &Outbox, fork: Lsn) -> Result<HashSet<String>, QueryError> {
     let mut ids = HashSet::new();
-    if !config.kind().tables_can_change() {
-        return Ok(ids);
-    }
     let joined = JoinRecord::read_all(client, config).await?;
     let tables = config.tables_where(|table| {
         matches!(table.state, TableState::Waiting(_)) || joined.get(&table.oid).is_some_and(|it| it.position >= fork)

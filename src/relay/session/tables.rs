@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::catalog::lineage::Lineage;
-use crate::catalog::{InspectedTable, RelationKind, TableFacts, row_moves};
+use crate::catalog::lineage::{Lineage, TableParts};
+use crate::catalog::{InspectedTable, TableFacts, row_moves};
 use crate::config::{Outbox, table_section};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
@@ -42,17 +42,7 @@ struct KnownTable {
     moving_columns: Vec<String>,
     /// See [`row_moves::new_rows_are_marked`].
     new_rows_are_marked: bool,
-    /// The table's columns, if its partitions or children are streamed under their own OIDs. Only the columns show that
-    /// a dropped relation was one of them.
-    columns_of_parts: Vec<String>,
-}
-
-impl KnownTable {
-    /// A migration may have added or dropped some columns since the row was written.
-    fn resembles(&self, relation: &Relation) -> bool {
-        let shared = relation.columns.iter().filter(|column| self.columns_of_parts.contains(&column.name));
-        shared.count() * 2 > self.columns_of_parts.len()
-    }
+    parts: TableParts,
 }
 
 /// The configured tables, and what is known about the other relations in one stream.
@@ -91,9 +81,8 @@ impl KnownTables {
         let mut known = KnownTables::of(outbox, tables.iter().map(|table| &table.facts));
         for InspectedTable { facts, publication, .. } in tables {
             let is_via_root = publication.as_ref().is_none_or(|publication| publication.via_root);
-            let has_parts = facts.kind == RelationKind::Partitioned && !is_via_root || !facts.children.is_empty();
-            if let Some(table) = known.by_oid.get_mut(&facts.oid).filter(|_| has_parts) {
-                table.columns_of_parts = facts.columns.iter().map(|column| column.name.clone()).collect();
+            if let Some(table) = known.by_oid.get_mut(&facts.oid) {
+                table.parts = TableParts::of(facts, is_via_root);
             }
         }
         known
@@ -104,7 +93,7 @@ impl KnownTables {
             name: table.table_name(),
             moving_columns: table.moving_columns.clone(),
             new_rows_are_marked: row_moves::new_rows_are_marked(table),
-            columns_of_parts: Vec::new(),
+            parts: TableParts::none(table),
         };
         self.by_oid.insert(table.oid, known);
     }
@@ -150,10 +139,7 @@ impl KnownTables {
             return Some(relation.oid);
         }
         let lineage = self.lineages.get(&relation.oid)?;
-        let contains = |(oid, table): &(&u32, &KnownTable)| {
-            lineage.ancestors.contains(oid) || lineage.is_orphan && table.resembles(relation)
-        };
-        self.by_oid.iter().find(contains).map(|(oid, _)| *oid)
+        self.by_oid.iter().find(|(_, table)| table.parts.include(relation, lineage)).map(|(oid, _)| *oid)
     }
 
     /// Decides whether the rows of a relation are events.

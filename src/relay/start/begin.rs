@@ -43,14 +43,10 @@ impl SessionStarter {
         let slot = self.config.postgres.slot.clone();
         let publication = self.config.postgres.publication.clone();
         let TableFacts { schema, name: table, .. } = recorded.clone();
-        if self.config.kind().tables_can_change() {
-            let waiting = self.config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
-            plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
-        }
+        let waiting = self.config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
+        plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         let tables = KnownTables::published(&self.config, &plan.tables).after(&plan.take_over);
-        let can_have_gaps = checkpoint_error.is_none()
-            && self.config.kind().tables_can_change()
-            && gaps::are_available(&control).await?;
+        let can_have_gaps = checkpoint_error.is_none() && gaps::are_available(&control).await?;
         let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
         self.has_gaps = gaps.as_ref().is_some_and(|gaps| !gaps.is_empty());
         let (checkpointing, parking) = if checkpoint_error.is_none() {

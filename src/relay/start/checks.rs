@@ -18,9 +18,7 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 /// Checks the settings against the table. This precedes the verdict, so that a mistake in the settings is not stored as
 /// a change of the publication.
 pub(super) fn check_settings(inspection: &Inspection, config: &Outbox) -> Result<(), StartBlocked> {
-    if !config.kind().requires_its_table() {
-        return Ok(());
-    }
+    let Some(only) = config.only_table() else { return Ok(()) };
     let table = match inspection.table() {
         // An unlogged table may have been logged when the epoch began. The verdict handles that case.
         Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
@@ -28,7 +26,7 @@ pub(super) fn check_settings(inspection: &Inspection, config: &Outbox) -> Result
     };
     // Rows in the WAL may have other columns, and are checked when they arrive.
     let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
-    columns::mapped_columns(&config.first(), table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
+    columns::mapped_columns(&only, table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
 }
 
 /// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.

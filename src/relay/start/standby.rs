@@ -16,9 +16,7 @@ const INSPECT_EVERY: Duration = Duration::from_secs(60);
 impl SessionStarter {
     /// Follows a full inspection that has found another relay streaming.
     pub(super) async fn become_standby(&mut self, client: &SqlSession) -> Result<(), QueryError> {
-        if self.config.kind().tables_can_change() {
-            query::within(Watches::read(client, &self.config).await?.announce(client, &self.config)).await?;
-        }
+        query::within(Watches::read(client, &self.config).await?.announce(client, &self.config)).await?;
         self.leader_status = leader::read(client, &self.config.postgres.slot).await?;
         self.standby_since = Some(Instant::now());
         Ok(())

@@ -128,7 +128,7 @@ impl SessionStarter {
         client: &Client,
         inspection: &Inspection,
     ) -> Result<(), QueryError> {
-        if self.until_caught_up && self.goal.until.is_none() && self.config.kind().tables_can_change() {
+        if self.until_caught_up && self.goal.until.is_none() {
             if inspection.checkpoint.is_some() {
                 Watches::read(client, &self.config).await?.store(client, &self.config, false).await?;
             }

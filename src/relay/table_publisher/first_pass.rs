@@ -50,9 +50,7 @@ impl TablePublisher<'_> {
         relation: Arc<Relation>,
         mut streamed: ParkedRows,
     ) -> Result<(), ConnectError> {
-        if let Some(scope) = source.layout.scope.clone() {
-            self.parking.queues.hold(scope, StreamPosition::default());
-        }
+        self.parking.queues.hold(source.layout.scope.clone(), StreamPosition::default());
         reader.open_for_two_passes(select, relation).await?;
         let mut number = self.rows_read;
         self.last_wanted = number;

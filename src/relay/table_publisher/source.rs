@@ -28,8 +28,8 @@ pub(super) struct TableMapping {
     pub(super) mapping: Mapping,
     pub(super) id_column: Option<usize>,
     identity: Option<IdentityReader>,
-    /// The queue of the whole table, if the slot carries several.
-    pub(super) scope: Option<OrderingScope>,
+    /// The queue of the whole table.
+    pub(super) scope: OrderingScope,
 }
 
 impl TableMapping {
@@ -62,7 +62,7 @@ impl<'a> ValidatedTable<'a> {
         // The publication does not send the mark.
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
-        let scope = config.outbox.kind().separates_tables().then(|| OrderingScope::table(relation.oid));
+        let scope = OrderingScope::table(relation.oid);
         let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope };
         Ok(ValidatedTable { config, router, layout, is_new: true })

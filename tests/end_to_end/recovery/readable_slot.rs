@@ -131,9 +131,7 @@ fn a_new_owner_of_the_publication_needs_no_operator_unless_its_options_differ() 
         add_and_delete(&outbox, "2");
         outbox.wait_horizon();
         relay.stop();
-        if setup == "setup" {
-            assert_eq!(outbox.published(), "1 2", "the first change needs no recovery");
-        }
+        outbox.wait_first_arrivals("1 2");
         outbox.alter_publications("owner to postgres");
         add_and_delete(&outbox, "3");
         outbox.add("4");
@@ -172,4 +170,29 @@ fn a_kept_slot_continues_after_the_transactions_that_were_open_during_the_change
     outbox.add("later");
     outbox.catch_up();
     outbox.wait_first_arrivals("deleted open later");
+}
+
+#[test]
+fn the_slot_keeps_the_rows_of_a_dropped_partition_and_not_those_of_another_table() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(
+        &postgres,
+        "create table outbox_messages (id bigserial, aggregate_id text default 'k', payload text, primary key (id))
+             partition by range (id);
+         create table first_rows partition of outbox_messages for values from (1) to (3);
+         create table later_rows partition of outbox_messages default;
+         create publication walpost for table outbox_messages with (publish = 'insert')",
+    );
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    assert!(!outbox.sql.is_true("select pubviaroot from pg_publication"));
+    outbox.add("2 3");
+    outbox.sql.execute(
+        "create table backup (like outbox_messages); alter publication walpost add table backup;
+         insert into backup values (9, 'k', 'foreign'); alter publication walpost drop table backup;
+         drop table first_rows; alter publication walpost set (publish = 'insert')",
+    );
+    outbox.run("recover --yes");
+    outbox.wait_first_arrivals("1 2 3");
 }

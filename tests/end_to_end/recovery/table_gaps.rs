@@ -246,3 +246,19 @@ fn the_recovery_of_one_table_names_an_open_transaction_and_passes_a_missing_topi
     wait_for(seconds(60), "the new topic", || kafka.count(&[&a]) >= 2);
     assert_eq!(Vec::from_iter(kafka.read(&[&a]).into_iter().filter_map(|record| record.value)), [b"1", b"2"]);
 }
+
+#[test]
+fn a_gap_is_closed_although_its_table_has_become_the_only_one() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (mut outbox, role) = tenants_without_a_slot(&postgres);
+    outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
+    outbox.refuses("run --until-caught-up", 77);
+    add(&outbox, "a3");
+    outbox.sql.execute(&format!("drop schema tenant_z cascade; grant select on tenant_a.outbox to {role}"));
+    outbox.set("TABLE", "tenant_a.outbox");
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("slot.gaps").outcome, "warn");
+    outbox.run("recover --yes");
+    outbox.catch_up();
+    outbox.wait_first_arrivals("a1 z2 a2 a3");
+    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 0);
+}

@@ -1,6 +1,6 @@
 use super::*;
-use crate::catalog::PublicationFacts;
 use crate::catalog::setup_plan::preset_table;
+use crate::catalog::{PublicationFacts, RelationKind};
 use crate::config::{Preset, Settings};
 
 const OUTBOX: u32 = 1;
