@@ -52,22 +52,22 @@ impl CleanupThread {
     /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
     /// could end before its partitions are created, so its cleanup does not wait for the relay.
     pub(crate) fn start(
-        config: &Outbox,
+        outbox: &Outbox,
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
         is_brief: bool,
     ) -> Fallible<CleanupThread> {
         let (last_pass, is_last_pass) = watch::channel(false);
         let scheduler = CleanupScheduler {
-            connector: Connector::new(&config.postgres)?,
+            connector: Connector::new(&outbox.postgres)?,
             status: status.clone(),
             last_pass: Shutdown::when(is_last_pass),
         };
         let (running, end) = mpsc::channel(1);
-        let config = config.clone();
+        let outbox = outbox.clone();
         let mut shutdown = shutdown.clone();
         background::spawn("sweeper", move || async move {
-            let tables = ScheduledTables::new(config, scheduler.status.clone(), scheduler.last_pass.clone(), running);
+            let tables = ScheduledTables::new(outbox, scheduler.status.clone(), scheduler.last_pass.clone(), running);
             tokio::select! {
                 () = shutdown.asked() => {}
                 () = scheduler.run(tables, if is_brief { Duration::ZERO } else { START_WITHIN }) => {}

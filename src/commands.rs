@@ -71,26 +71,26 @@ pub fn execute(cli: &ParsedArguments) -> u8 {
 async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible {
     let environment = Environment::from_process();
     let events = Events::default();
-    let config = || configure(cli, &environment, events.clone());
+    let settings = || configure(cli, &environment, events.clone());
     match &cli.command {
-        Command::Run(args) => args.run(&config()?, events.clone(), console).await,
-        Command::Setup(args) => args.run(&config()?, console).await,
-        Command::Doctor(args) => args.run(&config()?, console).await,
-        Command::Status(args) => args.run(&config()?, console).await,
-        Command::Recover(args) => args.run(&config()?, console).await,
-        Command::Backfill(args) => args.run(&config()?, console).await,
-        Command::Parked(args) => args.run(&config()?, console).await,
-        Command::Find(args) => args.run(&config()?, console).await,
-        Command::Phantoms(args) => args.run(&config()?, console).await,
-        Command::TakeOver(args) => args.run(&config()?, console).await,
-        Command::Teardown(args) => args.run(&config()?, console).await,
-        Command::Replay(args) => args.run(&config()?, console).await,
-        Command::Prune(args) => args.run(&config()?, console).await,
-        Command::HandBack(args) => args.run(&config()?, console).await,
-        Command::Bench(args) => args.run(&config()?, console).await,
-        Command::Tail(args) => args.run(&config()?).await,
-        Command::Top => top::run(&config()?).await,
-        Command::Demo => config().map(|_| demo::run())?.await,
+        Command::Run(args) => args.run(&settings()?, events.clone(), console).await,
+        Command::Setup(args) => args.run(&settings()?, console).await,
+        Command::Doctor(args) => args.run(&settings()?, console).await,
+        Command::Status(args) => args.run(&settings()?, console).await,
+        Command::Recover(args) => args.run(&settings()?, console).await,
+        Command::Backfill(args) => args.run(&settings()?, console).await,
+        Command::Parked(args) => args.run(&settings()?, console).await,
+        Command::Find(args) => args.run(&settings()?, console).await,
+        Command::Phantoms(args) => args.run(&settings()?, console).await,
+        Command::TakeOver(args) => args.run(&settings()?, console).await,
+        Command::Teardown(args) => args.run(&settings()?, console).await,
+        Command::Replay(args) => args.run(&settings()?, console).await,
+        Command::Prune(args) => args.run(&settings()?, console).await,
+        Command::HandBack(args) => args.run(&settings()?, console).await,
+        Command::Bench(args) => args.run(&settings()?, console).await,
+        Command::Tail(args) => args.run(&settings()?).await,
+        Command::Top => top::run(&settings()?).await,
+        Command::Demo => settings().map(|_| demo::run())?.await,
         Command::Config(config::ConfigCommand::Import(args)) => args.run(cli, &environment, console).await,
         Command::Config(command) => config::run(cli, command, &environment, console, &mut Printable(io::stderr())),
         Command::Completions(args) => Ok(completions::run(args, console)?),
@@ -106,7 +106,7 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         unread_file.iter().for_each(|warning| console::warn(warning));
         config::report(&errors, &mut Printable(io::stderr()))
     })?;
-    let mut log = loaded.config.log.clone();
+    let mut log = loaded.settings.log.clone();
     // On a terminal, the log of a one-shot command is read by a person and not by a log collector.
     if !matches!(cli.command, Command::Run(_)) && io::stdout().is_terminal() {
         log.format.get_or_insert(LogFormat::Pretty);
@@ -122,13 +122,13 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
     for warning in loaded.warnings.into_iter().chain(unread_file) {
         tracing::warn!("{warning}");
     }
-    let mut config = loaded.config;
-    Arc::make_mut(&mut config.record_settings).stored_use = match cli.command {
+    let mut settings = loaded.settings;
+    Arc::make_mut(&mut settings.record_settings).stored_use = match cli.command {
         Command::Run(_) | Command::Bench(_) | Command::Demo => StoredSettingsUse::Replace,
         Command::Setup(_) | Command::Doctor(_) | Command::Tail(_) => StoredSettingsUse::Prepare,
         _ => StoredSettingsUse::Follow,
     };
-    Ok(config)
+    Ok(settings)
 }
 
 /// Returns a warning if the working directory has a file that the user probably meant to pass. The other commands take

@@ -71,7 +71,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The recovery or backfill of one slot.
 pub(crate) struct Recovery<'a> {
-    pub config: &'a Outbox,
+    pub outbox: &'a Outbox,
     kind: RecoveryKind<'a>,
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
@@ -86,17 +86,17 @@ pub(crate) struct Recovery<'a> {
 }
 
 /// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
-pub(crate) fn start_sink(config: &Settings) -> Fallible<KafkaSink> {
-    Ok(KafkaSink::start(Arc::new(Settings { read_back: false, ..config.clone() }))?)
+pub(crate) fn start_sink(settings: &Settings) -> Fallible<KafkaSink> {
+    Ok(KafkaSink::start(Arc::new(Settings { read_back: false, ..settings.clone() }))?)
 }
 
 impl<'a> Recovery<'a> {
-    pub(crate) async fn connect(config: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
-        let (connector, control) = connect::postgres(config, kind.application_name()).await?;
+    pub(crate) async fn connect(outbox: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
+        let (connector, control) = connect::postgres(outbox, kind.application_name()).await?;
         let can_leave_gaps =
-            config.kind().tables_can_change() && !kind.reads_all_rows() && gaps::are_available(&control).await?;
+            outbox.kind().tables_can_change() && !kind.reads_all_rows() && gaps::are_available(&control).await?;
         Ok(Recovery {
-            config,
+            outbox,
             kind,
             connector,
             control,
@@ -121,12 +121,12 @@ impl<'a> Recovery<'a> {
 
     /// Fails if these would be walpost's first records, and the existing topics partition their keys differently.
     pub(crate) async fn check_topics(&self, plan: &RecoveryPlan) -> Fallible {
-        if self.is_first_backfill(plan) { slot_admin::check_topics(&self.control, self.config).await } else { Ok(()) }
+        if self.is_first_backfill(plan) { slot_admin::check_topics(&self.control, self.outbox).await } else { Ok(()) }
     }
 
     /// Stores the settings of a backfill, so that a relay with other ones can warn.
     pub(crate) async fn store_settings(&self) {
-        if let Err(error) = definition::store_settings(&self.control, self.config, DefinitionWriter::Backfill).await {
+        if let Err(error) = definition::store_settings(&self.control, self.outbox, DefinitionWriter::Backfill).await {
             tracing::warn!("the relay will not notice if its settings differ from these: {}", error.text());
         }
     }
@@ -157,7 +157,7 @@ impl<'a> Recovery<'a> {
         publisher.defers_topics = !self.kind.reads_all_rows() && gaps::are_available(&self.control).await?;
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
-            self.is_first_backfill(plan).then(|| TopicGate::new(self.config.settings(), None, false));
+            self.is_first_backfill(plan).then(|| TopicGate::new(self.outbox.settings(), None, false));
         publisher.load_parked(&self.control, self.parked_store(plan), requeue).await?;
         let reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         Ok((publisher, reader))
@@ -165,7 +165,7 @@ impl<'a> Recovery<'a> {
 
     fn parked_store(&self, plan: &RecoveryPlan) -> ParkedStore {
         ParkedStore {
-            slot: self.config.postgres.slot.clone(),
+            slot: self.outbox.postgres.slot.clone(),
             system_identifier: plan.database.identity.system_identifier.clone(),
             epoch: plan.checkpoint.epoch,
             holder: None,
@@ -179,7 +179,7 @@ impl<'a> Recovery<'a> {
         progress: Option<&progress::Progress>,
     ) -> Vec<&'p rows::TableRowSelection> {
         let is_done = |table| progress.is_some_and(|progress| progress.is_done(table));
-        plan.tables().filter(|rows| !is_done(&rows.table) && !self.has_obstacle(&rows.table)).collect()
+        plan.tables().filter(|rows| !is_done(&rows.facts) && !self.has_obstacle(&rows.facts)).collect()
     }
 
     fn is_first_backfill(&self, plan: &RecoveryPlan) -> bool {

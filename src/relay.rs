@@ -104,7 +104,7 @@ pub enum RunOutcome {
 
 /// Runs one session after another on a slot, and decides how long to wait between them.
 pub struct Relay {
-    config: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     until_caught_up: bool,
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
@@ -131,7 +131,7 @@ fn backoff() -> ExponentialBackoff {
 
 impl Relay {
     pub fn new(
-        config: Arc<Outbox>,
+        outbox: Arc<Outbox>,
         mut options: RunOptions,
         connector: Connector,
         sink: KafkaSink,
@@ -141,9 +141,9 @@ impl Relay {
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
         let recovery = options.recovery.take();
-        let starter = SessionStarter::new(config.clone(), connector, options, telemetry.clone());
+        let starter = SessionStarter::new(outbox.clone(), connector, options, telemetry.clone());
         Relay {
-            config,
+            outbox,
             until_caught_up,
             telemetry,
             sink,
@@ -161,11 +161,11 @@ impl Relay {
 
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
     pub async fn run(mut self) -> Fallible<RunOutcome> {
-        let (connector, config, telemetry) = (self.starter.connector(), self.config.clone(), self.telemetry.clone());
+        let (connector, outbox, telemetry) = (self.starter.connector(), self.outbox.clone(), self.telemetry.clone());
         let mut hook = self.starter.prepare.take();
         let has_kafka = tokio::select! {
             has_kafka = self.wait_for_kafka() => has_kafka?,
-            never = slot_watch::run(&connector, &config, &telemetry) => match never {},
+            never = slot_watch::run(&connector, &outbox, &telemetry) => match never {},
             never = slot_watch::look_for_tables(&connector, hook.as_mut()) => match never {},
         };
         self.starter.prepare = hook;
@@ -192,10 +192,10 @@ impl Relay {
                 Ok(start) => {
                     self.waiting_since = None;
                     self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
-                    let config = self.starter.config();
+                    let outbox = self.starter.outbox();
                     let goal = start.goal;
                     let context = SessionContext {
-                        config: &config,
+                        outbox: &outbox,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
                         router: &mut self.router,
@@ -206,7 +206,7 @@ impl Relay {
                     let hook = self.recovery.as_deref().filter(|_| self.starter.has_gaps && !self.until_caught_up);
                     let (end, result) = tokio::select! {
                         ended = Session::new(context, start).run() => ended,
-                        never = recovery::close_gaps(hook, &config, &self.telemetry) => match never {},
+                        never = recovery::close_gaps(hook, &outbox, &self.telemetry) => match never {},
                     };
                     self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
                     if result.progressed {
@@ -370,7 +370,7 @@ impl Relay {
         if error.is_unknown_publication() {
             self.starter.publication_was_unknown();
         }
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         let version = self.starter.server_version();
         self.unreadable = self.repeated.failed(error, progressed, confirmed, slot, &version);
     }
@@ -392,12 +392,12 @@ impl Relay {
         if self.until_caught_up {
             return Err(gave_up(kind, why));
         }
-        if self.config.is_development && state != State::Starting {
+        if self.outbox.is_development && state != State::Starting {
             self.report(State::Starting, Diagnosis::new("the database has been reset, and walpost starts over", ""));
         } else {
             self.report(state, why);
         }
-        Ok(if self.config.is_development { STANDBY_EVERY } else { BLOCKED_EVERY })
+        Ok(if self.outbox.is_development { STANDBY_EVERY } else { BLOCKED_EVERY })
     }
 
     /// Reports a lost or failed connection. Returns the pause before the next attempt.
@@ -405,7 +405,7 @@ impl Relay {
         self.telemetry.metrics.retry(Target::Postgres, label);
         self.telemetry.connected(Target::Postgres, ConnectionStatus { connected: Some(false), error: Some(error) });
         self.telemetry.set_state(state, why.reason, why.remedy);
-        if self.config.is_development { DEVELOPMENT_RETRY } else { self.backoff.next().unwrap_or(RETRY_DELAY_MAX) }
+        if self.outbox.is_development { DEVELOPMENT_RETRY } else { self.backoff.next().unwrap_or(RETRY_DELAY_MAX) }
     }
 
     /// Returns false if the relay is asked to stop during the pause.

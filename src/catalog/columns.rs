@@ -37,36 +37,36 @@ impl From<MappingError> for ColumnsError {
 }
 
 /// Resolves which column holds each field of a message.
-pub(crate) fn mapping(config: &Table, table: &TableFacts) -> Result<Mapping, ColumnsError> {
-    Ok(Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset)?)
+pub(crate) fn mapping(table: &Table, facts: &TableFacts) -> Result<Mapping, ColumnsError> {
+    Ok(Mapping::resolve(&facts.relation(), &table.own.columns, table.own.preset)?)
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, in the table's order.
-pub(crate) fn mapped_columns(config: &Table, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
-    let relation = table.relation();
-    let mapping = mapping(config, table)?;
-    let read = Router::of_table(config)?.columns_read(&relation, &mapping)?;
+pub(crate) fn mapped_columns(table: &Table, facts: &TableFacts) -> Result<Vec<String>, ColumnsError> {
+    let relation = facts.relation();
+    let mapping = mapping(table, facts)?;
+    let read = Router::of_table(table)?.columns_read(&relation, &mapping)?;
     let mut used: BTreeSet<&str> =
         read.iter().filter_map(|index| relation.columns.get(*index)).map(|column| column.name.as_str()).collect();
     let large_object = |column: &&ColumnFacts| column.value_type_oid == OID && used.contains(column.name.as_str());
-    if let Some(column) = table.columns.iter().find(large_object) {
-        let table = table.sql();
+    if let Some(column) = facts.columns.iter().find(large_object) {
+        let table_name = facts.sql();
         let column = quote_ident(&column.name);
         return Err(ColumnsError::LargeObject(Diagnosis {
             reason: format!(
-                "column {column} of {table} is of type oid, so the identifier of a large object would be published \
+                "column {column} of {table_name} is of type oid, so the identifier of a large object would be published \
                  instead of its content"
             ),
             remedy: format!(
-                "run ALTER TABLE {table} ALTER COLUMN {column} TYPE text USING convert_from(lo_get({column}), 'UTF8'), \
+                "run ALTER TABLE {table_name} ALTER COLUMN {column} TYPE text USING convert_from(lo_get({column}), 'UTF8'), \
                  and change the application to write the text directly"
             ),
         }));
     }
-    if !moving_columns(&table.moving_columns, &used).is_empty() {
+    if !moving_columns(&facts.moving_columns, &used).is_empty() {
         used.insert(MARK);
     }
-    used.extend(mapping.mark().filter(|_| config.skip_marked_rows).map(|mark| mark.column.as_str()));
+    used.extend(mapping.mark().filter(|_| table.skip_marked_rows).map(|mark| mark.column.as_str()));
     let names = relation.columns.iter().map(|column| &column.name);
     Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
 }
@@ -87,24 +87,24 @@ pub(crate) fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
 
 /// Returns the columns that are expected to be updated. A polling relay sets the mark, and postpones a row through
 /// `available_at`.
-fn changing_columns(config: &Table, table: &TableFacts, mapping: &Mapping) -> Vec<String> {
-    let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
+fn changing_columns(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Vec<String> {
+    let moving = moving_columns_of(&facts.moving_columns, table, mapping).into_iter().map(str::to_owned);
     let mark = mapping.mark().map(|mark| mark.column.clone());
     moving.chain(mark).chain(mapping.column_name(Field::AvailableAt).map(ToString::to_string)).collect()
 }
 
 /// Returns the columns that identify the table's rows: its primary key, or else the column that was chosen when the
 /// definition was first stored. They are known even if the settings do not match the table.
-pub(crate) fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
-    let mapping = mapping(config, table).ok();
-    let changing = mapping.as_ref().map(|mapping| changing_columns(config, table, mapping));
-    let changing = changing.as_ref().unwrap_or(&table.moving_columns);
-    let mut key: Vec<&ColumnFacts> = table.columns.iter().filter(|it| it.key && !changing.contains(&it.name)).collect();
-    let is_whole_key = !key.is_empty() && key.len() == table.columns.iter().filter(|column| column.key).count();
+pub(crate) fn identity(table: &Table, facts: &TableFacts) -> IdentityColumns {
+    let mapping = mapping(table, facts).ok();
+    let changing = mapping.as_ref().map(|mapping| changing_columns(table, facts, mapping));
+    let changing = changing.as_ref().unwrap_or(&facts.moving_columns);
+    let mut key: Vec<&ColumnFacts> = facts.columns.iter().filter(|it| it.key && !changing.contains(&it.name)).collect();
+    let is_whole_key = !key.is_empty() && key.len() == facts.columns.iter().filter(|column| column.key).count();
     if key.is_empty() {
         let stored =
-            table.columns.iter().find(|column| Some(column.number) == config.own.columns.stored.identity_column);
-        let mapped = |field| table.columns.get(mapping.as_ref()?.column(field)?);
+            facts.columns.iter().find(|column| Some(column.number) == table.own.columns.stored.identity_column);
+        let mapped = |field| facts.columns.get(mapping.as_ref()?.column(field)?);
         key.extend(stored.or_else(|| mapped(Field::Id)).or_else(|| mapped(Field::MessageId)));
     }
     let has_sequence = |it: &&ColumnFacts| INTEGERS.contains(&it.value_type_oid) && (it.identity || it.has_default);
@@ -112,32 +112,32 @@ pub(crate) fn identity(config: &Table, table: &TableFacts) -> IdentityColumns {
     let column =
         |it: &ColumnFacts| IdentityColumn { name: it.name.clone(), number: it.number, type_oid: it.value_type_oid };
     IdentityColumns {
-        outbox: config.postgres.outbox().to_owned(),
-        table_oid: table.oid,
+        outbox: table.postgres.outbox().to_owned(),
+        table_oid: facts.oid,
         columns: key.into_iter().map(column).collect(),
         is_unique,
     }
 }
 
 /// Returns those columns of the [`identity`] that every Postgres version can publish.
-pub(crate) fn key_columns(config: &Table, table: &TableFacts) -> Vec<String> {
-    let mut names = identity(config, table).names();
-    names.retain(|name| table.column(name).is_some_and(|column| column.generated == GeneratedKind::No));
+pub(crate) fn key_columns(table: &Table, facts: &TableFacts) -> Vec<String> {
+    let mut names = identity(table, facts).names();
+    names.retain(|name| facts.column(name).is_some_and(|column| column.generated == GeneratedKind::No));
     names
 }
 
 /// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
-pub(crate) fn receipt_plan(config: &Table, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
+pub(crate) fn receipt_plan(table: &Table, facts: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
     let name = |field| mapping.column_name(field).map(ToString::to_string);
-    let changing = changing_columns(config, table, mapping);
-    let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
+    let changing = changing_columns(table, facts, mapping);
+    let is_unique = |name: &String| facts.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
     // Two rows with the same UUID and content are the same message, so the creation time may change. A UUID alone is
     // not enough, because an application can derive it from something that recurs.
     let uuid = name(Field::MessageId).or(name(Field::Id)).filter(is_unique);
     let time = uuid.and(name(Field::CreatedAt));
     let witness = mapped.iter().filter(|name| Some(*name) != time.as_ref() && !changing.contains(name)).cloned();
     ReceiptPlan {
-        table_oid: table.oid,
+        table_oid: facts.oid,
         lookup_column: name(Field::Id).or(name(Field::MessageId)),
         witness: witness.collect(),
         changing,
@@ -160,13 +160,13 @@ pub(crate) const PLAIN_COLUMN: &str = "map a column that is not generated, and s
 
 /// Returns a diagnosis if the table lacks globally unique message ids. With several tables, consumers need them to
 /// recognize duplicates.
-pub(crate) fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
-    let mapping = mapping(config, table).ok()?;
-    let column = mapping.column(Field::MessageId).and_then(|index| table.columns.get(index));
+pub(crate) fn without_own_ids(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
+    let mapping = mapping(table, facts).ok()?;
+    let column = mapping.column(Field::MessageId).and_then(|index| facts.columns.get(index));
     if column.is_some_and(|column| column.type_name == "uuid" && column.not_null) {
         return None;
     }
-    let sql = table.sql();
+    let sql = facts.sql();
     Some(Diagnosis::new(
         format!(
             "{sql} has no message_id column of type uuid NOT NULL, so its ids could collide with those of the other \
@@ -182,43 +182,43 @@ pub(crate) fn without_own_ids(config: &Table, table: &TableFacts) -> Option<Diag
 
 /// Returns a diagnosis if the publication's column list lacks a column that the settings name. Columns that are found
 /// only by default are ignored, because an earlier release may not have published them.
-pub(crate) fn unpublished(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
-    let mut relation = table.relation();
-    let mapped = mapped_columns(config, table).ok()?;
+pub(crate) fn unpublished(table: &Table, facts: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+    let mut relation = facts.relation();
+    let mapped = mapped_columns(table, facts).ok()?;
     let missing = publication.without(&mapped);
     relation.columns.retain(|column| !missing.contains(&column.name.as_str()));
-    let is_named = Mapping::of_stream(&relation, config).is_ok_and(|mapping| !mapping.lacking().is_empty());
-    let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), table.sql());
+    let is_named = Mapping::of_stream(&relation, table).is_ok_and(|mapping| !mapping.lacking().is_empty());
+    let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), facts.sql());
     (is_named && !missing.is_empty()).then(|| Diagnosis::new(reason, "run `walpost setup`, which adds the columns"))
 }
 
 /// Returns the doubts about the mapping, and warns if `route.topic` can never apply.
-pub(crate) fn warnings(config: &Table, table: &TableFacts) -> Vec<Diagnosis> {
-    let relation = table.relation();
+pub(crate) fn warnings(table: &Table, facts: &TableFacts) -> Vec<Diagnosis> {
+    let relation = facts.relation();
     let unused_template = || {
-        let mapping = mapping(config, table).ok()?;
-        let column = table.columns.get(mapping.column(Field::Topic)?).filter(|column| column.not_null)?;
+        let mapping = mapping(table, facts).ok()?;
+        let column = facts.columns.get(mapping.column(Field::Topic)?).filter(|column| column.not_null)?;
         let reason = format!(
             "route.topic ({}) has no effect, because every row of {} names its topic in the column {}",
-            config.own.topic,
-            table.sql(),
+            table.own.topic,
+            facts.sql(),
             quote_ident(&column.name)
         );
         let remedy = "put {topic} into the template, as in staging.{topic}, or remove the setting";
-        Router::of_table(config).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
+        Router::of_table(table).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
     };
-    Mapping::warnings(&relation, config).into_iter().chain(unused_template()).collect()
+    Mapping::warnings(&relation, table).into_iter().chain(unused_template()).collect()
 }
 
 /// Warns about a column that seems to schedule rows, unless the relay checks it in each row.
-pub(crate) fn unchecked_schedule(config: &Table, table: &TableFacts) -> Option<Diagnosis> {
-    mapping(config, table).ok().filter(|mapping| mapping.found(Field::AvailableAt).is_none())?;
-    let column = &table.columns.iter().find(|column| is_schedule(&column.name))?.name;
+pub(crate) fn unchecked_schedule(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
+    mapping(table, facts).ok().filter(|mapping| mapping.found(Field::AvailableAt).is_none())?;
+    let column = &facts.columns.iter().find(|column| is_schedule(&column.name))?.name;
     Some(Diagnosis::new(
         format!(
             "the column {} of {} may mark scheduled rows, but walpost never delays a row",
             quote_ident(column),
-            table.sql()
+            facts.sql()
         ),
         format!("insert each row when it is due, and set columns.available_at = {column:?} to be warned of early rows"),
     ))

@@ -51,22 +51,22 @@ pub struct Inspection {
 impl Inspection {
     /// Inspects the database. If the schema `walpost` is missing, incomplete or not readable by the role, that is
     /// reported in `checkpoint_error` rather than as a failure.
-    pub async fn read(client: &Client, config: &Table, name: &TableName) -> Result<Inspection, QueryError> {
-        let mut inspection = Inspection::read_leniently(client, config, name).await?;
+    pub async fn read(client: &Client, table: &Table, name: &TableName) -> Result<Inspection, QueryError> {
+        let mut inspection = Inspection::read_leniently(client, table, name).await?;
         let is_fatal = |error: &mut QueryError| !error.is_absent() && !matches!(error, QueryError::Unversioned);
         inspection.checkpoint_error.take_if(is_fatal).map_or(Ok(inspection), Err)
     }
 
     /// Inspects the database, and keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can
     /// report the rest.
-    pub async fn read_leniently(client: &Client, config: &Table, name: &TableName) -> Result<Inspection, QueryError> {
-        let postgres = &config.postgres;
+    pub async fn read_leniently(client: &Client, table: &Table, name: &TableName) -> Result<Inspection, QueryError> {
+        let postgres = &table.postgres;
         let version = catalog::server_version(client).await?;
         let lookup = catalog::table(client, name).await?;
-        let mut publication = catalog::publication_of(client, version, &config.outbox, lookup.found()).await?;
+        let mut publication = catalog::publication_of(client, version, &table.outbox, lookup.found()).await?;
         let recorded = match lookup.found() {
-            Some(table) if config.listed.is_found_by_name() => table.clone(),
-            _ => catalog::recorded_table(client, config).await?,
+            Some(facts) if table.listed.is_found_by_name() => facts.clone(),
+            _ => catalog::recorded_table(client, table).await?,
         };
         let mut fingerprint =
             fingerprint::read(client, version, &postgres.publication, &recorded.schema, &recorded.name).await?;
@@ -81,7 +81,7 @@ impl Inspection {
         };
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) = checkpoint.as_mut().filter(|it| it.fingerprint != fingerprint)
-            && let Some(change) = members::harmless_change(client, version, &config.outbox, &recorded, &[]).await?
+            && let Some(change) = members::harmless_change(client, version, &table.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
@@ -90,7 +90,7 @@ impl Inspection {
         let mut foreign_tables = Vec::new();
         if let Some(publication) = publication.as_mut().filter(|it| !it.other_tables.is_empty())
             && checkpoint.is_some()
-            && let Some(change) = members::compare(client, version, &config.outbox, &recorded).await?
+            && let Some(change) = members::compare(client, version, &table.outbox, &recorded).await?
         {
             let omitted = change.members.into_iter().filter(|it| it.is_foreign && !it.is_skipped);
             let omitted = Vec::from_iter(omitted.map(|it| RelationName { oid: 0, schema: it.schema, name: it.name }));
@@ -103,7 +103,7 @@ impl Inspection {
             was_partitioned =
                 query::read(client, "the partitions").one(statement!(recovery, is_partition_of), params).await?;
             if !matches!(lookup, TableLookup::Elsewhere { .. }) {
-                new_name = renaming::new_name(client, &config.outbox, &recorded, checkpoint.table_oid).await?;
+                new_name = renaming::new_name(client, &table.outbox, &recorded, checkpoint.table_oid).await?;
             }
         }
         Ok(Inspection {
@@ -131,11 +131,11 @@ impl Inspection {
     pub async fn infer_checkpoint(
         &mut self,
         client: &Client,
-        config: &Outbox,
+        outbox: &Outbox,
         ask_stream: bool,
     ) -> Result<(), QueryError> {
         if self.checkpoint.is_none() && !self.is_forbidden() {
-            self.checkpoint = publication_age::implied_checkpoint(client, config, self, ask_stream).await?;
+            self.checkpoint = publication_age::implied_checkpoint(client, outbox, self, ask_stream).await?;
         }
         Ok(())
     }
@@ -195,15 +195,15 @@ impl Inspection {
     }
 
     /// Decides whether a new relay may stream from the slot, and from where.
-    pub fn verdict(&self, config: &Settings, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
-        history::judge(&self.slot_history(config, kafka_cluster_id))
+    pub fn verdict(&self, settings: &Settings, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
+        history::judge(&self.slot_history(settings, kafka_cluster_id))
     }
 
     /// Returns the inputs of [`Inspection::verdict`].
-    pub fn slot_history<'a>(&'a self, config: &'a Settings, kafka_cluster_id: Option<&'a str>) -> ResumeFacts<'a> {
+    pub fn slot_history<'a>(&'a self, settings: &'a Settings, kafka_cluster_id: Option<&'a str>) -> ResumeFacts<'a> {
         ResumeFacts {
-            relay: &config.name,
-            slot_name: &config.postgres.slot,
+            relay: &settings.name,
+            slot_name: &settings.postgres.slot,
             slot: self.slot.as_ref(),
             checkpoint: self.checkpoint.as_ref(),
             identity: &self.identity,
@@ -228,11 +228,11 @@ impl Inspection {
     }
 
     /// Returns the SQL that makes the publication send the table's rows. It is empty if no change is needed.
-    pub fn publication_script(&self, config: &Table) -> String {
-        let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
-        let row_filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty());
-        let key = self.table().map(|table| columns::key_columns(config, table)).unwrap_or_default();
-        let wanted = DesiredState { columns, key, row_filter, ..DesiredState::new(config, &self.table_name) };
+    pub fn publication_script(&self, table: &Table) -> String {
+        let columns = self.table().and_then(|facts| columns::mapped_columns(table, facts).ok());
+        let row_filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty());
+        let key = self.table().map(|facts| columns::key_columns(table, facts)).unwrap_or_default();
+        let wanted = DesiredState { columns, key, row_filter, ..DesiredState::new(table, &self.table_name) };
         setup_plan::plan(&wanted, &self.present()).publication_script()
     }
 
@@ -260,7 +260,7 @@ impl Inspection {
     pub async fn misnamed_publication(
         &self,
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
     ) -> Result<Option<Diagnosis>, QueryError> {
         let (None, Some(checkpoint), Some(_)) = (&self.publication, &self.checkpoint, self.table()) else {
             return Ok(None);
@@ -272,7 +272,7 @@ impl Inspection {
         };
         let current =
             fingerprint::read(client, self.version, &name, &self.recorded.schema, &self.recorded.name).await?;
-        let named = &config.postgres.publication;
+        let named = &settings.postgres.publication;
         let slot = &checkpoint.slot_name;
         Ok((checkpoint.fingerprint == current).then(|| Diagnosis {
             reason: format!(
@@ -286,25 +286,25 @@ impl Inspection {
     }
 
     /// Checks the publication's row filter with `row_filter::mismatch`.
-    pub async fn row_filter_mismatch(&self, client: &Client, config: &Table) -> Result<Option<Diagnosis>, QueryError> {
-        let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
-        row_filter::mismatch(client, config, table, publication).await
+    pub async fn row_filter_mismatch(&self, client: &Client, table: &Table) -> Result<Option<Diagnosis>, QueryError> {
+        let Some((facts, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
+        row_filter::mismatch(client, table, facts, publication).await
     }
 
     /// Returns the tables of [`Outbox::tables`], or the reason why a relay cannot stream them through the publication.
     pub async fn all_tables(
         &self,
         client: &Client,
-        config: &Outbox,
+        outbox: &Outbox,
     ) -> Result<Result<Vec<InspectedTable>, Diagnosis>, QueryError> {
-        let tables = match (config.only_table(), self.usable_table()) {
-            (None, _) => catalog::inspect_tables(client, self.version, config.tables()).await?,
+        let tables = match (outbox.only_table(), self.usable_table()) {
+            (None, _) => catalog::inspect_tables(client, self.version, outbox.tables()).await?,
             (Some(only), Ok(table)) => {
-                vec![InspectedTable { config: only, facts: table.clone(), publication: self.publication.clone() }]
+                vec![InspectedTable { table: only, facts: table.clone(), publication: self.publication.clone() }]
             }
             (Some(_), Err(problem)) => return Ok(Err(problem.diagnosis)),
         };
-        if config.list.with_oid(self.recorded.oid).is_some_and(|it| it.entry > 0 && !config.list.is_pattern(it.entry)) {
+        if outbox.list.with_oid(self.recorded.oid).is_some_and(|it| it.entry > 0 && !outbox.list.is_pattern(it.entry)) {
             let reason = format!(
                 "the settings name the table {} twice, as postgres.table and under [tables]",
                 self.recorded.sql()
@@ -312,13 +312,14 @@ impl Inspection {
             return Ok(Err(Diagnosis::new(reason, "remove one of the two entries")));
         }
         let mut compared = HashSet::new();
-        for table in &tables {
-            if let Some(problem) = table.problem() {
+        for inspected in &tables {
+            if let Some(problem) = inspected.problem() {
                 return Ok(Err(problem));
             }
-            if let Some(publication) = &table.publication
-                && compared.insert((table.config.listed.entry, table.row_filter()))
-                && let Some(mismatch) = row_filter::mismatch(client, &table.config, &table.facts, publication).await?
+            if let Some(publication) = &inspected.publication
+                && compared.insert((inspected.table.listed.entry, inspected.row_filter()))
+                && let Some(mismatch) =
+                    row_filter::mismatch(client, &inspected.table, &inspected.facts, publication).await?
             {
                 return Ok(Err(mismatch));
             }
@@ -347,7 +348,7 @@ mod tests {
         let mut publication = PublicationFacts { in_itself: true, ..PublicationFacts::empty("walpost") };
         change(&mut table, &mut publication);
         InspectedTable {
-            config: Outbox::declared(&Settings::default()).first(),
+            table: Outbox::declared(&Settings::default()).reference_table(),
             facts: table,
             publication: Some(publication),
         }

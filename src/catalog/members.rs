@@ -42,23 +42,23 @@ fn entry_of(list: &TableList, recorded: &TableFacts, oid: u32, schema: &str, nam
 /// [`TABLES_MAX`], and prefers published tables.
 pub(crate) async fn survey(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     known: &str,
 ) -> Result<Option<(String, Vec<SurveyedTable>)>, QueryError> {
-    let entries = config.list.entries().iter().map(|entry| &entry.pattern);
+    let entries = outbox.list.entries().iter().map(|entry| &entry.pattern);
     let named = entries.clone().filter_map(|it| Some((it.exact()?.schema.as_deref()?, it.exact()?.name.as_str())));
     let (schemas, names): (Vec<&str>, Vec<&str>) = named.unzip();
     let patterns =
         entries.filter(|it| it.exact().is_none()).fold("false".to_owned(), |all, it| all + " OR " + &it.sql());
     let statement = statement!(table_list, survey).replace("{patterns}", &patterns);
-    let recorded = super::recorded_table(client, config).await?;
+    let recorded = super::recorded_table(client, outbox).await?;
     let params: Params<'_> =
-        &[&config.postgres.publication, &recorded.oid, &schemas, &names, &(TABLES_MAX as i64 + 2), &known];
+        &[&outbox.postgres.publication, &recorded.oid, &schemas, &names, &(TABLES_MAX as i64 + 2), &known];
     let found: Option<(String, Json<Vec<SurveyedTable>>)> =
         query::read(client, "the tables").first(&statement, params).await?;
     let Some((digest, Json(mut tables))) = found else { return Ok(None) };
     for table in &mut tables {
-        table.entry = entry_of(&config.list, &recorded, table.oid, &table.schema, &table.name);
+        table.entry = entry_of(&outbox.list, &recorded, table.oid, &table.schema, &table.name);
     }
     Ok(Some((digest, tables)))
 }
@@ -122,7 +122,7 @@ pub(crate) struct MemberChange {
 pub(crate) async fn compare(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
     let stores_members = super::has_current_format(client).await?;
@@ -134,15 +134,15 @@ pub(crate) async fn compare(
         .replace("{was_served}", was_served)
         .replace("{fingerprint}", &fingerprint::expression(version));
     let params: Params<'_> = &[
-        &config.postgres.publication,
+        &outbox.postgres.publication,
         &first.schema,
         &first.name,
-        &config.postgres.slot,
+        &outbox.postgres.slot,
         &first.oid,
-        &config.postgres.outbox(),
+        &outbox.postgres.outbox(),
     ];
     let change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
-    Ok(change.map(|change| change.completed(config, first, stores_members)))
+    Ok(change.map(|change| change.completed(outbox, first, stores_members)))
 }
 
 /// Returns the result of [`compare`], or `None` if rows may be missing from the stream.
@@ -152,27 +152,27 @@ pub(crate) async fn compare(
 pub(crate) async fn harmless_change(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<Option<MemberChange>, QueryError> {
-    let Some(mut change) = compare(client, version, config, first).await? else { return Ok(None) };
+    let Some(mut change) = compare(client, version, outbox, first).await? else { return Ok(None) };
     change.members.iter_mut().filter(|it| joining.contains(&it.oid)).for_each(|it| it.is_skipped = false);
     if change.recorded == change.current {
         return Ok(Some(change));
     }
-    if !config.kind().tables_can_change()
+    if !outbox.kind().tables_can_change()
         && (change.stored.is_none() || !fingerprint::only_entries_differ(&change.recorded, &change.current))
     {
         return Ok(None);
     }
-    let Some(left) = change.tables_that_left(&config.list, first, joining) else { return Ok(None) };
+    let Some(left) = change.tables_that_left(&outbox.list, first, joining) else { return Ok(None) };
     let existing = super::tables_with_oids(client, &left).await?;
     let may_leave = |table: &TableFacts| {
         let was = change.stored.iter().flatten().find(|was| was.oid == table.oid);
-        let is_selected = entry_of(&config.list, first, table.oid, &table.schema, &table.name).is_some();
+        let is_selected = entry_of(&outbox.list, first, table.oid, &table.schema, &table.name).is_some();
         let is_ancestor = first.ancestors.iter().any(|ancestor| ancestor.oid == table.oid);
-        was.is_some_and(|was| was.is_skipped || !is_named(&config.list, was) && !is_selected && !is_ancestor)
+        was.is_some_and(|was| was.is_skipped || !is_named(&outbox.list, was) && !is_selected && !is_ancestor)
     };
     let is_harmless = existing.iter().all(may_leave);
     change.dropped = left.into_iter().filter(|oid| existing.iter().all(|table| table.oid != *oid)).collect();
@@ -185,7 +185,7 @@ fn is_named(list: &TableList, member: &Member) -> bool {
 
 impl MemberChange {
     /// Derives the fields that the statement does not return.
-    fn completed(mut self, config: &Outbox, first: &TableFacts, stores_members: bool) -> MemberChange {
+    fn completed(mut self, outbox: &Outbox, first: &TableFacts, stores_members: bool) -> MemberChange {
         let last = self.last.take();
         self.is_stored = matches!(last, Some((_, true)));
         self.stored = match &last {
@@ -197,12 +197,12 @@ impl MemberChange {
             previous.map(|members| members.iter().map(|was| (was.oid, was.is_skipped)).collect());
         for member in &mut self.members {
             member.is_foreign = !member.is_relative
-                && config.list.with_oid(member.oid).is_none()
-                && entry_of(&config.list, first, member.oid, &member.schema, &member.name).is_none();
+                && outbox.list.with_oid(member.oid).is_none()
+                && entry_of(&outbox.list, first, member.oid, &member.schema, &member.name).is_none();
             let was_skipped = were_skipped.as_ref().map_or(Some(false), |all| all.get(&member.oid).copied());
             member.is_skipped = match was_skipped {
                 // The rows of a table that replaces a single outbox take a recovery or an accepted gap.
-                Some(true) => member.oid != first.oid || config.kind().tables_can_change(),
+                Some(true) => member.oid != first.oid || outbox.kind().tables_can_change(),
                 // A table that has been served all along is more likely missing from the settings by mistake.
                 Some(false) => member.is_foreign && !member.was_served,
                 None => member.is_foreign,

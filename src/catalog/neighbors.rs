@@ -23,8 +23,8 @@ pub(crate) struct LogicalReplicas {
 }
 
 impl LogicalReplicas {
-    pub(crate) async fn read(client: &Client, config: &Settings) -> Result<LogicalReplicas, QueryError> {
-        let params: query::Params<'_> = &[&config.postgres.outbox(), &config.postgres.publication];
+    pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<LogicalReplicas, QueryError> {
+        let params: query::Params<'_> = &[&settings.postgres.outbox(), &settings.postgres.publication];
         let (publications, slots, are_connected) =
             query::read(client, WHAT).one(statement!(neighbors, replicas), params).await?;
         Ok(LogicalReplicas { publications, slots, are_connected })
@@ -69,13 +69,13 @@ pub(crate) async fn schema_tool_note(client: &Client) -> Result<Option<&'static 
 /// Returns what an installation with these settings affects. `relay_role` is about to get a relay's privileges.
 pub(crate) async fn side_effects(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
-    let mut effects = of_schema(client, config, database, relay_role).await?;
-    for table in super::inspect_tables(client, database.version, config.sample_tables()).await? {
-        effects.extend(of_cleanup(client, &table.config, &table.facts).await?);
+    let mut effects = of_schema(client, outbox, database, relay_role).await?;
+    for inspected in super::inspect_tables(client, database.version, outbox.sample_tables()).await? {
+        effects.extend(of_cleanup(client, &inspected.table, &inspected.facts).await?);
     }
     Ok(effects)
 }
@@ -83,12 +83,12 @@ pub(crate) async fn side_effects(
 /// Returns what the objects that `setup` creates affect.
 async fn of_schema(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
     let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
-    let lacks_outbox = database.table().is_none() && config.kind().requires_its_table();
+    let lacks_outbox = database.table().is_none() && outbox.kind().requires_its_table();
     let catalog = query::read(client, WHAT);
     let mut effects = Vec::new();
     let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), &[&relay_role]).await?.join(", ");
@@ -113,7 +113,7 @@ async fn of_schema(
             ),
         });
     }
-    let replicas = LogicalReplicas::read(client, config).await?;
+    let replicas = LogicalReplicas::read(client, outbox).await?;
     if !replicas.publications.is_empty() && (is_changing || lacks_outbox || !replicas.are_connected) {
         effects.push(replicas.side_effect(lacks_outbox));
     }
@@ -132,16 +132,16 @@ async fn of_schema(
 }
 
 /// Returns what the configured cleanup of a table affects.
-async fn of_cleanup(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<SideEffect>, QueryError> {
-    let marks = config.own.after_publish == AfterPublish::Mark;
-    let deletes = config.own.after_publish == AfterPublish::Delete || config.own.prune.older_than.is_some();
+async fn of_cleanup(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<SideEffect>, QueryError> {
+    let marks = table.own.after_publish == AfterPublish::Mark;
+    let deletes = table.own.after_publish == AfterPublish::Delete || table.own.prune.older_than.is_some();
     let reactions: Vec<String> =
-        query::read(client, WHAT).all(statement!(neighbors, reactions), &[&table.oid, &marks, &deletes]).await?;
+        query::read(client, WHAT).all(statement!(neighbors, reactions), &[&facts.oid, &marks, &deletes]).await?;
     Ok((!reactions.is_empty()).then(|| SideEffect {
         check: "table.triggers",
         consequence: "marking or deleting a row can then change other tables, or fail",
         diagnosis: Diagnosis::new(
-            format!("cleanup of {} invokes {}", table.sql(), reactions.join(", ")),
+            format!("cleanup of {} invokes {}", facts.sql(), reactions.join(", ")),
             "make sure that this is intended, or change after_publish and prune.older_than",
         ),
     }))

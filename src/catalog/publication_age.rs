@@ -39,7 +39,7 @@ enum SlotCoverage {
 /// If the catalogs are inconclusive and `ask_stream` is set, this reads from an idle slot without confirming anything.
 pub(crate) async fn implied_checkpoint(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     inspection: &Inspection,
     ask_stream: bool,
 ) -> Result<Option<Checkpoint>, QueryError> {
@@ -47,26 +47,26 @@ pub(crate) async fn implied_checkpoint(
     let is_ours = slot.plugin.as_deref() == Some("pgoutput") && slot.database.as_ref() == Some(&identity.database);
     let (Some(confirmed_lsn), None, true) = (slot.confirmed_flush_lsn, slot.lost(), is_ours) else { return Ok(None) };
     let table_oid = inspection.table().map_or(0, |table| table.oid);
-    if table_oid == 0 && !config.kind().requires_its_table() && inspection.publication.is_some() {
+    if table_oid == 0 && !outbox.kind().requires_its_table() && inspection.publication.is_some() {
         return Ok(None);
     }
     let in_schema = if *version >= COLUMN_LISTS { statement!(publication_age, schemas) } else { "" };
     let statement = statement!(publication_age, publication_age).replace("{in_schema}", in_schema);
     let read = query::read(client, "the age of the publication");
     let ages: Option<(_, _, _, Option<i64>)> =
-        read.first(&statement, &[&slot.name, &config.postgres.publication, &table_oid]).await?;
+        read.first(&statement, &[&slot.name, &outbox.postgres.publication, &table_oid]).await?;
     // There is no row if the slot has just been dropped.
     let Some((publication_is_older, table_is_older, at_once, catalog_xmin)) = ages else { return Ok(None) };
     let younger = match judge(publication_is_older, table_is_older, at_once) {
         SlotCoverage::Lacks(younger) => younger,
-        SlotCoverage::Undecided if ask_stream && !slot.active && stream_fails(config, identity.flush_lsn).await => {
+        SlotCoverage::Undecided if ask_stream && !slot.active && stream_fails(outbox, identity.flush_lsn).await => {
             ObjectNewerThanSlot::Publication
         }
         SlotCoverage::Complete | SlotCoverage::Undecided => return Ok(None),
     };
     Ok(Some(Checkpoint {
         slot_name: slot.name.clone(),
-        relay_name: config.name.clone(),
+        relay_name: outbox.name.clone(),
         system_identifier: identity.system_identifier.clone(),
         timeline: identity.timeline.unwrap_or_default(),
         database_oid: identity.database_oid,
@@ -81,10 +81,10 @@ pub(crate) async fn implied_checkpoint(
 }
 
 /// Returns whether the stream reports that the publication did not exist at the first change before `end`.
-async fn stream_fails(config: &Settings, end: Lsn) -> bool {
-    let slot = &config.postgres.slot;
-    let publication = &config.postgres.publication;
-    let Ok(connector) = Connector::new(&config.postgres) else { return false };
+async fn stream_fails(settings: &Settings, end: Lsn) -> bool {
+    let slot = &settings.postgres.slot;
+    let publication = &settings.postgres.publication;
+    let Ok(connector) = Connector::new(&settings.postgres) else { return false };
     let Ok(connection) = Connection::connect(&connector, "walpost look").await else { return false };
     let Ok(mut stream) = connection.start_replication(slot, publication, Lsn::INVALID).await else { return false };
     let first_change = async {

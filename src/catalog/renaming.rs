@@ -10,12 +10,12 @@ use crate::postgres::{Client, QueryError};
 /// [`super::recorded_table`].
 pub(crate) async fn new_name(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     named: &TableFacts,
     oid: u32,
 ) -> Result<Option<TableName>, QueryError> {
     let is_taken = named.oid != 0 && named.oid != oid && named.kind != RelationKind::View;
-    if is_taken || config.kind().tables_can_change() {
+    if is_taken || outbox.kind().tables_can_change() {
         return Ok(None);
     }
     Ok(super::tables_with_oids(client, &[oid]).await?.first().map(TableFacts::table_name))

@@ -18,16 +18,16 @@ const FIRST_USER_OID: u32 = 16_384;
 /// the horizon would then cover the rows that the old filter omitted.
 pub(crate) async fn mismatch(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     publication: &PublicationFacts,
 ) -> Result<Option<Diagnosis>, QueryError> {
-    if let mismatch @ Some(_) = shard_key_mismatch(config, table, publication) {
+    if let mismatch @ Some(_) = shard_key_mismatch(table, facts, publication) {
         return Ok(mismatch);
     }
-    let wanted = &config.own.row_filter;
+    let wanted = &table.own.row_filter;
     let name = quote_ident(&publication.name);
-    let sql = table.sql();
+    let sql = facts.sql();
     let filter = match publication.row_filter() {
         _ if wanted.is_empty() => return Ok(None),
         // A closing shard passes no new rows.
@@ -40,7 +40,7 @@ pub(crate) async fn mismatch(
     };
     let RowFilter { own, shard: of_shard } = RowFilter::parse(Some(filter));
     let actual = own.as_deref().unwrap_or("true");
-    if are_equal(client, table, wanted, actual).await? {
+    if are_equal(client, facts, wanted, actual).await? {
         return Ok(None);
     }
     let change = match of_shard {
@@ -114,10 +114,10 @@ impl RowFilter {
 
 /// Returns a diagnosis if the publication selects a shard by a column other than the message key. The rows of one key
 /// would then arrive through several slots, in no defined order.
-fn shard_key_mismatch(config: &Table, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+fn shard_key_mismatch(table: &Table, facts: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let shard = RowFilter::parse(publication.row_filter()).shard?;
-    let mapping = columns::mapping(config, table).ok()?;
-    let hashed = RowFilter::columns_in(&shard, table);
+    let mapping = columns::mapping(table, facts).ok()?;
+    let hashed = RowFilter::columns_in(&shard, facts);
     let key = mapping.found(Field::AggregateId)?;
     let is_hashed = key.alternatives().all(|it| it.plain().is_some() && hashed.contains(&&**it.name()));
     let hashed = hashed.join(", ");
@@ -126,7 +126,7 @@ fn shard_key_mismatch(config: &Table, table: &TableFacts, publication: &Publicat
         Diagnosis::new(
             format!(
                 "{} is sharded by {hashed}, but the message key is {key}, so its records would be reordered",
-                table.sql()
+                facts.sql()
             ),
             format!(
                 "set columns.aggregate_id back to {hashed}. To change the key, merge the shards first (`walpost setup \

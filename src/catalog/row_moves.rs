@@ -23,8 +23,8 @@ pub(crate) fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -
 }
 
 /// Like [`moving_columns`], but takes the used columns from the settings and the mapping.
-pub(crate) fn moving_columns_of<'a>(columns: &'a [String], config: &Table, mapping: &Mapping) -> Vec<&'a str> {
-    if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(config, mapping)) }
+pub(crate) fn moving_columns_of<'a>(columns: &'a [String], table: &Table, mapping: &Mapping) -> Vec<&'a str> {
+    if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(table, mapping)) }
 }
 
 /// Returns a diagnosis if an update could cause a row of this table to be published again.
@@ -79,9 +79,9 @@ pub(crate) fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, as far as they can be partition keys.
-pub(crate) fn used_columns<'a>(config: &'a Table, mapping: &'a Mapping) -> BTreeSet<&'a str> {
+pub(crate) fn used_columns<'a>(table: &'a Table, mapping: &'a Mapping) -> BTreeSet<&'a str> {
     let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
     // This strips filters. JSON paths need no handling, because no table is partitioned by a JSON column.
-    let in_template = config.own.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
-    fields.chain(in_template).chain(config.own.header_columns.values().map(String::as_str)).collect()
+    let in_template = table.own.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
+    fields.chain(in_template).chain(table.own.header_columns.values().map(String::as_str)).collect()
 }

@@ -18,7 +18,7 @@ use crate::sql::fill;
 /// A table with its settings, and the publication as it relates to that table.
 #[derive(Clone, Debug)]
 pub struct InspectedTable {
-    pub config: Table,
+    pub table: Table,
     pub facts: TableFacts,
     pub publication: Option<PublicationFacts>,
 }
@@ -30,22 +30,22 @@ impl InspectedTable {
 
     /// Returns the reason why a relay cannot stream the table.
     pub fn problem(&self) -> Option<Diagnosis> {
-        let InspectedTable { config, facts, publication } = self;
+        let InspectedTable { table, facts, publication } = self;
         if let Err(problem) = usable(&facts.table_name(), &TableLookup::Found(Box::new(facts.clone()))) {
             return Some(problem.diagnosis);
         }
         let Some(publication) = publication else {
-            let reason = format!("there is no publication {}", config.postgres.publication);
+            let reason = format!("there is no publication {}", table.postgres.publication);
             return Some(Diagnosis::new(reason, "run `walpost setup`"));
         };
-        let problem = publication.problem(facts).or_else(|| columns::unpublished(config, facts, publication));
-        if !config.outbox.kind().separates_tables() {
+        let problem = publication.problem(facts).or_else(|| columns::unpublished(table, facts, publication));
+        if !table.outbox.kind().separates_tables() {
             return problem;
         }
         // A migration of one table must not stop the others. Its rows are parked if they lack a message id. The first
         // table may have been relayed alone until now, with integer ids.
         let ids =
-            columns::without_own_ids(config, facts).filter(|_| !config.is_pattern_match() && config.listed.entry == 0);
+            columns::without_own_ids(table, facts).filter(|_| !table.is_pattern_match() && table.listed.entry == 0);
         ids.or(problem).or(publication.sharing_problem(facts))
     }
 }
@@ -59,27 +59,30 @@ pub async fn inspect_tables(
     let Some(first) = tables.first() else { return Ok(Vec::new()) };
     let recorded = if first.listed.is_found_by_name() { super::recorded_table(client, first).await?.oid } else { 0 };
     let oids = Vec::from_iter(tables.iter().map(|table| table.listed.oid_or(recorded)));
-    let mut found: HashMap<u32, TableFacts> =
-        super::tables_with_oids(client, &oids).await?.into_iter().map(|table| (table.oid, table)).collect();
+    let mut found: HashMap<u32, TableFacts> = super::tables_with_oids(client, &oids)
+        .await?
+        .into_iter()
+        .map(|table_facts| (table_facts.oid, table_facts))
+        .collect();
     let entries = PublicationEntries::read(client, version, &first.outbox, &oids).await?;
     let mut inspected = Vec::with_capacity(tables.len());
-    for (config, oid) in tables.into_iter().zip(oids) {
+    for (table, oid) in tables.into_iter().zip(oids) {
         let Some(facts) = found.remove(&oid) else { continue };
-        let publication = entries.of(client, version, &config.outbox, Some(&facts)).await?;
-        inspected.push(InspectedTable { config, facts, publication });
+        let publication = entries.of(client, version, &table.outbox, Some(&facts)).await?;
+        inspected.push(InspectedTable { table, facts, publication });
     }
     Ok(inspected)
 }
 
-/// Reads the publication of `config` as it relates to one table. The relay's other tables do not count as unrelated.
+/// Reads the publication of `outbox` as it relates to one table. The relay's other tables do not count as unrelated.
 pub async fn publication_of(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     table: Option<&TableFacts>,
 ) -> Result<Option<PublicationFacts>, QueryError> {
     let oids = Vec::from_iter(table.map(|table| table.oid));
-    PublicationEntries::read(client, version, config, &oids).await?.of(client, version, config, table).await
+    PublicationEntries::read(client, version, outbox, &oids).await?.of(client, version, outbox, table).await
 }
 
 /// A row of `pg_publication_rel`.
@@ -99,8 +102,8 @@ struct PublicationEntries {
 }
 
 impl PublicationEntries {
-    async fn read(client: &Client, version: u32, config: &Outbox, oids: &[u32]) -> Result<Self, QueryError> {
-        if !config.kind().tables_can_change() {
+    async fn read(client: &Client, version: u32, outbox: &Outbox, oids: &[u32]) -> Result<Self, QueryError> {
+        if !outbox.kind().tables_can_change() {
             return Ok(PublicationEntries::default());
         }
         let words = [
@@ -111,7 +114,7 @@ impl PublicationEntries {
         let words = words.map(|(word, new, old)| (word, if version >= COLUMN_LISTS { new } else { old }));
         let statement = fill(statement!(table_list, entries), &words);
         let found =
-            query::read(client, "the publication").first(&statement, &[&config.postgres.publication, &oids]).await?;
+            query::read(client, "the publication").first(&statement, &[&outbox.postgres.publication, &oids]).await?;
         let of_row =
             |(Json(common), Json(entries), sends_generated)| PublicationEntries { common, entries, sends_generated };
         Ok(found.map(of_row).unwrap_or_default())
@@ -121,20 +124,20 @@ impl PublicationEntries {
         &self,
         client: &Client,
         version: u32,
-        config: &Outbox,
+        outbox: &Outbox,
         table: Option<&TableFacts>,
     ) -> Result<Option<PublicationFacts>, QueryError> {
         let mut publication = match &self.common {
-            None if config.kind().tables_can_change() => return Ok(None),
+            None if outbox.kind().tables_can_change() => return Ok(None),
             Some(common) if !common.all_tables && !common.in_schema => common.clone(),
-            _ => return super::publication(client, version, &config.postgres.publication, table).await,
+            _ => return super::publication(client, version, &outbox.postgres.publication, table).await,
         };
         let relation = |it: &TableName| RelationName {
             oid: 0,
             schema: it.schema.clone().unwrap_or_default(),
             name: it.name.clone(),
         };
-        publication.tables = config.list.foreign.iter().take(50).map(relation).collect();
+        publication.tables = outbox.list.foreign.iter().take(50).map(relation).collect();
         publication.other_tables.clone_from(&publication.tables);
         if let Some((table, entry)) = table.and_then(|table| Some((table, self.entries.get(&table.oid)?))) {
             let sent = table.columns.iter().filter(|column| match &entry.columns {

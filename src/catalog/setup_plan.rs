@@ -50,11 +50,11 @@ pub struct DesiredState<'a> {
 
 impl<'a> DesiredState<'a> {
     /// Requests only the publication and the slot that the settings name.
-    pub fn new(config: &'a Settings, table: &'a TableName) -> DesiredState<'a> {
+    pub fn new(settings: &'a Settings, table: &'a TableName) -> DesiredState<'a> {
         DesiredState {
             table,
-            publication: &config.postgres.publication,
-            slot: &config.postgres.slot,
+            publication: &settings.postgres.publication,
+            slot: &settings.postgres.slot,
             columns: None,
             key: Vec::new(),
             all_columns: false,

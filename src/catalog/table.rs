@@ -245,8 +245,8 @@ async fn describe(client: &Client, selected: &str, params: query::Params<'_>) ->
 
 /// Returns the table that the setting `postgres.table` names, which is part of the stored form of the checkpoint and
 /// its fingerprint. For a pattern or a missing table, the result has only a name.
-pub async fn recorded_table(client: &Client, config: &Settings) -> Result<TableFacts, QueryError> {
-    let setting = &config.main.name;
+pub async fn recorded_table(client: &Client, settings: &Settings) -> Result<TableFacts, QueryError> {
+    let setting = &settings.main.name;
     let pattern = TablePattern::parse(setting).map_err(|error| query::read(client, "the table").unreadable(error))?;
     let Some(name) = pattern.exact() else { return Ok(TableFacts::default()) };
     if let TableLookup::Found(table) = table(client, name).await? {

@@ -39,7 +39,7 @@ const UNINDEXED_PRUNE_EVERY: Duration = Duration::from_secs(3600);
 pub(super) struct JobContext<'a, 'session> {
     pub turn: &'a Turn<'session>,
     pub session: &'a SqlSession,
-    pub config: &'a Table,
+    pub table: &'a Table,
     pub outbox: &'a InspectedOutbox,
     pub status: &'a ProcessStatus,
     /// The table's name or pattern in the settings.
@@ -131,7 +131,7 @@ impl AfterPublishJob {
             if self.sweeps.is_due(evidence.progress, gets_receipts, started) || is_last && self.sweeps.owes_id() {
                 let sweep = context.sweep(cleaner, &evidence, self.sweeps.begins_after()).await?;
                 if let Some(id) = self.sweeps.on_swept(&sweep, evidence.progress, started..Instant::now()) {
-                    definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+                    definition::set_swept_to(session, context.table, &outbox.table, id).await?;
                     self.sweeps.on_first_id_stored(Instant::now());
                 }
             }
@@ -142,7 +142,7 @@ impl AfterPublishJob {
         if self.sweeps.should_advance_id(is_last, Instant::now())
             && let Some(id) = cleaner.last_id(session).await?
         {
-            definition::set_swept_to(session, context.config, &outbox.table, id).await?;
+            definition::set_swept_to(session, context.table, &outbox.table, id).await?;
             self.sweeps.on_id_advanced(Instant::now());
         }
         if cleaner.mode != CleanupMode::Mark {
@@ -159,7 +159,7 @@ impl AfterPublishJob {
             let mut stored_id = None;
             if self.columns.is_empty() {
                 job.trusts_receipts = cleaner.mode == CleanupMode::Mark;
-                stored_id = definition::swept_to(session, context.config, &outbox.table).await?;
+                stored_id = definition::swept_to(session, context.table, &outbox.table).await?;
             }
             job.sweeps = SweepTracker::with_ids(stored_id, last_id);
         }

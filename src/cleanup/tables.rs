@@ -35,7 +35,7 @@ pub(super) struct ScheduledTable {
 
 /// The tables of one relay.
 pub(super) struct ScheduledTables {
-    config: Outbox,
+    outbox: Outbox,
     status: Arc<ProcessStatus>,
     last_pass: Shutdown,
     /// This is held while a table with `after_publish` may still get a worker.
@@ -54,13 +54,13 @@ pub(super) struct ScheduledTables {
 
 impl ScheduledTables {
     pub(super) fn new(
-        config: Outbox,
+        outbox: Outbox,
         status: Arc<ProcessStatus>,
         last_pass: Shutdown,
         running: mpsc::Sender<()>,
     ) -> ScheduledTables {
-        let modes = Vec::from_iter(config.tables().iter().flat_map(CleanupMode::asked_for));
-        let only_table = config.only_table();
+        let modes = Vec::from_iter(outbox.tables().iter().flat_map(CleanupMode::asked_for));
+        let only_table = outbox.only_table();
         let mut tables = ScheduledTables {
             running: modes.iter().any(|mode| mode.is_immediate()).then_some(running),
             has_cleanup: !modes.is_empty(),
@@ -69,7 +69,7 @@ impl ScheduledTables {
             survey_at: only_table.is_none().then(Instant::now),
             started: BTreeMap::new(),
             turn: (0, Instant::now()),
-            config,
+            outbox,
             status,
             last_pass,
         };
@@ -80,8 +80,8 @@ impl ScheduledTables {
         tables
     }
 
-    fn add(&mut self, oid: u32, config: Table) -> Rc<ScheduledTable> {
-        let worker = TableWorker::new(config, self.status.clone(), self.last_pass.clone(), self.running.clone());
+    fn add(&mut self, oid: u32, table: Table) -> Rc<ScheduledTable> {
+        let worker = TableWorker::new(table, self.status.clone(), self.last_pass.clone(), self.running.clone());
         let table = Rc::new(ScheduledTable { worker: Mutex::new(worker), call: TableCall::default() });
         self.started.insert(oid, table.clone());
         table
@@ -110,7 +110,7 @@ impl ScheduledTables {
 
     pub(super) fn on_failure(&mut self, error: &Failure, is_last_pass: bool) {
         if self.has_cleanup && self.started.is_empty() {
-            self.status.cleanup.set_failure(&self.config.main.name, Some(error.to_string()));
+            self.status.cleanup.set_failure(&self.outbox.main.name, Some(error.to_string()));
         }
         self.workers().for_each(|mut worker| worker.on_failure(error, is_last_pass));
         self.schedule_survey(RETRY_EVERY, is_last_pass);
@@ -139,9 +139,9 @@ impl ScheduledTables {
         for oid in self.with_work(session, surveys).await? {
             if let Some(table) = self.started.get(&oid) {
                 table.call.bell.notify_one();
-            } else if let Some(table @ SurveyedTable { entry: Some(entry), .. }) = self.listed.get(&oid) {
-                let config = self.config.for_table(&Arc::new(self.config.list.table(*entry, oid, table.table_name())));
-                start(self.add(oid, config));
+            } else if let Some(found @ SurveyedTable { entry: Some(entry), .. }) = self.listed.get(&oid) {
+                let table = self.outbox.for_table(&Arc::new(self.outbox.list.table(*entry, oid, found.table_name())));
+                start(self.add(oid, table));
             }
         }
         if surveys {
@@ -152,9 +152,9 @@ impl ScheduledTables {
 
     async fn survey(&mut self, session: &SqlSession) -> Fallible {
         if self.started.is_empty() {
-            self.status.cleanup.forget_failure(&self.config.main.name);
+            self.status.cleanup.forget_failure(&self.outbox.main.name);
         }
-        let Some((digest, found)) = members::survey(session, &self.config, &self.digest).await? else { return Ok(()) };
+        let Some((digest, found)) = members::survey(session, &self.outbox, &self.digest).await? else { return Ok(()) };
         let listed = BTreeMap::from_iter(
             found.into_iter().filter(|it| it.is_published && it.entry.is_some()).map(|it| (it.oid, it)),
         );
@@ -171,7 +171,7 @@ impl ScheduledTables {
     }
 
     async fn with_work(&mut self, session: &SqlSession, is_surveyed: bool) -> Fallible<Vec<u32>> {
-        let list = &self.config.list;
+        let list = &self.outbox.list;
         let (mut due, mut watched, mut in_turn) = (Vec::new(), Vec::new(), Vec::new());
         for (oid, table) in &self.listed {
             let entry = table.entry.unwrap_or(0);
@@ -190,7 +190,7 @@ impl ScheduledTables {
             }
         }
         if !watched.is_empty() && access(session).await? == ReceiptAccess::Writable {
-            due.extend(receipts::pending(session, self.config.postgres.outbox(), &watched).await?);
+            due.extend(receipts::pending(session, self.outbox.postgres.outbox(), &watched).await?);
         }
         if self.turn.0 == 0 && in_turn.len() >= MANY {
             // The turns begin at an arbitrary table, so that a relay that restarts often still reaches all of them.

@@ -37,7 +37,7 @@ const UNDEFINED_COLUMN: &str = "42703";
 
 /// The state of one table's cleanup, which outlasts a connection.
 pub(super) struct TableWorker {
-    config: Table,
+    table: Table,
     status: Arc<ProcessStatus>,
     modes: Vec<CleanupMode>,
     /// The kind of the last failure, and the time at which it was logged.
@@ -69,18 +69,18 @@ struct InspectedTable {
 
 impl TableWorker {
     pub(super) fn new(
-        config: Table,
+        table: Table,
         status: Arc<ProcessStatus>,
         last_pass: Shutdown,
         running: Option<mpsc::Sender<()>>,
     ) -> TableWorker {
-        let modes = CleanupMode::asked_for(&config);
+        let modes = CleanupMode::asked_for(&table);
         if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
-            status.cleanup.pruned(config.entry_name());
+            status.cleanup.pruned(table.entry_name());
         }
         let running = running.filter(|_| modes.iter().any(|mode| mode.is_immediate()));
         TableWorker {
-            config,
+            table,
             status,
             modes,
             warned: None,
@@ -116,7 +116,7 @@ impl TableWorker {
             match Box::pin(self.clean(&turn, call)).await {
                 Ok(Some(pause)) if !is_last_pass => self.resume_at = Instant::now() + pause,
                 Ok(_) => {
-                    self.status.cleanup.forget(&self.config.own.name);
+                    self.status.cleanup.forget(&self.table.own.name);
                     self.running = None;
                 }
                 Err(error) => self.on_failure(&error, is_last_pass),
@@ -127,7 +127,7 @@ impl TableWorker {
 
     /// Notes that another process is responsible for the table.
     pub(super) fn on_replaced(&self) {
-        self.status.cleanup.forget_failure(&self.config.own.name);
+        self.status.cleanup.forget_failure(&self.table.own.name);
     }
 
     /// Reports a failure, and schedules the next attempt.
@@ -139,8 +139,8 @@ impl TableWorker {
         // cases.
         let is_outdated = error.cause() == Some(&HorizonUnavailable::PublicationChanged)
             || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN)
-            || self.config.is_pattern_match() && self.warned.is_none()
-            || self.config.is_development && self.warned.is_none();
+            || self.table.is_pattern_match() && self.warned.is_none()
+            || self.table.is_development && self.warned.is_none();
         self.is_retrying_quietly = !self.is_retrying_quietly && (is_brief || is_outdated);
         if (!self.is_retrying_quietly || is_last_pass) && !self.modes.is_empty() {
             self.report_failure(error);
@@ -154,7 +154,7 @@ impl TableWorker {
         // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
         let mut text = error.to_string();
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
-        self.status.cleanup.set_failure(&self.config.own.name, Some(text.clone()));
+        self.status.cleanup.set_failure(&self.table.own.name, Some(text.clone()));
         if self.warned.is_none_or(|(kind, at)| kind != error.kind() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("cannot mark or delete published rows (retrying): {text}");
             self.warned = Some((error.kind(), Instant::now()));
@@ -170,12 +170,12 @@ impl TableWorker {
             return Ok(None);
         }
         // This future exists once for every table, so it must not contain large futures or values.
-        self.config = Box::pin(definition::apply_to_table(session, &self.config)).await?;
+        self.table = Box::pin(definition::apply_to_table(session, &self.table)).await?;
         let (kind, is_by_day, has_work) = Box::pin(async {
-            let table = outbox::find_table(session, &self.config).await?;
+            let table = outbox::find_table(session, &self.table).await?;
             let is_by_day = days::is_by_day(session, &table).await?;
             let has_work =
-                !self.modes.is_empty() || is_by_day || has_receipts(&outbox::find(session, &self.config).await?);
+                !self.modes.is_empty() || is_by_day || has_receipts(&outbox::find(session, &self.table).await?);
             Fallible::<_>::Ok((table.kind, is_by_day, has_work))
         })
         .await?;
@@ -183,10 +183,10 @@ impl TableWorker {
             return Ok((kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
         }
         // The lock is held until this session ends.
-        let slot = &self.config.postgres.slot;
-        let lock = match self.config.listed.entry {
+        let slot = &self.table.postgres.slot;
+        let lock = match self.table.listed.entry {
             0 => slot.clone(),
-            _ => format!("{slot} {}", self.config.entry_name()),
+            _ => format!("{slot} {}", self.table.entry_name()),
         };
         if !cleanup::try_lock(session, &lock).await? {
             self.on_replaced();
@@ -240,7 +240,7 @@ impl TableWorker {
             None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
         };
         let outbox = &table.outbox;
-        let name = &self.config.own.name;
+        let name = &self.table.own.name;
         if self.modes.contains(&CleanupMode::Mark) {
             let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
             self.status.cleanup.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
@@ -249,10 +249,10 @@ impl TableWorker {
             turn,
             session,
             lacks_index: table.lacks_index,
-            config: &self.config,
+            table: &self.table,
             outbox,
             status: &self.status,
-            name: self.config.entry_name(),
+            name: self.table.entry_name(),
             is_by_day,
         };
         if let Some(cleaner) = &table.after_publish {
@@ -272,15 +272,15 @@ impl TableWorker {
     }
 
     async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> Fallible<InspectedTable> {
-        self.config = definition::apply_to_table(session, &self.config).await?;
+        self.table = definition::apply_to_table(session, &self.table).await?;
         let mut modes = self.modes.clone();
         let at = Instant::now();
         if is_by_day && modes == [CleanupMode::DELETE_ALL] {
             // Deleting rows leaves empty partitions.
-            modes.extend(self.config.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
+            modes.extend(self.table.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
         }
-        let outbox = outbox::find(session, &self.config).await?;
-        let missing = outbox.missing_index(session, self.config.own.prune.older_than.is_some() && !is_by_day).await?;
+        let outbox = outbox::find(session, &self.table).await?;
+        let missing = outbox.missing_index(session, self.table.own.prune.older_than.is_some() && !is_by_day).await?;
         let missing = missing.filter(|index| index.is_table_large);
         if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
             tracing::warn!(
@@ -291,7 +291,7 @@ impl TableWorker {
         }
         let mut table = InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, at };
         for mode in modes {
-            let cleaner = outbox::usable_cleaner(session, &self.config, mode).await?;
+            let cleaner = outbox::usable_cleaner(session, &self.table, mode).await?;
             *(if mode.is_immediate() { &mut table.after_publish } else { &mut table.prune }) = Some(cleaner);
         }
         Ok(table)
@@ -299,7 +299,7 @@ impl TableWorker {
 
     /// Creates the partitions for the coming days, and returns the time until the next check.
     async fn create_partitions(&self, session: &SqlSession) -> Fallible<Duration> {
-        let table = outbox::find_table(session, &self.config).await?;
+        let table = outbox::find_table(session, &self.table).await?;
         if !days::is_by_day(session, &table).await? {
             return Ok(PRUNE_EVERY);
         }

@@ -77,13 +77,13 @@ pub struct BenchArgs {
 
 impl BenchArgs {
     /// Runs the measurements, removes the temporary objects, and prints the report.
-    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
         let mut signal = std::pin::pin!(background::first_signal(&[SIGINT, SIGTERM])?);
-        let connector = Connector::new(&config.postgres)?;
-        let variants = if self.compare_producers { with_each_producer(config)? } else { vec![config.clone()] };
+        let connector = Connector::new(&settings.postgres)?;
+        let variants = if self.compare_producers { with_each_producer(settings)? } else { vec![settings.clone()] };
         let mut reports = Vec::new();
-        for config in &variants {
-            let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
+        for settings in &variants {
+            let scratch = ScratchOutbox::prepare(settings, &connector, self.partitions).await?;
             if !self.json {
                 writeln!(out, "temporary table, slot and topic: {} (deleted at the end)", scratch.name())?;
             }
@@ -117,8 +117,8 @@ impl BenchArgs {
 }
 
 /// Returns the settings with librdkafka, and with the direct producer.
-fn with_each_producer(config: &Settings) -> Fallible<Vec<Settings>> {
-    if let Some((name, reason)) = direct::refusals(&config.kafka.properties).next() {
+fn with_each_producer(settings: &Settings) -> Fallible<Vec<Settings>> {
+    if let Some((name, reason)) = direct::refusals(&settings.kafka.properties).next() {
         return Err(Failure::new(
             FailureKind::Configuration,
             format!("the producers cannot be compared, because the Kafka property {name} {reason}"),
@@ -126,9 +126,9 @@ fn with_each_producer(config: &Settings) -> Fallible<Vec<Settings>> {
         ));
     }
     let with_producer = |producer| {
-        let mut config = config.clone();
-        config.kafka.producer = producer;
-        config
+        let mut settings = settings.clone();
+        settings.kafka.producer = producer;
+        settings
     };
     Ok([ProducerKind::Librdkafka, ProducerKind::Direct].map(with_producer).into())
 }
@@ -242,7 +242,7 @@ impl MeasuredRelay {
         telemetry.metrics.take_fine_latencies();
         let (stop, asked) = watch::channel(false);
         let relay = new_relay(
-            Outbox::declared(&scratch.config),
+            Outbox::declared(&scratch.settings),
             RunOptions::default(),
             telemetry.clone(),
             Shutdown::when(asked),

@@ -7,19 +7,19 @@ use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, PemSource};
 
 /// Returns the certificates that the settings and their files currently describe.
-pub(crate) fn configured(config: &Settings, connector: &Connector) -> Vec<Certificate> {
-    let files = CredentialFiles::read(&config.kafka).unwrap_or_default();
-    with_kafka(config, connector, files.certificate(&config.kafka).map(PemSource::Text))
+pub(crate) fn configured(settings: &Settings, connector: &Connector) -> Vec<Certificate> {
+    let files = CredentialFiles::read(&settings.kafka).unwrap_or_default();
+    with_kafka(settings, connector, files.certificate(&settings.kafka).map(PemSource::Text))
 }
 
 /// Returns the certificates of a running relay. Its Kafka certificate changes when a renewed one is put into use.
-pub(crate) fn in_use(config: &Settings, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
-    with_kafka(config, connector, Some(PemSource::InUse(kafka.certificate())))
+pub(crate) fn in_use(settings: &Settings, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
+    with_kafka(settings, connector, Some(PemSource::InUse(kafka.certificate())))
 }
 
-fn with_kafka(config: &Settings, connector: &Connector, kafka: Option<PemSource>) -> Vec<Certificate> {
+fn with_kafka(settings: &Settings, connector: &Connector, kafka: Option<PemSource>) -> Vec<Certificate> {
     let all = [
-        (CertificatePeer::Http, config.http.tls_certificate.clone().map(PemSource::File)),
+        (CertificatePeer::Http, settings.http.tls_certificate.clone().map(PemSource::File)),
         (CertificatePeer::Postgres, connector.client_certificate().map(PemSource::File)),
         (CertificatePeer::Kafka, kafka),
     ];

@@ -107,7 +107,7 @@ fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut
 /// Loads the configuration, and rejects invalid librdkafka properties before any client is created.
 pub(crate) fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let loaded = cli::load(cli, environment)?;
-    match properties::parse(&loaded.config) {
+    match properties::parse(&loaded.settings) {
         Ok(()) => Ok(loaded),
         Err(refused) => Err(ConfigErrors { problems: vec![kafka_problem(&loaded, refused)] }),
     }
@@ -116,17 +116,18 @@ pub(crate) fn load(cli: &ParsedArguments, environment: &Environment) -> Result<L
 /// Returns the problems that only the component that uses a value can detect: an invalid topic template, dead-letter
 /// topic, connection string or combination of Kafka properties.
 fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
-    let template =
-        Router::new(&Outbox::declared(&loaded.config)).err().map(|error| problem(loaded, "route.topic", error.text()));
-    let dead_letter = check_topic_name(loaded.config.dead_letter.topic.as_bytes())
+    let template = Router::new(&Outbox::declared(&loaded.settings))
         .err()
-        .filter(|_| loaded.config.on_poison == OnPoison::DeadLetter)
+        .map(|error| problem(loaded, "route.topic", error.text()));
+    let dead_letter = check_topic_name(loaded.settings.dead_letter.topic.as_bytes())
+        .err()
+        .filter(|_| loaded.settings.on_poison == OnPoison::DeadLetter)
         .map(|why| problem(loaded, "dead_letter.topic", format!("this is not a valid topic name: {why}")));
-    let address = Connector::new(&loaded.config.postgres).err().map(|error| {
+    let address = Connector::new(&loaded.settings.postgres).err().map(|error| {
         let text = format!("{}: {}", error.text(), error.remedy());
         problem(loaded, "postgres.url", text)
     });
-    let properties = properties::check(&loaded.config).err().map(|refused| kafka_problem(loaded, refused));
+    let properties = properties::check(&loaded.settings).err().map(|refused| kafka_problem(loaded, refused));
     template.into_iter().chain(dead_letter).chain(address).chain(properties).collect()
 }
 

@@ -46,27 +46,27 @@ pub use report::{CheckResult, CheckSeverity, DoctorReport, ServerCheckResults};
 
 /// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
-    config: &Settings,
+    settings: &Settings,
     args: &DoctorArgs,
     kafka: impl Future<Output = ServerCheckResults>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
-    let (mut postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
+    let (mut postgres, mut kafka) = tokio::join!(all_shards_and_tables(settings), kafka);
     if kafka.kafka_cluster_id.is_some() {
-        let existing = placement::of_rows(config).await;
+        let existing = placement::of_rows(settings).await;
         kafka.checks.retain(|check| !placement::is_superseded(check, &existing));
         kafka.checks.extend(existing);
     }
     if kafka.checks.iter().any(|check| check.name == rows::SCHEDULE) {
         postgres.checks.retain(|check| check.name != rows::SCHEDULE || check.outcome != CheckSeverity::Ok);
     }
-    let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
+    let cluster = kafka::same_cluster(&settings.postgres.slot, &postgres, &kafka);
     let checks = [
         postgres.checks,
-        stored_settings::checks(config),
+        stored_settings::checks(settings),
         cluster.into_iter().collect(),
         kafka.checks,
-        certificates::checks(config),
+        certificates::checks(settings),
     ]
     .concat();
     let report = DoctorReport { checks };
@@ -81,8 +81,8 @@ pub async fn run(
 }
 
 /// Runs the checks that depend on the rows of the tables, which include the Kafka checks.
-async fn rows_and_kafka(config: &Settings, samples: Vec<rows::TableSample>) -> ServerCheckResults {
-    let mut results = kafka::look(config, rows::topics(&samples)).await;
+async fn rows_and_kafka(settings: &Settings, samples: Vec<rows::TableSample>) -> ServerCheckResults {
+    let mut results = kafka::look(settings, rows::topics(&samples)).await;
     results.checks.extend(samples.iter().flat_map(rows::TableSample::checks));
     let verdict = tokio::task::spawn_blocking(move || switch::verdict(&samples));
     results.checks.extend(verdict.await.expect("a panic ends the process"));
@@ -91,14 +91,14 @@ async fn rows_and_kafka(config: &Settings, samples: Vec<rows::TableSample>) -> S
 
 /// Runs the Postgres checks for every shard and table. The result contains all checks of the first one, and those
 /// checks of the others that differ.
-async fn all_shards_and_tables(config: &Settings) -> ServerCheckResults {
+async fn all_shards_and_tables(settings: &Settings) -> ServerCheckResults {
     let mut all: Option<ServerCheckResults> = None;
-    let shards = shards::each(&Outbox::declared(config)).await;
+    let shards = shards::each(&Outbox::declared(settings)).await;
     let shards = shards.iter().map(|shard| {
-        let subject = if shard.postgres.slot == config.postgres.slot { Subject::Slot } else { Subject::Shard };
+        let subject = if shard.postgres.slot == settings.postgres.slot { Subject::Slot } else { Subject::Shard };
         (shard, &shard.postgres.slot, subject)
     });
-    let tables = list::further_tables(config).await;
+    let tables = list::further_tables(settings).await;
     let tables = tables.iter().map(|table| (&table.outbox, &table.own.name, Subject::Table(table)));
     for (one, name, subject) in shards.chain(tables) {
         let mut found = postgres(one, subject).await;
@@ -123,8 +123,8 @@ pub enum Subject<'a> {
 }
 
 /// Runs the Postgres checks for one slot and table, in the order in which the problems would stop a relay.
-pub async fn postgres(config: &Settings, subject: Subject<'_>) -> ServerCheckResults {
-    let connector = match Connector::new(&config.postgres) {
+pub async fn postgres(settings: &Settings, subject: Subject<'_>) -> ServerCheckResults {
+    let connector = match Connector::new(&settings.postgres) {
         Ok(connector) => connector,
         Err(error) => {
             let remedy = error.remedy();
@@ -142,7 +142,7 @@ pub async fn postgres(config: &Settings, subject: Subject<'_>) -> ServerCheckRes
             return checks.into();
         }
     };
-    inspect(&session, &connector, config, subject, &replication).await.unwrap_or_else(|error| {
+    inspect(&session, &connector, settings, subject, &replication).await.unwrap_or_else(|error| {
         let remedy = "fix the error above; doctor needs only a role that can log in and read the catalog";
         vec![CheckResult::fail("postgres", error.text(), "the remaining Postgres checks cannot run", remedy)].into()
     })
@@ -151,17 +151,17 @@ pub async fn postgres(config: &Settings, subject: Subject<'_>) -> ServerCheckRes
 async fn inspect(
     session: &SqlSession,
     connector: &Connector,
-    config: &Settings,
+    settings: &Settings,
     subject: Subject<'_>,
     replication: &connection::ReplicationResult,
 ) -> Result<ServerCheckResults, QueryError> {
-    let config = &match subject {
-        Subject::Slot | Subject::Shard => definition::apply(session, config).await?.first(),
+    let table = &match subject {
+        Subject::Slot | Subject::Shard => definition::apply(session, settings).await?.reference_table(),
         Subject::Table(table) => definition::apply_to_table(session, table).await?,
     };
     let is_shard = matches!(subject, Subject::Shard);
-    let slot = &config.postgres.slot;
-    let name = match table::name(&config.own.name) {
+    let slot = &table.postgres.slot;
+    let name = match table::name(&table.own.name) {
         Ok(name) => name,
         Err(check) => return Ok(vec![check].into()),
     };
@@ -176,7 +176,7 @@ async fn inspect(
     };
     let wal_level_pending = pending.as_deref();
     let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
-    let mut inspection = match Inspection::read_leniently(session, config, &name).await {
+    let mut inspection = match Inspection::read_leniently(session, table, &name).await {
         // Aurora's WAL functions fail until logical decoding is enabled.
         Err(error) if server.without_decoding().is_some() => {
             let rest = CheckResult::skip("postgres", format!("the other Postgres checks cannot run: {}", error.text()));
@@ -186,12 +186,12 @@ async fn inspect(
     };
     let is_changed = inspection.checkpoint.as_ref().is_some_and(|stored| stored.fingerprint != inspection.fingerprint);
     if inspection.table().is_some() && inspection.checkpoint_error.as_ref().is_none_or(QueryError::is_absent) {
-        inspection.infer_checkpoint(session, &config.outbox, true).await?;
+        inspection.infer_checkpoint(session, &table.outbox, true).await?;
     }
-    let table = inspection.table();
+    let facts = inspection.table();
     let link = catalog::server::link(session).await?;
-    let role = catalog::server::role(session, table).await?;
-    let mapped = table.map(|table| columns::mapped_columns(config, table));
+    let role = catalog::server::role(session, facts).await?;
+    let mapped = facts.map(|facts| columns::mapped_columns(table, facts));
     let columns = mapped.as_ref().and_then(|mapped| mapped.as_deref().ok());
 
     let address = connector.describe();
@@ -199,10 +199,10 @@ async fn inspect(
     checks.extend(server::checks(&input));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     let is_whole = !matches!(subject, Subject::Table(_));
-    if table.is_some() || config.outbox.kind().requires_its_table() {
+    if facts.is_some() || table.outbox.kind().requires_its_table() {
         checks.extend(table::checks(inspection.usable_table(), mapped.as_ref(), &role, server.version));
     }
-    for warning in table.iter().flat_map(|table| columns::warnings(config, table)) {
+    for warning in facts.iter().flat_map(|facts| columns::warnings(table, facts)) {
         checks.push(CheckResult::of(
             CheckSeverity::Warn,
             "table.mapping",
@@ -210,23 +210,23 @@ async fn inspect(
             warning,
         ));
     }
-    if let Some(table) = table {
-        checks.extend(table::schedule(config, table));
-        checks.extend(random_ids::checks(session, config, table).await?);
-        checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
+    if let Some(facts) = facts {
+        checks.extend(table::schedule(table, facts));
+        checks.extend(random_ids::checks(session, table, facts).await?);
+        checks.extend(table::updates(table, facts, catalog::row_activity(session, facts.oid).await?));
     }
-    let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
+    let is_sent = |(facts, columns)| columns::not_sent(facts, columns, server.version).is_empty();
     // The script does not support shards, and fails for columns that cannot be published.
-    let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
-    let misnamed = inspection.misnamed_publication(session, config).await?;
+    let has_script = !is_shard && facts.zip(columns).is_none_or(is_sent);
+    let misnamed = inspection.misnamed_publication(session, table).await?;
     let publication_checks = publication::checks(&publication::PublicationInput {
-        name: &config.postgres.publication,
+        name: &table.postgres.publication,
         publication: inspection.publication.as_ref(),
-        table,
+        table: facts,
         columns,
-        script: if has_script { inspection.publication_script(config) } else { String::new() },
+        script: if has_script { inspection.publication_script(table) } else { String::new() },
         is_shard,
-        wants_filter: !config.own.row_filter.is_empty(),
+        wants_filter: !table.own.row_filter.is_empty(),
         is_changed,
     });
     match misnamed.clone() {
@@ -247,15 +247,15 @@ async fn inspect(
     if is_whole && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
         let shard_count = match is_shard {
             true => {
-                store::shard_layout::read(session, config.postgres.outbox()).await?.shard_count(&config.postgres.slot)
+                store::shard_layout::read(session, table.postgres.outbox()).await?.shard_count(&table.postgres.slot)
             }
             false => 1,
         };
-        let conflict = store::shards::conflict(config, shard_count);
-        let tables = inspection.all_tables(session, &config.outbox).await?;
+        let conflict = store::shards::conflict(table, shard_count);
+        let tables = inspection.all_tables(session, &table.outbox).await?;
         let why = "`walpost run` will not start streaming";
         if let Ok(tables) = &tables {
-            let skipped = skipped_backfill(session, &config.outbox, inspection.checkpoint.as_ref(), tables).await;
+            let skipped = skipped_backfill(session, &table.outbox, inspection.checkpoint.as_ref(), tables).await;
             checks.extend(skipped.map(|skipped| {
                 CheckResult::of(
                     CheckSeverity::Warn,
@@ -269,15 +269,15 @@ async fn inspect(
         let problem = conflict.or(tables.err());
         checks.extend(problem.map(|problem| CheckResult::of(CheckSeverity::Fail, "publication.table", why, problem)));
     }
-    let mut history = inspection.slot_history(config, None);
+    let mut history = inspection.slot_history(table, None);
     // As in `run`, a missing table is a configuration error and not a change of the publication.
-    history.fingerprint.take_if(|_| table.is_none() && config.outbox.kind().requires_its_table() || misnamed.is_some());
+    history.fingerprint.take_if(|_| facts.is_none() && table.outbox.kind().requires_its_table() || misnamed.is_some());
     if is_whole {
         checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     }
     let followers = &catalog::server::followers(session).await?;
     if connector.each_host().len() > 1 || followers.iter().any(catalog::server::PhysicalReplica::may_be_standby) {
-        checks.extend(table.and_then(|table| table::reusable_ids(config, table)));
+        checks.extend(facts.and_then(|facts| table::reusable_ids(table, facts)));
     }
     if is_whole && !server.in_recovery {
         let can_stream = checks.iter().all(|check| check.outcome != CheckSeverity::Fail);
@@ -285,7 +285,7 @@ async fn inspect(
         let input = failover::FailoverInput {
             session,
             connector,
-            config: &config.outbox,
+            outbox: &table.outbox,
             server,
             inspection,
             followers,
@@ -302,21 +302,21 @@ async fn inspect(
         checks.push(leader::check(&found));
         checks.extend(leader::warnings(&found));
     }
-    let take_over = store::take_over::read(session, config.postgres.outbox(), &inspection.identity.system_identifier);
+    let take_over = store::take_over::read(session, table.postgres.outbox(), &inspection.identity.system_identifier);
     checks.extend(take_over::checks(session, &take_over.await?).await?);
-    checks.extend(unpublished(session, config, table).await);
+    checks.extend(unpublished(session, table, facts).await);
     if is_whole {
-        checks.extend(list::checks(session, &config.outbox).await?);
-        checks.extend(neighbors::checks(session, &config.outbox, &inspection).await?);
+        checks.extend(list::checks(session, &table.outbox).await?);
+        checks.extend(neighbors::checks(session, &table.outbox, &inspection).await?);
     }
     // Cleanup cannot be tried before the setup.
-    if inspection.publication.is_some() && (table.is_some() || config.outbox.kind().requires_its_table()) {
-        checks.extend(after_publish::check(session, config).await);
+    if inspection.publication.is_some() && (facts.is_some() || table.outbox.kind().requires_its_table()) {
+        checks.extend(after_publish::check(session, table).await);
     }
     // Before the switch, the verdict says this.
     if is_whole && inspection.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_unused()) {
         let why = "the column suggests that the rows are unpublished";
-        let unmarked = unmarked_rows(session, &config.outbox).await;
+        let unmarked = unmarked_rows(session, &table.outbox).await;
         checks.extend(unmarked.map(|it| CheckResult::of(CheckSeverity::Warn, "after_publish", why, it)));
     }
     Ok(ServerCheckResults {
@@ -327,9 +327,9 @@ async fn inspect(
 
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
 /// reason.
-async fn unpublished(session: &SqlSession, config: &Table, table: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
+async fn unpublished(session: &SqlSession, table: &Table, facts: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
     let mut checks = Vec::new();
-    let slot = &config.postgres.slot;
+    let slot = &table.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
         checks.push(CheckResult::warn(
             "slot.parked",
@@ -349,8 +349,8 @@ async fn unpublished(session: &SqlSession, config: &Table, table: Option<&catalo
             "run `walpost setup`, which takes over the messages of this outbox and says what to do with the others",
         ));
     }
-    if let Some(table) = table
-        && let Ok(Some(rows)) = backlog::of_slot(session, config, table).await
+    if let Some(facts) = facts
+        && let Ok(Some(rows)) = backlog::of_slot(session, table, facts).await
     {
         checks.push(CheckResult::warn(
             "table.backlog",
@@ -377,14 +377,14 @@ pub struct DoctorArgs {
 }
 
 impl DoctorArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let config = &stored_settings::complete(config).await;
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let settings = &stored_settings::complete(settings).await;
         let width = crossterm::terminal::size().map_or(0, |(columns, _)| usize::from(columns));
         let terminal_width = (std::io::stdout().is_terminal() && !self.all).then_some(width.clamp(80, 120));
         let args = DoctorArgs { terminal_width, ..self.clone() };
         // This comes first, so that its connections do not compete with those of the other checks.
-        let samples = rows::read(config).await;
-        let passed = run(config, &args, rows_and_kafka(config, samples), console).await?;
+        let samples = rows::read(settings).await;
+        let passed = run(settings, &args, rows_and_kafka(settings, samples), console).await?;
         if passed { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) }
     }
 }

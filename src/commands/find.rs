@@ -39,20 +39,20 @@ pub struct FindArgs {
 }
 
 impl FindArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         if self.selection.is_empty() {
             return Err(Failure::new(FailureKind::Usage, "no events are selected", format!("use {OPTIONS}")));
         }
-        let (_, session) = connect::postgres(config, "walpost find").await?;
+        let (_, session) = connect::postgres(settings, "walpost find").await?;
         query::to(&session, "set", "the timeouts").batch(LIMITS).await?;
         let consequence = "the command may look in the wrong place";
-        let config = relay_settings::follow(&session, config, consequence, self.json, console).await?;
+        let outbox = relay_settings::follow(&session, settings, consequence, self.json, console).await?;
         let criteria = self.selection.criteria(&session).await?;
-        let mut found = database::read(&session, &config, &self.selection, criteria).await?;
+        let mut found = database::read(&session, &outbox, &self.selection, criteria).await?;
         drop(session);
         let args = self.clone();
         let search = tokio::task::spawn_blocking(move || {
-            topics::search(&config, &args, &mut found);
+            topics::search(&outbox, &args, &mut found);
             found
         });
         let database::Findings { mut events, mut doubts, relay, .. } = search.await.expect("a panic ends the process");

@@ -48,15 +48,15 @@ pub struct HandBackArgs {
 }
 
 impl HandBackArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let session = Connector::new(&settings.postgres)?.sql(APPLICATION_NAME).await?;
         let consequence = "rows would be marked although the relay's records are not in Kafka";
-        let config = &relay_settings::follow(&session, config, consequence, false, console).await?;
-        if !config.differences_from_relay().is_empty() {
+        let outbox = &relay_settings::follow(&session, settings, consequence, false, console).await?;
+        if !outbox.differences_from_relay().is_empty() {
             let remedy = "omit these settings, or run the relay with them first";
             return refuse("the settings for the columns or records differ from the relay's", remedy);
         }
-        let relayed = only_shard(&session, config).await?;
+        let relayed = only_shard(&session, outbox).await?;
         let slot = &relayed.postgres.slot;
         let publication = &relayed.postgres.publication;
         let database = inspect(&session, &relayed).await?.permitted()?;
@@ -75,30 +75,30 @@ impl HandBackArgs {
             checkpoint.is_held_by(HoldingCommand::HandBack) && checkpoint.state == LastHolderState::Recovering
         });
         if !is_marked {
-            self.publish_and_mark(&session, config, &relayed, console).await?;
+            self.publish_and_mark(&session, outbox, &relayed, console).await?;
             // This state prevents any relay from streaming.
             match checkpoint::read(&session, slot).await? {
                 Some(checkpoint) if recovery::begin(&session, &checkpoint, HoldingCommand::HandBack).await? => {}
                 _ => return Err(SlotInUseError { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
             }
         }
-        TeardownArgs { yes: true, handed_back: true, ..TeardownArgs::default() }.run(config, console).await?;
+        TeardownArgs { yes: true, handed_back: true, ..TeardownArgs::default() }.run(outbox, console).await?;
         Ok(writeln!(console, "the polling relay can be started")?)
     }
 
     async fn publish_and_mark(
         &self,
         session: &SqlSession,
-        config: &Outbox,
+        outbox: &Outbox,
         relayed: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible {
-        let Some(only) = config.only_table() else {
+        let Some(only) = outbox.only_table() else {
             let reason =
                 "the slot also serves other tables ([tables] or a pattern), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
         };
-        if config.messages.prefix.is_some() {
+        if outbox.messages.prefix.is_some() {
             let reason = "a polling relay cannot see logical messages (messages.prefix)";
             return refuse(
                 reason,
@@ -107,7 +107,7 @@ impl HandBackArgs {
             );
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
-        receipts::create_if_missing(session, config).await?;
+        receipts::create_if_missing(session, outbox).await?;
         let cleaner = &outbox::usable_cleaner(session, &only, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
             let reason =
@@ -116,9 +116,9 @@ impl HandBackArgs {
             return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
         // A role without REPLICATION fails here, before anything is marked.
-        let connector = Connector::new(&config.postgres)?;
+        let connector = Connector::new(&outbox.postgres)?;
         drop(TableReader::connect(&connector, APPLICATION_NAME).await?);
-        require_idle(session, config).await?;
+        require_idle(session, outbox).await?;
         let evidence = &cleaner.outbox.horizon(session, false).await??;
         // Unconfirmed rows are about to be published.
         let rows = DueRowCounts { unconfirmed: 0, ..cleaner.count(session, evidence).await? };
@@ -130,7 +130,7 @@ impl HandBackArgs {
                  {rows}"
             )?;
         }
-        let slot = &config.postgres.slot;
+        let slot = &outbox.postgres.slot;
         if !self.yes {
             writeln!(
                 console,
@@ -155,7 +155,7 @@ impl HandBackArgs {
             .open(&cleaner.versions(evidence), Arc::new(Relation { columns, ..cleaner.outbox.table.relation() }))
             .await?;
         relay_until(session, relayed, slot, end, shutdown).await?;
-        require_idle(session, config).await?;
+        require_idle(session, outbox).await?;
 
         // The relay has confirmed the position of the snapshot, which proves more than its horizon does.
         let in_snapshot = HorizonEvidence { is_confirmed: evidence.is_current.clone(), ..evidence.clone() };
@@ -201,10 +201,10 @@ async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u
 }
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
-async fn only_shard(session: &SqlSession, config: &Outbox) -> Fallible<Outbox> {
-    let layout = shard_layout::read(session, &config.postgres.slot).await?;
-    match layout.whole(config) {
-        Some(config) if layout.in_state(ShardState::Closing).next().is_none() => Ok(config),
+async fn only_shard(session: &SqlSession, outbox: &Outbox) -> Fallible<Outbox> {
+    let layout = shard_layout::read(session, &outbox.postgres.slot).await?;
+    match layout.whole(outbox) {
+        Some(outbox) if layout.in_state(ShardState::Closing).next().is_none() => Ok(outbox),
         _ => refuse(
             "the outbox has several slots",
             "first merge them with `walpost setup --shards 1` while a relay is running",
@@ -213,30 +213,37 @@ async fn only_shard(session: &SqlSession, config: &Outbox) -> Fallible<Outbox> {
 }
 
 /// Fails if a relay is streaming, or if messages are parked, because the polling relay would not know about them.
-async fn require_idle(session: &SqlSession, config: &Outbox) -> Fallible {
-    let name = &only_shard(session, config).await?.postgres.slot;
+async fn require_idle(session: &SqlSession, outbox: &Outbox) -> Fallible {
+    let name = &only_shard(session, outbox).await?.postgres.slot;
     match slot::facts(session, name).await? {
         None => return refuse(format!("there is no slot {name}"), "see `walpost status`"),
         slot => require_free(slot.as_ref())?,
     }
-    let parked @ 1.. = shards::count_parked(session, config).await? else { return Ok(()) };
+    let parked @ 1.. = shards::count_parked(session, outbox).await? else { return Ok(()) };
     let reason = format!("the outbox has {} parked", counted(parked, "message"));
     refuse(reason, "first retry or discard the parked messages while a relay is running; see `walpost parked list`")
 }
 
 /// Relays exactly the rows that committed before `end`.
-async fn relay_until(session: &SqlSession, config: &Outbox, outbox: &str, end: Lsn, shutdown: Shutdown) -> Fallible {
+async fn relay_until(
+    session: &SqlSession,
+    outbox: &Outbox,
+    outbox_name: &str,
+    end: Lsn,
+    shutdown: Shutdown,
+) -> Fallible {
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.
-    let router = Router::new(config)?;
-    let config = Arc::new(config.with_settings(|settings| settings.on_poison = OnPoison::Stop));
-    let connector = Connector::new(&config.postgres)?;
-    let sink = KafkaSink::start(config.settings())?;
-    let outbox = Some(outbox.to_owned());
-    let options = RunOptions { until_caught_up: true, ends_before: Some(end), outbox, ..RunOptions::default() };
-    Relay::new(config.clone(), options, connector, sink, router, telemetry, shutdown).run().await?;
-    let checkpoint = checkpoint::read(session, &config.postgres.slot).await?;
+    let router = Router::new(outbox)?;
+    let outbox = Arc::new(outbox.with_settings(|settings| settings.on_poison = OnPoison::Stop));
+    let connector = Connector::new(&outbox.postgres)?;
+    let sink = KafkaSink::start(outbox.settings())?;
+    let outbox_name = Some(outbox_name.to_owned());
+    let options =
+        RunOptions { until_caught_up: true, ends_before: Some(end), outbox: outbox_name, ..RunOptions::default() };
+    Relay::new(outbox.clone(), options, connector, sink, router, telemetry, shutdown).run().await?;
+    let checkpoint = checkpoint::read(session, &outbox.postgres.slot).await?;
     let confirmed = checkpoint.map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);
     if confirmed < end {
         let reason =

@@ -61,9 +61,9 @@ impl ImportArgs {
 async fn read_catalog(cli: &ParsedArguments, environment: &Environment) -> Fallible<Option<Vec<CatalogTable>>> {
     let loaded =
         config::load(cli, environment).map_err(|errors| config::report(&errors, &mut Printable(std::io::stderr())))?;
-    if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {
+    if loaded.settings.postgres.url.is_none() && !environment::names_a_database(environment) {
         return Ok(None);
     }
-    let (_, session) = connect::postgres(&loaded.config, APPLICATION_NAME).await?;
+    let (_, session) = connect::postgres(&loaded.settings, APPLICATION_NAME).await?;
     Ok(Some(catalog::all_tables(&session).await?))
 }

@@ -84,11 +84,11 @@ pub struct ParkedSelection {
 }
 
 impl ParkedCommand {
-    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
-        let (_, session) = connect::postgres(config, "walpost parked").await?;
-        let slots = &shards::with_parked_messages(&session, &Outbox::declared(config)).await?;
+    pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
+        let (_, session) = connect::postgres(settings, "walpost parked").await?;
+        let slots = &shards::with_parked_messages(&session, &Outbox::declared(settings)).await?;
         for FormerSlot { slot, messages } in left_behind::all(&session).await? {
-            if is_slot_of(&config.postgres.slot, &slot) {
+            if is_slot_of(&settings.postgres.slot, &slot) {
                 tracing::warn!(
                     "slot {slot} no longer exists, so its parked messages can be retried or discarded only after \
                      `walpost setup`, by a running relay"
@@ -100,16 +100,16 @@ impl ParkedCommand {
         match self {
             ParkedCommand::List { all, limit, json } => {
                 let entries = parked::list(&session, slots, *all, *limit).await.map_err(missing)?;
-                list(&entries, slots, &AdminCommands::new(config), *json, out)
+                list(&entries, slots, &AdminCommands::new(settings), *json, out)
             }
             ParkedCommand::Show { id, json } => show(find(&session, slots, *id).await?, *json, out),
             ParkedCommand::Retry { which, json } => {
                 require_all(&session, slots, which).await?;
-                resolve(&session, config, slots, "retry", which, *json, out).await
+                resolve(&session, settings, slots, "retry", which, *json, out).await
             }
             ParkedCommand::Discard { which, yes, json } => {
                 require_all(&session, slots, which).await?;
-                let which = &with_queues_of_held_tables(&session, config, which).await?;
+                let which = &with_queues_of_held_tables(&session, settings, which).await?;
                 if !yes {
                     let what = match which.all {
                         true => "all parked messages that need a decision".to_owned(),
@@ -122,7 +122,7 @@ impl ParkedCommand {
                     );
                     out.dialog(*json, |out| out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently"))?;
                 }
-                resolve(&session, config, slots, "discard", which, *json, out).await
+                resolve(&session, settings, slots, "discard", which, *json, out).await
             }
         }
     }
@@ -153,16 +153,16 @@ async fn require_all(session: &SqlSession, slots: &[String], which: &ParkedSelec
 /// Adds the rows behind the gap of a table that the relay does not serve, because it could publish none of them.
 async fn with_queues_of_held_tables(
     session: &SqlSession,
-    config: &Settings,
+    settings: &Settings,
     which: &ParkedSelection,
 ) -> Fallible<ParkedSelection> {
     let mut which = which.clone();
     if which.all {
         return Ok(which);
     }
-    let declared = held_tables::list(session, &Outbox::declared(config)).await.map_err(missing)?;
+    let declared = held_tables::list(session, &Outbox::declared(settings)).await.map_err(missing)?;
     for gap in Vec::from_iter(declared.into_iter().filter(|gap| which.ids.contains(&gap.id))) {
-        let outbox = definition::apply(session, config).await?;
+        let outbox = definition::apply(session, settings).await?;
         if held_tables::is_held(&gap, &outbox) {
             let queue = held_tables::discardable(session, &outbox, &gap).await?;
             which.ids.extend(queue.map_err(|why| Failure::diagnosed(FailureKind::Configuration, why))?);
@@ -273,7 +273,7 @@ fn abridged(text: &str) -> String {
 
 async fn resolve(
     session: &SqlSession,
-    config: &Settings,
+    settings: &Settings,
     slots: &[String],
     resolution: &str,
     which: &ParkedSelection,
@@ -292,7 +292,7 @@ async fn resolve(
         let remaining: HashSet<i64> = left.iter().map(|message| message.id).collect();
         let gone = Vec::from_iter(changed.into_iter().filter(|id| !remaining.contains(id)));
         let discarded = match watch {
-            Some(watch) => watch.discarded(session, config.postgres.outbox(), &gone).await?,
+            Some(watch) => watch.discarded(session, settings.postgres.outbox(), &gone).await?,
             None if resolution == "discard" => gone.len() as u64,
             None => 0,
         };

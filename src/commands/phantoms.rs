@@ -66,10 +66,10 @@ struct Phantom {
 }
 
 impl PhantomsArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let (connector, client) = connect::postgres(config, APPLICATION_NAME).await?;
-        let config = Arc::new(definition::apply(&client, config).await?);
-        let history = failovers::read(&client, config.postgres.outbox()).await?;
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let (connector, client) = connect::postgres(settings, APPLICATION_NAME).await?;
+        let outbox = Arc::new(definition::apply(&client, settings).await?);
+        let history = failovers::read(&client, outbox.postgres.outbox()).await?;
         let Some(failovers) = &history.failovers else {
             let reason = format!("the failovers of slot {} are unknown: {NO_NOTES}", history.counting_slot);
             return Err(Failure::new(FailureKind::Configuration, reason, ""));
@@ -83,7 +83,7 @@ impl PhantomsArgs {
                 count: failover.count.as_ref().map_or(0, |count| count.records),
                 ..FailoverReport::default()
             };
-            match phantoms::query(&client, &connector, &config, &history, failover).await {
+            match phantoms::query(&client, &connector, &outbox, &history, failover).await {
                 Ok(mut query) => {
                     let is_last = reports.is_empty();
                     query.old_epochs.extend(self.epoch.iter().filter(|_| is_last));
@@ -120,7 +120,7 @@ impl FailoverReport {
             result = result.and(query.list(&search.ranges, |mut record| {
                 record.value.take_if(|_| !with_values);
                 bytes += RECORD_BYTES + [&record.key, &record.value].into_iter().flatten().map(Vec::len).sum::<usize>();
-                self.records.extend((bytes <= LIST_BYTES_MAX).then(|| Phantom::of(record, &query.config)));
+                self.records.extend((bytes <= LIST_BYTES_MAX).then(|| Phantom::of(record, &query.outbox)));
             }));
         }
         self.records.sort_by(|a, b| a.token.cmp(&b.token));
@@ -149,16 +149,16 @@ impl FailoverReport {
 }
 
 impl Phantom {
-    fn of(record: ConsumedRecord, config: &Outbox) -> Phantom {
+    fn of(record: ConsumedRecord, outbox: &Outbox) -> Phantom {
         let header = |name| record.header(name).map(str::to_owned);
         let text_or_hex = |bytes: Option<Vec<u8>>| match bytes.map(String::from_utf8).transpose() {
             Ok(text) => Value::from(text),
             Err(error) => json!({ "hex": hex::encode(error.as_bytes()) }),
         };
         Phantom {
-            token: header(&config.headers.token).unwrap_or_default(),
-            message_id: header(&config.headers.id),
-            event_type: header(&config.headers.event_type),
+            token: header(&outbox.headers.token).unwrap_or_default(),
+            message_id: header(&outbox.headers.id),
+            event_type: header(&outbox.headers.event_type),
             topic: record.topic,
             partition: record.partition,
             offset: record.offset,

@@ -48,16 +48,16 @@ pub struct PruneArgs {
 }
 
 impl PruneArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let has_age = self.selection.older_than.is_some() || self.selection.until.is_some();
-        if !has_age && Outbox::declared(config).tables().iter().all(|table| table.own.prune.older_than.is_none()) {
+        if !has_age && Outbox::declared(settings).tables().iter().all(|table| table.own.prune.older_than.is_none()) {
             return Err(no_age());
         }
-        let session = &Connector::new(&config.postgres)?.sql("walpost prune").await?;
+        let session = &Connector::new(&settings.postgres)?.sql("walpost prune").await?;
         let consequence = "other rows may be due than under the relay's settings";
-        let config = &relay_settings::follow(session, config, consequence, self.json, console).await?;
+        let outbox = &relay_settings::follow(session, settings, consequence, self.json, console).await?;
         for dropped in
-            config.list.tables().iter().filter(|it| it.state == TableState::Gone && !config.list.is_pattern(it.entry))
+            outbox.list.tables().iter().filter(|it| it.state == TableState::Gone && !outbox.list.is_pattern(it.entry))
         {
             tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
         }
@@ -68,22 +68,22 @@ impl PruneArgs {
         let age = self.selection.older_than.or(criteria.until.as_ref().map(age_of));
         // A short age must not reach a table whose settings keep its rows, unless the user names that table.
         let tables = match &criteria.ids {
-            _ if has_age => self.selection.main_tables(config, "an age on the command line")?,
-            Some(_) => self.selection.main_tables(config, "an id")?,
-            None => self.selection.tables(config, config.tables())?,
+            _ if has_age => self.selection.main_tables(outbox, "an age on the command line")?,
+            Some(_) => self.selection.main_tables(outbox, "an id")?,
+            None => self.selection.tables(outbox, outbox.tables())?,
         };
         let ages = Vec::from_iter(tables.iter().filter_map(|table| Some((table, age.or(table.own.prune.older_than)?))));
         if ages.is_empty() && !tables.is_empty() {
             return Err(no_age());
         }
         let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
-        for (config, older_than) in ages {
+        for (table, older_than) in ages {
             let pruning = async {
-                let cleaner = outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
+                let cleaner = outbox::cleaner(session, table, CleanupMode::Delete { older_than }).await?;
                 zone_warning.check(session, &cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both).await?;
-                self.prune(session, config, cleaner, older_than, &criteria, console).await
+                self.prune(session, table, cleaner, older_than, &criteria, console).await
             };
-            failures.tolerate(config, pruning.await)?;
+            failures.tolerate(table, pruning.await)?;
         }
         failures.finish()
     }
@@ -91,7 +91,7 @@ impl PruneArgs {
     async fn prune(
         &self,
         session: &SqlSession,
-        config: &Table,
+        table: &Table,
         mut cleaner: Cleaner,
         older_than: Duration,
         criteria: &RowCriteria,
@@ -99,7 +99,7 @@ impl PruneArgs {
     ) -> Fallible {
         let is_by_age = *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() };
         if is_by_age && days::is_by_day(session, &cleaner.outbox.table).await? {
-            return self.prune_days(session, config, &cleaner, older_than, console).await;
+            return self.prune_days(session, table, &cleaner, older_than, console).await;
         }
         let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
         let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
@@ -109,7 +109,7 @@ impl PruneArgs {
             plan_scan(session, &cleaner.outbox.table, &cleaner.outbox.mapping, criteria, &cleaner.is_due()).await?;
         }
         let (cleaner, evidence, outbox) = (&cleaner, &evidence, &cleaner.outbox);
-        let table = outbox.table.sql();
+        let table_name = outbox.table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let mut expected = 0;
         if self.dry_run || !self.yes {
@@ -117,12 +117,12 @@ impl PruneArgs {
             expected = rows.with_evidence;
             let is_done = self.dry_run || expected == 0;
             if is_done && self.json {
-                let report = json!({ "table": table, "deleted": 0, "would_delete": expected, "kept": rows });
+                let report = json!({ "table": table_name, "deleted": 0, "would_delete": expected, "kept": rows });
                 return Ok(writeln!(console, "{report:#}")?);
             }
             let which = if self.include_earlier { "in Kafka or from before the slot," } else { "in Kafka" };
             console.dialog(self.json, |console| {
-                writeln!(console, "{} of {table} {which} and older than {age}", counted(expected, "row"))?;
+                writeln!(console, "{} of {table_name} {which} and older than {age}", counted(expected, "row"))?;
                 self.explain(&rows, console)?;
                 if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
             })?;
@@ -130,7 +130,7 @@ impl PruneArgs {
                 return Ok(writeln!(console, "nothing was deleted")?);
             }
         }
-        expect_deletion(session, config, cleaner, older_than).await;
+        expect_deletion(session, table, cleaner, older_than).await;
         let progress = bar("deleted", expected);
         let mut deleted = 0;
         let mut sweep = CleanupScan::after(i64::MIN);
@@ -160,9 +160,9 @@ impl PruneArgs {
         progress.finish_and_clear();
         let kept = cleaner.count(session, evidence).await?;
         if self.json {
-            return Ok(writeln!(console, "{:#}", json!({ "table": table, "deleted": deleted, "kept": kept }))?);
+            return Ok(writeln!(console, "{:#}", json!({ "table": table_name, "deleted": deleted, "kept": kept }))?);
         }
-        writeln!(console, "{} of {table} deleted", counted(deleted, "row"))?;
+        writeln!(console, "{} of {table_name} deleted", counted(deleted, "row"))?;
         if let left @ 1.. = kept.with_evidence {
             writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
         }
@@ -185,19 +185,19 @@ impl PruneArgs {
     async fn prune_days(
         &self,
         session: &SqlSession,
-        config: &Table,
+        table: &Table,
         cleaner: &Cleaner,
         older_than: Duration,
         console: &mut Console<'_>,
     ) -> Fallible {
-        let table = &cleaner.outbox.table;
-        let name = table.sql();
+        let facts = &cleaner.outbox.table;
+        let name = facts.sql();
         let age = human_seconds(older_than.as_secs_f64());
         // Inserts fail without these partitions, so they are created even if nothing can be pruned.
         let mut created =
-            if self.yes && !self.dry_run { days::create_ahead(session, table).await? } else { Vec::new() };
+            if self.yes && !self.dry_run { days::create_ahead(session, facts).await? } else { Vec::new() };
         let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
-        let old = days::old(session, table, older_than).await?;
+        let old = days::old(session, facts, older_than).await?;
         if self.dry_run || !self.yes {
             let PrunedPartitions { dropped, kept } = days::preview(session, cleaner, evidence, old.clone()).await?;
             let is_done = self.dry_run || dropped.is_empty();
@@ -215,8 +215,8 @@ impl PruneArgs {
                 return Ok(writeln!(console, "nothing was dropped")?);
             }
         }
-        created.extend(days::create_ahead(session, table).await?);
-        expect_deletion(session, config, cleaner, older_than).await;
+        created.extend(days::create_ahead(session, facts).await?);
+        expect_deletion(session, table, cleaner, older_than).await;
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;
         // The receipts of the dropped rows are no longer needed.
         let mut receipts = ReceiptScan::default();
@@ -246,9 +246,9 @@ fn list_kept(partitions: &[String], console: &mut Console<'_>) -> Fallible {
 }
 
 /// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.
-async fn expect_deletion(session: &SqlSession, config: &Table, cleaner: &Cleaner, older_than: Duration) {
+async fn expect_deletion(session: &SqlSession, table: &Table, cleaner: &Cleaner, older_than: Duration) {
     for publication in &cleaner.outbox.publications {
-        let mut last_row = LastRowWatch::new(config, &cleaner.outbox.table);
+        let mut last_row = LastRowWatch::new(table, &cleaner.outbox.table);
         (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));
         if let Err(error) = last_row::expect_cleanup(session, &mut [last_row]).await {
             tracing::debug!("a relay may take this command for another program that deletes rows: {error}");

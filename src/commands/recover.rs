@@ -86,14 +86,14 @@ pub struct BackfillArgs {
 }
 
 impl BackfillArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let BackfillArgs { dry_run, yes, json, .. } = *self;
-        RecoveryCommand { kind: RecoveryKind::Backfill, dry_run, yes, json }.run(config, console).await
+        RecoveryCommand { kind: RecoveryKind::Backfill, dry_run, yes, json }.run(settings, console).await
     }
 }
 
 impl RecoverArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let RecoverArgs { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only, skip_earlier, filtered_rows } =
             *self;
         let filtered_rows = filtered_rows.map(|action| match action {
@@ -107,7 +107,7 @@ impl RecoverArgs {
             skip_earlier,
             filtered_rows,
         });
-        RecoveryCommand { kind, dry_run, yes, json }.run(config, console).await
+        RecoveryCommand { kind, dry_run, yes, json }.run(settings, console).await
     }
 }
 
@@ -121,23 +121,23 @@ struct RecoveryCommand {
 
 impl RecoveryCommand {
     /// Recovers each shard in turn, until one fails.
-    async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
-        let config = &relay_settings::follow(&session, config, NO_EVIDENCE, self.json, console).await?;
+    async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let (_, session) = connect::postgres(settings, APPLICATION_NAME).await?;
+        let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, self.json, console).await?;
         if !self.dry_run {
-            added_entries::accept_unless_streaming(&session, session.server_version(), config, Acceptor::Command)
+            added_entries::accept_unless_streaming(&session, session.server_version(), outbox, Acceptor::Command)
                 .await?;
         }
-        if self.join_replacements(&session, config, console).await? {
+        if self.join_replacements(&session, outbox, console).await? {
             return Ok(());
         }
         if self.kind.is_backfill() {
-            self.warn_about_polling_relay(&session, config).await;
+            self.warn_about_polling_relay(&session, outbox).await;
         }
         drop(session);
-        for config in &shards::each(config).await {
-            let mut recovery = Recovery::connect(config, self.kind).await?;
-            let mut sink = recovery::start_sink(config)?;
+        for outbox in &shards::each(outbox).await {
+            let mut recovery = Recovery::connect(outbox, self.kind).await?;
+            let mut sink = recovery::start_sink(outbox)?;
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };
             match recovery.identify_cluster(&mut sink, timeout).await {
                 Err(error) if self.dry_run => {
@@ -151,17 +151,17 @@ impl RecoveryCommand {
     }
 
     /// Warns about what walpost does differently from the polling relay, while the operator can still react.
-    async fn warn_about_polling_relay(&self, session: &SqlSession, config: &Outbox) {
-        polling_relay::unmarked_rows(session, config).await.inspect(|warning| warn(&warning.to_string()));
-        for config in config.sample_tables().iter().filter(|_| self.dry_run || !self.yes) {
-            let Ok(table) = outbox::find_table(session, config).await else { continue };
-            let Some(held) = HeldRows::count(session, config, &table).await else { continue };
-            held.failures().iter().for_each(|warning| warn(&format!("{}: {warning}", table.sql())));
+    async fn warn_about_polling_relay(&self, session: &SqlSession, outbox: &Outbox) {
+        polling_relay::unmarked_rows(session, outbox).await.inspect(|warning| warn(&warning.to_string()));
+        for table in outbox.sample_tables().iter().filter(|_| self.dry_run || !self.yes) {
+            let Ok(facts) = outbox::find_table(session, table).await else { continue };
+            let Some(held) = HeldRows::count(session, table, &facts).await else { continue };
+            held.failures().iter().for_each(|warning| warn(&format!("{}: {warning}", facts.sql())));
         }
     }
 
     async fn recover_slot(&self, recovery: &Recovery<'_>, sink: &mut KafkaSink, console: &mut Console<'_>) -> Fallible {
-        let config = recovery.config;
+        let outbox = recovery.outbox;
         let plan = match recovery.plan().await? {
             Work::Nothing { reason } => return self.recover_gaps(recovery, &reason, console).await,
             Work::Rows(plan) => plan,
@@ -184,7 +184,7 @@ impl RecoveryCommand {
             result = recovery.execute(sink) => result,
         };
         if recovery.is_unfinished() {
-            let slot = &config.postgres.slot;
+            let slot = &outbox.postgres.slot;
             let command = self.kind.holder().as_str();
             tracing::warn!(
                 "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which may \
@@ -192,12 +192,12 @@ impl RecoveryCommand {
             );
         }
         match result? {
-            Work::Nothing { reason } => self.print_nothing_to_do(config, &reason, console),
+            Work::Nothing { reason } => self.print_nothing_to_do(outbox, &reason, console),
             Work::Rows(done) => {
                 if self.kind.is_backfill() {
                     recovery.store_settings().await;
                 }
-                self.print_result(config, &done.plan, &done.tally, done.new_epoch, console)?;
+                self.print_result(outbox, &done.plan, &done.tally, done.new_epoch, console)?;
                 tokio::select! {
                     () = shutdown.asked() => Err(Failure::new(FailureKind::Temporary, "interrupted", "")),
                     closed = recovery.close_gaps() => closed?.failure.map_or(Ok(()), Err),
@@ -208,8 +208,8 @@ impl RecoveryCommand {
 
     /// Prints what would be published and, unless this is a dry run, asks for confirmation.
     async fn preview(&self, recovery: &Recovery<'_>, plan: &RecoveryPlan, console: &mut Console<'_>) -> Fallible {
-        let config = recovery.config;
-        let slot = &config.postgres.slot;
+        let outbox = recovery.outbox;
+        let slot = &outbox.postgres.slot;
         let action = "publish the rows";
         if !self.dry_run && console.answers.is_none() {
             // Without a terminal, this fails before the table is read.
@@ -223,10 +223,10 @@ impl RecoveryCommand {
             tracing::warn!("only the other tables will be recovered, and not {obstacle}");
         }
         if self.json && self.dry_run {
-            return self.print_json(config, &plan.reason, Some((plan, &tally)), None, console);
+            return self.print_json(outbox, &plan.reason, Some((plan, &tally)), None, console);
         }
         console.dialog(self.json, |console| {
-            self.print_preview(config, plan, &tally, console)?;
+            self.print_preview(outbox, plan, &tally, console)?;
             if self.dry_run {
                 return Ok(writeln!(console, "nothing was changed")?);
             }

@@ -15,13 +15,13 @@ pub(super) const NO_EVIDENCE: &str = "the records will differ from the relay's, 
 /// given value that differs from the relay's, and then the `consequence`.
 pub(super) async fn follow(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     consequence: &str,
     is_json: bool,
     console: &mut Console<'_>,
 ) -> Fallible<Outbox> {
-    let config = definition::apply(client, config).await?;
-    let comparison = config.record_settings.comparison.clone().unwrap_or_default();
+    let outbox = definition::apply(client, settings).await?;
+    let comparison = outbox.record_settings.comparison.clone().unwrap_or_default();
     if !comparison.unknown.is_empty() {
         let keys = comparison.unknown.join(", ");
         return Err(Failure::new(
@@ -39,5 +39,5 @@ pub(super) async fn follow(
             writeln!(console, "warning: {consequence}; omit these settings to use the relay's")
         })?;
     }
-    Ok(config)
+    Ok(outbox)
 }

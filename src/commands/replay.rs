@@ -62,7 +62,7 @@ pub struct ReplayArgs {
 }
 
 impl ReplayArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         if self.selection.is_empty() && !self.all {
             let remedy = format!("use {OPTIONS}, or --all");
             return Err(Failure::new(FailureKind::Usage, "no rows are selected", remedy));
@@ -72,29 +72,29 @@ impl ReplayArgs {
                 Failure::new(FailureKind::Usage, format!("--to {topic:?} is not a valid topic name: {why}"), "")
             })?;
         }
-        run(config, self, console).await
+        run(settings, self, console).await
     }
 }
 
-async fn run(config: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
+async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
     let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
-    let (connector, session) = connect::postgres(config, APPLICATION_NAME).await?;
-    let config = &relay_settings::follow(&session, config, NO_EVIDENCE, args.json, out).await?;
-    outbox::require_id_header(config)?;
+    let (connector, session) = connect::postgres(settings, APPLICATION_NAME).await?;
+    let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
+    outbox::require_id_header(outbox)?;
     let criteria = args.selection.criteria(&session).await?;
-    let mut chosen = ChosenRows::read(&session, config, args, criteria).await?;
-    let obstacle = if args.to.is_none() { SlotLock::obstacle(config, &session).await? } else { None };
+    let mut chosen = ChosenRows::read(&session, outbox, args, criteria).await?;
+    let obstacle = if args.to.is_none() { SlotLock::obstacle(outbox, &session).await? } else { None };
     if chosen.tables.is_empty() || (args.dry_run || !args.yes) && !preview(args, &chosen, obstacle, out)? {
         return chosen.failures.finish();
     }
     let mut lock = None;
     if args.to.is_none() {
-        let recorded = catalog::recorded_table(&session, config).await?;
-        lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
+        let recorded = catalog::recorded_table(&session, outbox).await?;
+        lock = Some(SlotLock::acquire(outbox, &connector, &session, &recorded).await?);
         // No relay can publish from now on, but one may have published more rows since they were counted.
         chosen.refresh(&session).await?;
     }
-    let tally = Replay { args, connector: &connector, session: &session, shutdown, lock }.run(config, &chosen).await?;
+    let tally = Replay { args, connector: &connector, session: &session, shutdown, lock }.run(outbox, &chosen).await?;
     print_result(args, chosen.left_out(), &tally, out)?;
     chosen.failures.finish()
 }
@@ -110,8 +110,8 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, ou
     }
     let with = if args.to.is_none() { ", including all later rows with the same keys" } else { "" };
     out.dialog(args.json, |out| {
-        for (index, TableToReplay { config, outbox, rows, .. }) in chosen.tables.iter().enumerate() {
-            if index == 0 || !rows.ids.is_empty() || !config.is_pattern_match() {
+        for (index, TableToReplay { table, outbox, rows, .. }) in chosen.tables.iter().enumerate() {
+            if index == 0 || !rows.ids.is_empty() || !table.is_pattern_match() {
                 writeln!(
                     out,
                     "{} of {}{with}",

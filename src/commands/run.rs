@@ -50,17 +50,17 @@ pub struct RunArgs {
 
 impl RunArgs {
     /// Runs the relay. `events` collects the logged warnings and errors for the status.
-    pub async fn run(&self, config: &Settings, events: Events, console: &mut Console<'_>) -> Fallible {
-        let config = Settings { is_development: self.dev, ..config.clone() };
+    pub async fn run(&self, settings: &Settings, events: Events, console: &mut Console<'_>) -> Fallible {
+        let settings = Settings { is_development: self.dev, ..settings.clone() };
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
-            true => to_stdout::run(config, self, console.out).await,
-            false => run(config.clone(), self.options(config), events).await,
+            true => to_stdout::run(settings, self, console.out).await,
+            false => run(settings.clone(), self.options(settings), events).await,
         }
     }
 
-    fn options(&self, config: Settings) -> RunOptions {
-        let prepare = Box::new(Preparation::new(config, self));
+    fn options(&self, settings: Settings) -> RunOptions {
+        let prepare = Box::new(Preparation::new(settings, self));
         RunOptions { prepare: Some(prepare), until_caught_up: self.until_caught_up, ..RunOptions::default() }
     }
 }
@@ -69,45 +69,45 @@ impl RunArgs {
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
-pub(crate) async fn run(mut config: Settings, options: RunOptions, events: Events) -> Fallible {
-    let limit = config.shutdown.timeout;
+pub(crate) async fn run(mut settings: Settings, options: RunOptions, events: Events) -> Fallible {
+    let limit = settings.shutdown.timeout;
     let until_caught_up = options.until_caught_up;
     let forced_exit = if until_caught_up { exit::code(FailureKind::Temporary) } else { exit::DONE };
     let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1)), forced_exit);
     let shutdown = shutdown.map_err(Failure::signals)?;
     // The relay gets less than the full timeout, so that it has time left to close.
-    config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
-    let config = Outbox::declared(&config);
-    let telemetry = telemetry_of(&config, None);
-    let traces = match &config.traces.endpoint {
-        Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &config.name).map_err(|error| {
+    settings.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
+    let outbox = Outbox::declared(&settings);
+    let telemetry = telemetry_of(&outbox, None);
+    let traces = match &outbox.traces.endpoint {
+        Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &outbox.name).map_err(|error| {
             Failure::caused_by(FailureKind::Configuration, error).context("traces.endpoint is invalid")
         })?)),
         None => None,
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
-    let connector = Connector::new(&config.postgres)?;
+    let connector = Connector::new(&outbox.postgres)?;
     // This reports an invalid topic template before anything is started.
-    Router::new(&config)?;
+    Router::new(&outbox)?;
     let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
-    let credentials = Credentials::of(&config).map_err(InvalidKafkaSettings::from)?;
-    status.certificates.watch(certificates::in_use(&config, &connector, &credentials));
-    let admin = start_admin_server(config.http.clone(), status.clone()).await?;
+    let credentials = Credentials::of(&outbox).map_err(InvalidKafkaSettings::from)?;
+    status.certificates.watch(certificates::in_use(&outbox, &connector, &credentials));
+    let admin = start_admin_server(outbox.http.clone(), status.clone()).await?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         postgres = connector.describe(),
-        brokers = config.kafka.brokers.as_deref().unwrap_or_default(),
-        table = config.main.name,
-        slot = config.postgres.slot,
-        publication = config.postgres.publication,
-        topic = config.main.topic,
-        partitioner = ?config.route.partitioner,
-        producer = ?config.kafka.producer,
+        brokers = outbox.kafka.brokers.as_deref().unwrap_or_default(),
+        table = outbox.main.name,
+        slot = outbox.postgres.slot,
+        publication = outbox.postgres.publication,
+        topic = outbox.main.topic,
+        partitioner = ?outbox.route.partitioner,
+        producer = ?outbox.kafka.producer,
         "walpost is starting"
     );
-    let cleanup = CleanupThread::start(&config, &status, &shutdown, until_caught_up)?;
+    let cleanup = CleanupThread::start(&outbox, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;
-    let outcome = fleet::run(&config, options, telemetry, &status, shutdown.clone()).await;
+    let outcome = fleet::run(&outbox, options, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {
         cleanup.finish().await;
     }
@@ -125,14 +125,14 @@ pub(crate) async fn run(mut config: Settings, options: RunOptions, events: Event
     Ok(())
 }
 
-fn telemetry_of(config: &Outbox, shard: Option<u32>) -> Arc<Telemetry> {
+fn telemetry_of(outbox: &Outbox, shard: Option<u32>) -> Arc<Telemetry> {
     let details = [("librdkafka", &*crate::kafka::librdkafka_version())];
     let telemetry = Telemetry::of_shard(env!("CARGO_PKG_VERSION"), &details, shard);
     telemetry.metrics.expect_retries(Target::Postgres, ["session"]);
     telemetry.metrics.expect_retries(Target::Kafka, crate::kafka::REBUILD_REASONS);
-    let tables: Vec<String> = config.tables().into_iter().map(|config| config.own.name).collect();
+    let tables: Vec<String> = outbox.tables().into_iter().map(|table| table.own.name).collect();
     telemetry.update(|status| {
-        status.slot.name = Some(config.postgres.slot.clone());
+        status.slot.name = Some(outbox.postgres.slot.clone());
         status.table = Some(tables.join(", "));
     });
     telemetry
@@ -140,16 +140,16 @@ fn telemetry_of(config: &Outbox, shard: Option<u32>) -> Arc<Telemetry> {
 
 /// Creates a relay with its own connections to Postgres and Kafka.
 pub(super) fn new_relay(
-    config: Outbox,
+    outbox: Outbox,
     options: RunOptions,
     telemetry: Arc<Telemetry>,
     shutdown: Shutdown,
 ) -> Fallible<Relay> {
-    let connector = Connector::new(&config.postgres)?;
-    let router = Router::new(&config)?;
-    let config = Arc::new(config);
-    let sink = KafkaSink::start(config.settings())?;
-    Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
+    let connector = Connector::new(&outbox.postgres)?;
+    let router = Router::new(&outbox)?;
+    let outbox = Arc::new(outbox);
+    let sink = KafkaSink::start(outbox.settings())?;
+    Ok(Relay::new(outbox, options, connector, sink, router, telemetry, shutdown))
 }
 
 /// Starts the admin server on its own thread, so that it responds while the main loop is busy, and never delays a row.

@@ -73,14 +73,14 @@ impl SelectionArgs {
     }
 
     /// Returns the table that `--in-table` names, or else `all`.
-    pub(super) fn tables(&self, config: &Outbox, all: Vec<Table>) -> Fallible<Vec<Table>> {
+    pub(super) fn tables(&self, outbox: &Outbox, all: Vec<Table>) -> Fallible<Vec<Table>> {
         let Some(name) = &self.in_table else { return Ok(all) };
-        Ok(vec![config.named(name).ok_or_else(|| Failure::unknown_table(name))?])
+        Ok(vec![outbox.named(name).ok_or_else(|| Failure::unknown_table(name))?])
     }
 
     /// Returns the tables for an `option` that applies to `postgres.table` by default, and warns about the others.
-    pub(super) fn main_tables(&self, config: &Outbox, option: &str) -> Fallible<Vec<Table>> {
-        let (main, others): (Vec<_>, Vec<_>) = config.tables().into_iter().partition(|table| table.listed.entry == 0);
+    pub(super) fn main_tables(&self, outbox: &Outbox, option: &str) -> Fallible<Vec<Table>> {
+        let (main, others): (Vec<_>, Vec<_>) = outbox.tables().into_iter().partition(|table| table.listed.entry == 0);
         if self.in_table.is_none() && !others.is_empty() {
             let others = Vec::from_iter(others.into_iter().map(|table| table.own.name));
             let (all, next) = (some_of(&others), shell_word(&some_of(&others[..1])));
@@ -89,7 +89,7 @@ impl SelectionArgs {
                 "{option} applies only to postgres.table; for {all}, repeat the command with {such_as}`--in-table {next}`"
             ));
         }
-        self.tables(config, main)
+        self.tables(outbox, main)
     }
 }
 

@@ -115,89 +115,89 @@ pub struct SetupArgs {
 }
 
 impl SetupArgs {
-    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
+    pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
         if self.print_schema {
             return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
         }
         if self.without_slot {
-            return self.print_migration(config, out).await;
+            return self.print_migration(settings, out).await;
         }
         if self.accept_gap && !self.yes && !self.print {
             gap::confirm(out)?;
         }
-        match connect::postgres(config, APPLICATION_NAME).await {
+        match connect::postgres(settings, APPLICATION_NAME).await {
             Ok((_, session)) => {
                 let mut setup = Setup { client: &session, args: self, out };
-                setup.run(config).await?;
-                setup.warn_about_topics(config).await
+                setup.run(settings).await?;
+                setup.warn_about_topics(settings).await
             }
             Err(error) if self.print => {
                 print::comment(out, &error.to_string())?;
-                self.print_offline(config, out)
+                self.print_offline(settings, out)
             }
             Err(error) => Err(error),
         }
     }
 
     /// Returns the state that the arguments and the settings request, before the table is known.
-    fn wanted<'a>(&'a self, config: &'a Table, table: &'a TableName) -> DesiredState<'a> {
-        let cleanup = CleanupMode::asked_for(config);
+    fn wanted<'a>(&'a self, table: &'a Table, table_name: &'a TableName) -> DesiredState<'a> {
+        let cleanup = CleanupMode::asked_for(table);
         DesiredState {
-            create_table: self.create_table.then(|| config.own.preset.unwrap_or(Preset::Walpost)),
+            create_table: self.create_table.then(|| table.own.preset.unwrap_or(Preset::Walpost)),
             by_day: self.partition_by.is_some(),
             all_columns: self.all_columns,
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. }))
-                || config.is_pruned_by_relay(),
-            row_filter: Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-            ..DesiredState::new(config, table)
+                || table.is_pruned_by_relay(),
+            row_filter: Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
+            ..DesiredState::new(table, table_name)
         }
     }
 
     /// Plans the steps that all tables share, and those of a table that the outbox requires.
-    fn plan_slot(&self, config: &Outbox, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
-        if let Some(only) = config.only_table() {
+    fn plan_slot(&self, outbox: &Outbox, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
+        if let Some(only) = outbox.only_table() {
             return self.plan(&only, database, shard_filter);
         }
-        let first = config.first();
+        let first = outbox.reference_table();
         let wanted = DesiredState { without_table: true, ..self.wanted(&first, &database.table_name) };
         Ok(setup_plan::plan(&wanted, &database.present()))
     }
 
     /// Plans the steps for one table. `shard_filter` replaces `route.row_filter`, but only in a publication that the
     /// plan creates.
-    fn plan(&self, config: &Table, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
-        self.plan_for(config, &database.table_name, &database.present(), shard_filter)
+    fn plan(&self, table: &Table, database: &Inspection, shard_filter: Option<&str>) -> Fallible<SetupPlan> {
+        self.plan_for(table, &database.table_name, &database.present(), shard_filter)
     }
 
     fn plan_for(
         &self,
-        config: &Table,
+        table: &Table,
         name: &TableName,
         present: &CurrentState<'_>,
         shard_filter: Option<&str>,
     ) -> Fallible<SetupPlan> {
-        let mut wanted = self.wanted(config, name);
+        let mut wanted = self.wanted(table, name);
         let new_table = wanted.create_table.map(setup_plan::preset_table);
-        let table = present.table.or(new_table.as_ref());
-        wanted.columns = table.map(|table| columns::mapped_columns(config, table)).transpose()?;
-        wanted.key = table.map(|table| columns::key_columns(config, table)).unwrap_or_default();
+        let facts = present.table.or(new_table.as_ref());
+        wanted.columns = facts.map(|facts| columns::mapped_columns(table, facts)).transpose()?;
+        wanted.key = facts.map(|facts| columns::key_columns(table, facts)).unwrap_or_default();
         wanted.row_filter = shard_filter.or(wanted.row_filter);
         wanted.add_row_filter = shard_filter.is_none();
-        let Some(table) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
-        let mapping = columns::mapping(config, table)?;
+        let Some(facts) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
+        let mapping = columns::mapping(table, facts)?;
         if let (Some(column), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {
             *column = mark.column.to_string();
         }
         let mut plan = setup_plan::plan(&wanted, present);
         if mapping.found(Field::AggregateId).is_none() {
-            plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
+            plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", facts.sql()));
         }
-        plan.notes.extend(columns::warnings(config, table).iter().map(ToString::to_string));
-        plan.notes.extend(columns::unchecked_schedule(config, table).map(|warning| warning.to_string()));
-        plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
+        plan.notes.extend(columns::warnings(table, facts).iter().map(ToString::to_string));
+        plan.notes.extend(columns::unchecked_schedule(table, facts).map(|warning| warning.to_string()));
+        plan.notes.extend(Mapping::unused_columns(&facts.relation(), table));
         Ok(plan)
     }
 }
@@ -211,37 +211,37 @@ pub struct Setup<'a> {
 
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
-    pub async fn run(&mut self, config: &Settings) -> Fallible {
+    pub async fn run(&mut self, settings: &Settings) -> Fallible {
         // This comes first, because Aurora's WAL functions fail until logical decoding is enabled.
         if !self.args.print {
             refuse_if(server::server(self.client).await?.without_decoding())?;
         }
         // A table that appears from now on is new.
-        let watches = Watches::read(self.client, config).await?;
-        let config = &self.find_tables(config).await?;
-        self.accept_added_tables(config).await?;
-        self.print_stored_settings(config)?;
-        self.warn_about_side_effects(config).await?;
+        let watches = Watches::read(self.client, settings).await?;
+        let outbox = &self.find_tables(settings).await?;
+        self.accept_added_tables(outbox).await?;
+        self.print_stored_settings(outbox)?;
+        self.warn_about_side_effects(outbox).await?;
         match self.args.shards {
-            Some(count) => self.reshard(config, count).await?,
-            None => self.each_shard(config).await?,
+            Some(count) => self.reshard(outbox, count).await?,
+            None => self.each_shard(outbox).await?,
         }
-        self.abandon_take_over(config).await?;
-        self.install(config).await?;
+        self.abandon_take_over(outbox).await?;
+        self.install(outbox).await?;
         if self.args.failover {
-            self.enable_failover(config).await?;
+            self.enable_failover(outbox).await?;
         }
         if !self.args.print {
-            self.inherit_parked(config).await?;
-            self.finish_tables(config, &watches).await?;
+            self.inherit_parked(outbox).await?;
+            self.finish_tables(outbox, &watches).await?;
         }
         Ok(())
     }
 
-    async fn warn_about_side_effects(&mut self, config: &Outbox) -> Fallible {
+    async fn warn_about_side_effects(&mut self, outbox: &Outbox) -> Fallible {
         // A later step reports why the database cannot be inspected.
-        let Ok(database) = inspect(self.client, config).await else { return Ok(()) };
-        let effects = neighbors::side_effects(self.client, config, &database, self.args.grants.as_deref()).await?;
+        let Ok(database) = inspect(self.client, outbox).await else { return Ok(()) };
+        let effects = neighbors::side_effects(self.client, outbox, &database, self.args.grants.as_deref()).await?;
         let mut warnings = Vec::from_iter(effects.iter().map(|it| format!("{}, and {}", it.consequence, it.diagnosis)));
         if database.schema_version.is_none() {
             warnings.extend(neighbors::schema_tool_note(self.client).await?.map(str::to_owned));
@@ -253,8 +253,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    fn print_stored_settings(&mut self, config: &Settings) -> Fallible {
-        let Some(comparison) = config.record_settings.comparison.as_ref().filter(|_| !self.args.print) else {
+    fn print_stored_settings(&mut self, settings: &Settings) -> Fallible {
+        let Some(comparison) = settings.record_settings.comparison.as_ref().filter(|_| !self.args.print) else {
             return Ok(());
         };
         if !comparison.taken.is_empty() {
@@ -266,8 +266,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Sets up the slot that `config` names.
-    pub async fn one_slot(&mut self, config: &Outbox, shard_filter: Option<&str>) -> Fallible {
+    /// Sets up the slot that `outbox` names.
+    pub async fn one_slot(&mut self, outbox: &Outbox, shard_filter: Option<&str>) -> Fallible {
         let server = server::server(self.client).await?;
         if server.version < server::OLDEST_VERSION {
             return refuse(
@@ -275,34 +275,34 @@ impl Setup<'_> {
                 "walpost requires PostgreSQL 14 or later",
             );
         }
-        let mut database = inspect(self.client, config).await?;
+        let mut database = inspect(self.client, outbox).await?;
         // If no schema was named, a table of this name in another schema is probably the intended one.
         let is_ambiguous =
             matches!(database.lookup, TableLookup::Elsewhere { .. }) && database.table_name.schema.is_none();
         if !self.args.create_table || database.table().is_some() || is_ambiguous {
-            database.require_table(config)?;
+            database.require_table(outbox)?;
         }
         if self.args.print {
-            return self.print(config, &server, self.args.plan_slot(config, &database, shard_filter)?).await;
+            return self.print(outbox, &server, self.args.plan_slot(outbox, &database, shard_filter)?).await;
         }
         self.check_server(&server, &database).await?;
-        self.check_tables(config, &server, &database).await?;
+        self.check_tables(outbox, &server, &database).await?;
         if self.args.adopt {
-            self.adopt(config, &mut database).await?;
+            self.adopt(outbox, &mut database).await?;
         }
         refuse_if(database.publication.as_ref().and_then(PublicationFacts::unusable))?;
         self.warn_about_foreign_tables(&database)?;
         if database.publication.as_ref().and_then(PublicationFacts::row_filter).is_some() {
-            refuse_if(database.row_filter_mismatch(self.client, &config.first()).await?)?;
+            refuse_if(database.row_filter_mismatch(self.client, &outbox.reference_table()).await?)?;
         }
-        let gap = self.find_gap(config, &mut database).await?;
-        let created = self.create_objects(config, &mut database, shard_filter, gap == GapDecision::None).await;
+        let gap = self.find_gap(outbox, &mut database).await?;
+        let created = self.create_objects(outbox, &mut database, shard_filter, gap == GapDecision::None).await;
         if let GapDecision::Undecided(mut diagnosis) = gap {
             let repaired =
-                if let Err(error) = created { Err(error) } else { self.add_tables(config, &database, false).await };
+                if let Err(error) = created { Err(error) } else { self.add_tables(outbox, &database, false).await };
             if let Err(error) = repaired {
                 writeln!(self.out, "warning: not all missing objects could be created: {error}")?;
-            } else if inspect(self.client, config).await?.fingerprint != database.fingerprint {
+            } else if inspect(self.client, outbox).await?.fingerprint != database.fingerprint {
                 let repaired = "the publication was repaired, and the next step is `walpost recover`";
                 diagnosis.reason = format!("{repaired}. Before the repair, {}", diagnosis.reason);
             }
@@ -312,16 +312,16 @@ impl Setup<'_> {
         if let Some(take_over) = self.args.takes_over.as_ref().filter(|_| has_schema) {
             let remedy =
                 format!("run `{}` as the owner of the schema walpost, and then this command", grants_command());
-            let saved = take_over.save(self.client, &config.postgres.slot).await;
+            let saved = take_over.save(self.client, &outbox.postgres.slot).await;
             saved.map_err(|error| Failure::from(error).with_remedy(remedy))?;
         }
-        self.add_tables(config, &database, gap == GapDecision::None).await?;
-        let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
+        self.add_tables(outbox, &database, gap == GapDecision::None).await?;
+        let mut backlog = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
-            backlog = SlotCreationSnapshot::of_existing_slot(self.client, &config.postgres.slot).await?;
+            backlog = SlotCreationSnapshot::of_existing_slot(self.client, &outbox.postgres.slot).await?;
         }
-        let current = inspect(self.client, config).await?;
-        if let Err(problem) = current.all_tables(self.client, config).await? {
+        let current = inspect(self.client, outbox).await?;
+        if let Err(problem) = current.all_tables(self.client, outbox).await? {
             writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
         }
         if !has_schema {
@@ -331,15 +331,15 @@ impl Setup<'_> {
             return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
         }
         if gap != GapDecision::None || database.checkpoint.is_none() {
-            self.create_checkpoint(config, &current).await?;
+            self.create_checkpoint(outbox, &current).await?;
         }
         if let Some(backlog) = backlog
             && shard_filter.is_none()
             && self.args.takes_over.is_none()
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
-            for config in &config.tables() {
-                self.save_backlog(config, &backlog).await?;
+            for table in &outbox.tables() {
+                self.save_backlog(table, &backlog).await?;
             }
         }
         Ok(())
@@ -366,9 +366,9 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn adopt(&mut self, config: &Settings, database: &mut Inspection) -> Fallible {
-        let slot = &config.postgres.slot;
-        let relay = &config.name;
+    async fn adopt(&mut self, settings: &Settings, database: &mut Inspection) -> Fallible {
+        let slot = &settings.postgres.slot;
+        let relay = &settings.name;
         let Some(checkpoint) = &mut database.checkpoint else {
             return Ok(writeln!(
                 self.out,
@@ -391,16 +391,16 @@ impl Setup<'_> {
     /// may be missing.
     async fn create_objects(
         &mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         database: &mut Inspection,
         shard_filter: Option<&str>,
         is_gapless: bool,
     ) -> Fallible<bool> {
-        let table = match config.only_table() {
+        let table = match outbox.only_table() {
             Some(only) => self.ensure_table(&only, database).await?,
             None => database.recorded.clone(),
         };
-        let mut plan = self.args.plan_slot(config, database, shard_filter)?;
+        let mut plan = self.args.plan_slot(outbox, database, shard_filter)?;
         if let Some(role) = &self.args.grants
             && server::role_replicates(self.client, role).await?
         {
@@ -408,7 +408,7 @@ impl Setup<'_> {
         }
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =
-            checkpoint.map(|checkpoint| following(checkpoint, &config.postgres.publication, &table, database.version));
+            checkpoint.map(|checkpoint| following(checkpoint, &outbox.postgres.publication, &table, database.version));
         let mut has_schema = !database.is_forbidden();
         for step in
             plan.steps.iter().filter(|step| !matches!(step.kind, SetupObjectKind::Table | SetupObjectKind::Slot))
@@ -443,18 +443,18 @@ impl Setup<'_> {
     }
 
     /// Returns whether the slot is a new shard that will continue the stream of the current slots without a break.
-    async fn is_successor(&mut self, config: &Settings) -> Fallible<bool> {
-        let outbox = config.postgres.outbox();
+    async fn is_successor(&mut self, settings: &Settings) -> Fallible<bool> {
+        let outbox = settings.postgres.outbox();
         let layout = shard_layout::read(self.client, outbox).await?;
-        Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == config.postgres.slot)
+        Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == settings.postgres.slot)
             && (layout.in_state(ShardState::Open).next().is_some()
                 || checkpoint::read(self.client, outbox).await?.is_some()))
     }
 
     /// Begins an epoch at the slot's position. Any earlier row may be missing, unless the slot continues other slots.
-    async fn create_checkpoint(&mut self, config: &Settings, database: &Inspection) -> Fallible {
-        let slot = &config.postgres.slot;
-        let relay = &config.name;
+    async fn create_checkpoint(&mut self, settings: &Settings, database: &Inspection) -> Fallible {
+        let slot = &settings.postgres.slot;
+        let relay = &settings.name;
         let new = NewCheckpoint {
             slot,
             relay,
@@ -466,9 +466,9 @@ impl Setup<'_> {
             replaces: ReplaceableCheckpoint::Any,
         };
         let beginning = checkpoint::begin(self.client, new);
-        let checkpoint::NewEpochValues { confirmed_lsn: lsn, .. } = match self.is_successor(config).await? {
+        let checkpoint::NewEpochValues { confirmed_lsn: lsn, .. } = match self.is_successor(settings).await? {
             true => beginning.await?,
-            false => interval::end_with(self.client, config.postgres.outbox(), beginning).await?,
+            false => interval::end_with(self.client, settings.postgres.outbox(), beginning).await?,
         };
         writeln!(self.out, "checkpoint of slot {slot}: created for relay {relay:?}, confirmed up to {lsn}")?;
         Ok(())

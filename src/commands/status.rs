@@ -29,8 +29,8 @@ pub struct StatusArgs {
 }
 
 impl StatusArgs {
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let is_ready = run(config, self.json, read_slot(config), count_parked(config), console).await?;
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let is_ready = run(settings, self.json, read_slot(settings), count_parked(settings), console).await?;
         if self.check && !is_ready { Err(Failure::reported(FailureKind::CheckFailed)) } else { Ok(()) }
     }
 }
@@ -39,15 +39,15 @@ impl StatusArgs {
 /// `slot_lookup` reads the slot and its lag from Postgres, and `parked_lookup` counts the parked messages. They are
 /// awaited only if no relay responds.
 async fn run(
-    config: &Settings,
+    settings: &Settings,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
     parked_lookup: impl Future<Output = Option<u64>>,
     out: &mut dyn Write,
 ) -> io::Result<bool> {
-    match request_status(&config.http, TIMEOUT).await {
+    match request_status(&settings.http, TIMEOUT).await {
         Ok(answer) => {
-            let note = other_slot_note(config, &answer);
+            let note = other_slot_note(settings, &answer);
             let is_ready = note.is_none() && answer.status.outbox_state().is_ready();
             if json {
                 if let Some(note) = note {
@@ -62,7 +62,7 @@ async fn run(
         Err(error) => {
             let lookups = futures_util::future::join(slot_lookup, parked_lookup);
             let (slot, parked) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
-            let mut status = without_relay(config, &error, slot);
+            let mut status = without_relay(settings, &error, slot);
             status.parked.messages = parked;
             if json { print_json(&status, out) } else { print_text(&status, None, &installed_runbook(), out) }?;
             Ok(false)
@@ -79,25 +79,25 @@ fn installed_runbook() -> String {
 }
 
 /// Returns a warning if the relay that responded is not the configured one.
-fn other_slot_note(config: &Settings, answer: &StatusResponse) -> Option<String> {
-    let slot = answer.status.slot.name.as_ref().filter(|slot| !is_configured(config, slot))?;
+fn other_slot_note(settings: &Settings, answer: &StatusResponse) -> Option<String> {
+    let slot = answer.status.slot.name.as_ref().filter(|slot| !is_configured(settings, slot))?;
     Some(format!(
         "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is \
          the status of another relay. Pass the address of the intended relay with --http.",
-        answer.from, config.postgres.slot
+        answer.from, settings.postgres.slot
     ))
 }
 
 /// Whether `slot` is the configured slot or one of its shards, whose names end with a generation and an index.
-fn is_configured(config: &Settings, slot: &str) -> bool {
-    let index = index_in_name(&config.postgres.slot, slot);
-    slot == config.postgres.slot || index.is_some_and(|index| config.shard.is_none_or(|own| own == index))
+fn is_configured(settings: &Settings, slot: &str) -> bool {
+    let index = index_in_name(&settings.postgres.slot, slot);
+    slot == settings.postgres.slot || index.is_some_and(|index| settings.shard.is_none_or(|own| own == index))
 }
 
-fn without_relay(config: &Settings, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
+fn without_relay(settings: &Settings, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
     let slot_exists = found.is_some();
     let (mut slot, lag_bytes) = found.unwrap_or_default();
-    slot.name.get_or_insert_with(|| config.postgres.slot.clone());
+    slot.name.get_or_insert_with(|| settings.postgres.slot.clone());
     let mut reason = error.to_string();
     let remedy = match (error, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => {
@@ -170,10 +170,10 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
 
 /// Reads the state of the slot from Postgres. For a sharded outbox, it returns the slot in the worst state. Returns
 /// `None` if Postgres is unavailable or the slot does not exist.
-async fn read_slot(config: &Settings) -> Option<(SlotStatus, Option<u64>)> {
-    let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
+async fn read_slot(settings: &Settings) -> Option<(SlotStatus, Option<u64>)> {
+    let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
     let mut found = Vec::new();
-    for shard in shards::of(&session, &Outbox::declared(config)).await.ok()? {
+    for shard in shards::of(&session, &Outbox::declared(settings)).await.ok()? {
         found.push(slot::facts(&session, &shard.postgres.slot).await.ok()??);
     }
     let worst = found.iter().max_by_key(|facts| (facts.lost().is_some(), facts.lag_bytes()))?;
@@ -181,9 +181,9 @@ async fn read_slot(config: &Settings) -> Option<(SlotStatus, Option<u64>)> {
 }
 
 /// Returns `None` if nothing is parked, or if Postgres is unavailable.
-async fn count_parked(config: &Settings) -> Option<u64> {
-    let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
-    shards::count_parked(&session, &Outbox::declared(config)).await.ok().filter(|messages| *messages > 0)
+async fn count_parked(settings: &Settings) -> Option<u64> {
+    let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
+    shards::count_parked(&session, &Outbox::declared(settings)).await.ok().filter(|messages| *messages > 0)
 }
 
 #[cfg(test)]
@@ -199,7 +199,7 @@ mod tests {
     use crate::units::Lsn;
     use tokio::net::TcpListener;
 
-    fn config(listen: Option<SocketAddr>) -> Settings {
+    fn settings_with(listen: Option<SocketAddr>) -> Settings {
         Settings { http: config::Http { listen, ..Default::default() }, ..Settings::default() }
     }
 
@@ -208,9 +208,9 @@ mod tests {
         server::serve(&http, ProcessStatus::of(telemetry.clone(), "")).await.unwrap().unwrap()
     }
 
-    async fn printed(config: &Settings, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
+    async fn printed(settings: &Settings, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
         let mut out = Vec::new();
-        run(config, json, async { slot }, async { None }, &mut out).await.unwrap();
+        run(settings, json, async { slot }, async { None }, &mut out).await.unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -234,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn json_output_is_the_status_of_the_running_relay() {
         let (telemetry, server) = relay("walpost").await;
-        let text = printed(&config(Some(server.address())), true, None).await;
+        let text = printed(&settings_with(Some(server.address())), true, None).await;
         let said: Status = serde_json::from_str(&text).unwrap();
         assert!(said.recent.is_some());
         assert_eq!(Status { recent: None, ..said }, telemetry.status());
@@ -244,7 +244,7 @@ mod tests {
     #[tokio::test]
     async fn text_output_shows_the_state_reason_remedy_and_figures() {
         let (_telemetry, server) = relay("walpost").await;
-        let text = printed(&config(Some(server.address())), false, None).await;
+        let text = printed(&settings_with(Some(server.address())), false, None).await;
         for part in ["stalled (not ready)", "no broker answers", "start a broker", "16/B374D848", "3.0 MiB", "9.9.9"] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
@@ -256,22 +256,22 @@ mod tests {
     #[tokio::test]
     async fn a_relay_of_another_slot_is_not_mistaken_for_ours() {
         let (_telemetry, server) = relay("other").await;
-        let text = printed(&config(Some(server.address())), false, None).await;
+        let text = printed(&settings_with(Some(server.address())), false, None).await;
         assert!(text.starts_with("note") && text.contains("reads slot \"other\" instead of"), "{text}");
         server.stop().await;
     }
 
     #[test]
     fn a_relay_of_one_shard_matches_the_configured_slot() {
-        let config = Settings { shard: Some(1), ..Settings::default() };
+        let settings = Settings { shard: Some(1), ..Settings::default() };
         let slots = ["walpost", "walpost_3_1", "walpost_3_0", "walpost_eu_1", "walpost2_3_1"];
-        assert_eq!(slots.map(|slot| is_configured(&config, slot)), [true, true, false, false, false]);
+        assert_eq!(slots.map(|slot| is_configured(&settings, slot)), [true, true, false, false, false]);
     }
 
     #[tokio::test]
     async fn a_relay_that_listens_on_all_addresses_is_found() {
         let server = serve("0.0.0.0:0", &Telemetry::new("9.9.9", &[])).await;
-        let text = printed(&config(Some(server.address())), false, None).await;
+        let text = printed(&settings_with(Some(server.address())), false, None).await;
         assert!(text.contains("starting (not ready)"), "{text}");
         server.stop().await;
     }
@@ -279,8 +279,8 @@ mod tests {
     #[tokio::test]
     async fn without_a_relay_the_slot_is_read_from_postgres() {
         let slot = SlotStatus { active: Some(false), wal_status: Some(WalStatus::Extended), ..Default::default() };
-        let config = config(Some(nobody().await));
-        let text = printed(&config, true, Some((slot, Some(7)))).await;
+        let settings = settings_with(Some(nobody().await));
+        let text = printed(&settings, true, Some((slot, Some(7)))).await;
         let status: Status = serde_json::from_str(&text).unwrap();
         assert_eq!((status.state, status.lag_bytes), (State::NotRunning, Some(7)));
         assert_eq!((status.slot.name.as_deref(), status.slot.active), (Some("walpost"), Some(false)));
@@ -291,7 +291,7 @@ mod tests {
     #[tokio::test]
     async fn a_slot_in_use_without_an_answering_relay_is_explained() {
         let slot = SlotStatus { active: Some(true), ..Default::default() };
-        let text = printed(&config(None), false, Some((slot, None))).await;
+        let text = printed(&settings_with(None), false, Some((slot, None))).await;
         assert!(
             text.contains("not_running") && text.contains("is running elsewhere") && text.contains("--http"),
             "{text}"
@@ -302,7 +302,7 @@ mod tests {
     #[tokio::test]
     async fn a_lost_slot_is_reported_without_a_relay() {
         let slot = SlotStatus { wal_status: Some(WalStatus::Lost), ..Default::default() };
-        let text = printed(&config(None), false, Some((slot, None))).await;
+        let text = printed(&settings_with(None), false, Some((slot, None))).await;
         assert!(text.contains("The slot is lost") && !text.contains("--accept-gap"), "{text}");
     }
 
@@ -315,14 +315,14 @@ mod tests {
             ("SSH-2.0\r\n", "not HTTP"),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let config = config(Some(listener.local_addr().unwrap()));
+            let settings = settings_with(Some(listener.local_addr().unwrap()));
             let stranger = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 256];
                 let _ = stream.read(&mut request).await.unwrap();
                 stream.write_all(answer.as_bytes()).await.unwrap();
             };
-            let (text, ()) = tokio::join!(printed(&config, false, None), stranger);
+            let (text, ()) = tokio::join!(printed(&settings, false, None), stranger);
             assert!(
                 text.contains("not_running")
                     && text.contains("is not a compatible version of walpost")
@@ -334,17 +334,17 @@ mod tests {
 
     #[tokio::test]
     async fn recovery_is_the_first_remedy_for_a_lost_slot() {
-        let config = config(None);
-        let error = request_status(&config.http, TIMEOUT).await.err().unwrap();
+        let settings = settings_with(None);
+        let error = request_status(&settings.http, TIMEOUT).await.err().unwrap();
         let slot = SlotStatus { wal_status: Some(WalStatus::Lost), ..SlotStatus::default() };
-        let remedy = without_relay(&config, &error, Some((slot, None))).remedy.unwrap();
+        let remedy = without_relay(&settings, &error, Some((slot, None))).remedy.unwrap();
         assert!(remedy.starts_with("Run `walpost recover`"), "{remedy}");
     }
 
     #[tokio::test]
     async fn a_relay_that_hangs_does_not_hang_the_command() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let http = config(listener.local_addr().ok()).http;
+        let http = settings_with(listener.local_addr().ok()).http;
         let error = request_status(&http, Duration::from_millis(20)).await.err().unwrap();
         assert!(error.to_string().ends_with("did not respond within 20ms"), "{error}");
     }

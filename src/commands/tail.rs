@@ -86,8 +86,8 @@ enum StopReason {
 
 impl TailArgs {
     /// Shows messages until a limit is reached or a signal arrives.
-    pub async fn run(&self, config: &Settings) -> Fallible {
-        if self.compare && config.shard.is_some() {
+    pub async fn run(&self, settings: &Settings) -> Fallible {
+        if self.compare && settings.shard.is_some() {
             return Err(Failure::new(
                 FailureKind::Usage,
                 "--compare reads the marks of the whole table",
@@ -95,20 +95,20 @@ impl TailArgs {
             ));
         }
         let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
-        let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
-        let config = &definition::apply(&control, config).await?;
-        let name = TablePattern::parse(&config.first().own.name)?.literal();
+        let (connector, control) = connect::postgres(settings, APPLICATION_NAME).await?;
+        let outbox = &definition::apply(&control, settings).await?;
+        let name = TablePattern::parse(&outbox.reference_table().own.name)?.literal();
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;
-        let publications = publications(&control, config, table).await?;
-        let tables = catalog::inspect_tables(&control, control.server_version(), config.tables()).await?;
-        let tables = KnownTables::published(config, &tables);
-        let for_kafka = config.clone();
-        let has_brokers = config.kafka.brokers.is_some() && !self.compare;
+        let publications = publications(&control, outbox, table).await?;
+        let tables = catalog::inspect_tables(&control, control.server_version(), outbox.tables()).await?;
+        let tables = KnownTables::published(outbox, &tables);
+        let for_kafka = outbox.clone();
+        let has_brokers = outbox.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {
             has_brokers.then(|| sample::partition_counts(&for_kafka, METADATA_TIMEOUT).ok()).flatten()
         });
-        let opening = open(&connector, &publications, config.messages.prefix.is_some());
+        let opening = open(&connector, &publications, outbox.messages.prefix.is_some());
         let verdict = |equal| if equal { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) };
         let opened = tokio::select! {
             biased;
@@ -125,8 +125,8 @@ impl TailArgs {
         })??;
         let mut tail = TailSession {
             stream,
-            decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
-            previewer: Previewer::new(config, tables, partitions.await.ok().flatten().unwrap_or_default())?,
+            decoder: Decoder::with_messages(outbox.messages.prefix.as_deref()),
+            previewer: Previewer::new(outbox, tables, partitions.await.ok().flatten().unwrap_or_default())?,
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,
@@ -134,11 +134,11 @@ impl TailArgs {
             waiting: None,
             unidentified: None,
             comparison: if self.compare {
-                MarkComparison::begin(&control, &config.first(), table, self.records).await?
+                MarkComparison::begin(&control, &outbox.reference_table(), table, self.records).await?
             } else {
                 None
             },
-            records: self.records.then(|| RecordComparer::new(config)),
+            records: self.records.then(|| RecordComparer::new(outbox)),
             printer: Printer::start()?,
         };
         tracing::info!("listening for up to {} s; rows that are committed from now on are shown", self.seconds);
@@ -166,12 +166,13 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 }
 
 /// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
-async fn publications(control: &SqlSession, config: &Settings, table: &TableFacts) -> Fallible<Vec<String>> {
-    let layout = shard_layout::read(control, &config.postgres.slot).await?;
-    let open = layout.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
+async fn publications(control: &SqlSession, settings: &Settings, table: &TableFacts) -> Fallible<Vec<String>> {
+    let layout = shard_layout::read(control, &settings.postgres.slot).await?;
+    let open =
+        layout.in_state(ShardState::Open).filter(|place| settings.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();
     if names.is_empty() {
-        names.push(config.postgres.publication.clone());
+        names.push(settings.postgres.publication.clone());
     }
     for name in &names {
         if catalog::publication(control, control.server_version(), name, Some(table)).await?.is_none() {

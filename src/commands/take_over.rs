@@ -57,21 +57,21 @@ pub struct TakeOverArgs {
 }
 
 impl TakeOverArgs {
-    pub async fn run(&self, config: &Settings, out: &mut Console<'_>) -> Fallible {
-        let (postgres, session) = connect::postgres(config, APPLICATION_NAME).await?;
+    pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
+        let (postgres, session) = connect::postgres(settings, APPLICATION_NAME).await?;
         let client = &*session;
-        let config = &definition::apply(&session, config).await?;
-        let own = &config.postgres.slot;
-        let database = inspect(client, config).await?;
+        let outbox = &definition::apply(&session, settings).await?;
+        let own = &outbox.postgres.slot;
+        let database = inspect(client, outbox).await?;
         let mut tables = Vec::new();
-        for config in &config.existing_tables() {
-            tables.push(inspect_table(client, config).await?.usable_table()?.clone());
+        for table in &outbox.existing_tables() {
+            tables.push(inspect_table(client, table).await?.usable_table()?.clone());
         }
-        let mut connectors = self.check(client, config, &database, &tables, out).await?;
-        checkpoint::make_durable(client, config.postgres.wait_until_visible).await?;
+        let mut connectors = self.check(client, outbox, &database, &tables, out).await?;
+        checkpoint::make_durable(client, outbox.postgres.wait_until_visible).await?;
         lock(client, own, "taken over or recovered").await?;
         if let Some(checkpoint) = &database.checkpoint {
-            definition::forget_refused_run(client, config, checkpoint).await?;
+            definition::forget_refused_run(client, outbox, checkpoint).await?;
         }
 
         writeln!(out, "Step 1 of 4: creating the publication and the slot. If the connector works, leave it running.")?;
@@ -79,8 +79,8 @@ impl TakeOverArgs {
         begin(&mut progress, &database, &mut connectors);
         let args =
             SetupArgs { takes_over: Some(progress.clone()), grants: self.grants.clone(), ..SetupArgs::default() };
-        Setup { client, args: &args, out }.run(config).await?;
-        let config = &definition::apply(&session, config).await?;
+        Setup { client, args: &args, out }.run(outbox).await?;
+        let outbox = &definition::apply(&session, outbox).await?;
         let Ok(Some(recorded)) = checkpoint::read(client, own).await else {
             return refuse(
                 format!("slot {own} has no checkpoint"),
@@ -88,8 +88,8 @@ impl TakeOverArgs {
             );
         };
         // A table that was added to an existing slot is published only from then on.
-        let oids: BTreeSet<u32> = tables.iter().map(|table| table.oid).collect();
-        if database.slot.is_some() && config.kind().tables_can_change() && !oids.is_subset(&progress.tables) {
+        let oids: BTreeSet<u32> = tables.iter().map(|table_facts| table_facts.oid).collect();
+        if database.slot.is_some() && outbox.kind().tables_can_change() && !oids.is_subset(&progress.tables) {
             progress.start = catalog::identity(client).await?.flush_lsn;
         }
         progress.start = progress.start.max(recorded.confirmed_lsn);
@@ -121,7 +121,7 @@ impl TakeOverArgs {
             connector.inspect(client, &tables).await?;
         }
         let (session, postgres, checkpoint) = (&session, &postgres, &recorded);
-        let waiting = WaitingEvents { session, postgres, config, tables: &tables, connectors: &connectors, checkpoint };
+        let waiting = WaitingEvents { session, postgres, outbox, tables: &tables, connectors: &connectors, checkpoint };
         tokio::select! {
             published = waiting.publish(&mut progress, out) => published?,
             () = shutdown.asked() => return unfinished("the takeover was interrupted"),
@@ -130,7 +130,7 @@ impl TakeOverArgs {
             let (tables, publications) = (coverage.certain, facts.in_use);
             progress.connectors.insert(slot, ReplacedConnector { stopped_at: Some(position), tables, publications });
         }
-        finish(client, config, &tables, &progress, recorded.confirmed_lsn).await?;
+        finish(client, outbox, &tables, &progress, recorded.confirmed_lsn).await?;
         print_result(client, &tables, &progress, recorded.confirmed_lsn, out).await
     }
 
@@ -138,19 +138,19 @@ impl TakeOverArgs {
     async fn check(
         &self,
         client: &Client,
-        config: &Outbox,
+        outbox: &Outbox,
         database: &Inspection,
         tables: &[TableFacts],
         out: &mut Console<'_>,
     ) -> Fallible<Vec<OldConnector>> {
-        let own = &config.postgres.slot;
+        let own = &outbox.postgres.slot;
         let mut connectors: Vec<OldConnector> = Vec::new();
         for argument in &self.connector_slot {
             if connectors.iter().any(|connector| connector.slot == argument.slot) {
                 let reason = format!("slot {} is named twice", argument.slot);
                 return Err(Failure::new(FailureKind::Usage, reason, "list its tables as in SLOT=TABLE,TABLE"));
             }
-            connectors.push(OldConnector::find(client, config, argument, tables).await?);
+            connectors.push(OldConnector::find(client, outbox, argument, tables).await?);
         }
         if shard_layout::read(client, own).await?.is_divided() {
             return refuse(
@@ -165,19 +165,19 @@ impl TakeOverArgs {
             return refuse(format!("walpost has already streamed from slot {own}"), remedy);
         }
         require_free(database.slot.as_ref())?;
-        if config.kafka.brokers.is_none() {
+        if outbox.kafka.brokers.is_none() {
             writeln!(
                 out,
                 "warning: kafka.brokers is not set, so the existing topics are not checked until `walpost run`"
             )?;
         }
-        check_topics(client, config).await?;
+        check_topics(client, outbox).await?;
         for connector in &mut connectors {
             connector.inspect(client, tables).await?;
         }
         // Several connectors can divide a table among themselves with row filters.
         if let [connector] = &connectors[..] {
-            for (_, table) in config.existing_tables().iter().zip(tables).filter(|(it, _)| it.own.row_filter.is_empty())
+            for (_, table) in outbox.existing_tables().iter().zip(tables).filter(|(it, _)| it.own.row_filter.is_empty())
             {
                 check_row_filters(connector, table, out)?;
             }
@@ -252,11 +252,11 @@ fn warn_about_doubts(connector: &OldConnector, tables: &[TableFacts], out: &mut 
 }
 
 /// Saves the result, and moves walpost's slot to the first row that is not known to be published.
-async fn finish(client: &Client, config: &Outbox, tables: &[TableFacts], progress: &TakeOver, at: Lsn) -> Fallible {
-    let own = &config.postgres.slot;
+async fn finish(client: &Client, outbox: &Outbox, tables: &[TableFacts], progress: &TakeOver, at: Lsn) -> Fallible {
+    let own = &outbox.postgres.slot;
     // No connector is known to publish logical messages, and an unfinished one may still need an earlier position.
-    let may_advance = config.messages.prefix.is_none() && progress.unfinished().is_none();
-    let earliest = tables.iter().map(|table| progress.resumes_at(table.oid)).min();
+    let may_advance = outbox.messages.prefix.is_none() && progress.unfinished().is_none();
+    let earliest = tables.iter().map(|facts| progress.resumes_at(facts.oid)).min();
     let position = earliest.filter(|_| may_advance).unwrap_or_default().max(at);
     let write = query::checkpoint(client, "write");
     let transaction = write.begin("").await?;
@@ -270,14 +270,14 @@ async fn finish(client: &Client, config: &Outbox, tables: &[TableFacts], progres
     // walpost has no evidence for the rows that it skips.
     interval::end(client, own, None).await?;
     progress.save(client, own).await?;
-    if tables.iter().all(|table| progress.resumes_at(table.oid) != Lsn::INVALID) {
+    if tables.iter().all(|facts| progress.resumes_at(facts.oid) != Lsn::INVALID) {
         backlog::forget(client, own).await?;
     }
     write.commit(transaction).await?;
-    for (config, table) in config.existing_tables().iter().zip(tables) {
-        let Ok(mapping) = columns::mapping(config, table) else { continue };
-        if let Err(error) = interval::begin(client, config, table, &mapping).await {
-            tracing::warn!("walpost will record each published row of {} for cleanup: {}", table.sql(), error.text());
+    for (table, facts) in outbox.existing_tables().iter().zip(tables) {
+        let Ok(mapping) = columns::mapping(table, facts) else { continue };
+        if let Err(error) = interval::begin(client, table, facts, &mapping).await {
+            tracing::warn!("walpost will record each published row of {} for cleanup: {}", facts.sql(), error.text());
         }
     }
     match slot::advance(client, own, position).await {

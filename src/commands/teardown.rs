@@ -37,13 +37,13 @@ pub struct TeardownArgs {
 
 impl TeardownArgs {
     /// Tears down the outbox, with all its shards.
-    pub async fn run(&self, config: &Settings, console: &mut Console<'_>) -> Fallible {
-        let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
-        let config = &definition::apply(client, config).await?;
-        let outbox = &config.postgres.slot;
-        let layout = shard_layout::read(client, outbox).await?;
+    pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let client = &Connector::new(&settings.postgres)?.sql("walpost teardown").await?;
+        let outbox = &definition::apply(client, settings).await?;
+        let outbox_name = &outbox.postgres.slot;
+        let layout = shard_layout::read(client, outbox_name).await?;
         // Without the table, nothing is parked.
-        if let Ok(messages @ 1..) = shards::count_parked(client, &config.with_all_shards()).await {
+        if let Ok(messages @ 1..) = shards::count_parked(client, &outbox.with_all_shards()).await {
             writeln!(
                 console,
                 "warning: the outbox has {}, which Kafka has not received (see `walpost parked list`). A teardown \
@@ -52,13 +52,13 @@ impl TeardownArgs {
             )?;
         }
         if !layout.is_divided() {
-            return self.one_slot(client, config, console).await;
+            return self.one_slot(client, outbox, console).await;
         }
-        if config.shard.is_some() {
+        if outbox.shard.is_some() {
             let remedy = "omit --shard to tear down the whole outbox, or reshard it with `walpost setup --shards`";
             return refuse("if one shard were torn down, its rows would no longer be published", remedy);
         }
-        lock(client, outbox, "resharded or recovered").await?;
+        lock(client, outbox_name, "resharded or recovered").await?;
         // For the same reason, either all shards are dropped or none.
         for shard in &layout.places {
             require_free(slot::facts(client, &shard.slot).await?.as_ref())?;
@@ -74,12 +74,12 @@ impl TeardownArgs {
                 };
                 writeln!(console, "  {line}")?;
             }
-            console.confirm(outbox, "tear it down")?;
+            console.confirm(outbox_name, "tear it down")?;
         }
         for shard in &layout.places {
-            TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.config(config), console).await?;
+            TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.outbox(outbox), console).await?;
         }
-        self.forget_evidence(client, outbox).await;
+        self.forget_evidence(client, outbox_name).await;
         // The shards are forgotten last, so that a shard without a slot is reported after an interruption.
         for shard in &layout.places {
             shard_layout::forget(client, &shard.slot).await?;
@@ -87,12 +87,12 @@ impl TeardownArgs {
         Ok(())
     }
 
-    /// Tears down the slot that `config` names.
-    pub async fn one_slot(&self, client: &Client, config: &Outbox, out: &mut Console<'_>) -> Fallible {
-        let name = &config.postgres.slot;
-        let publication_name = quote_ident(&config.postgres.publication);
-        let database = inspect(client, config).await?.permitted()?;
-        if let ResumeVerdict::Refused(diagnosis) = database.verdict(config, None) {
+    /// Tears down the slot that `outbox` names.
+    pub async fn one_slot(&self, client: &Client, outbox: &Outbox, out: &mut Console<'_>) -> Fallible {
+        let name = &outbox.postgres.slot;
+        let publication_name = quote_ident(&outbox.postgres.publication);
+        let database = inspect(client, outbox).await?.permitted()?;
+        if let ResumeVerdict::Refused(diagnosis) = database.verdict(outbox, None) {
             return refuse(diagnosis.reason, diagnosis.remedy);
         }
         // No publication is exempt from this check, because the settings may also name the other outbox's publication.

@@ -26,7 +26,7 @@ mod lines;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
-pub(crate) async fn run(config: &Settings) -> Fallible {
+pub(crate) async fn run(settings: &Settings) -> Fallible {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::new(
             FailureKind::Usage,
@@ -38,7 +38,7 @@ pub(crate) async fn run(config: &Settings) -> Fallible {
     let _screen = FullScreenGuard::enter()?;
     let mut responses = pin!(stream::unfold(Duration::ZERO, |pause| async move {
         sleep(pause).await;
-        Some((request_status(&config.http, TIMEOUT).await, REFRESH_EVERY))
+        Some((request_status(&settings.http, TIMEOUT).await, REFRESH_EVERY))
     }));
     let mut keys = EventStream::new();
     let mut latest = None;

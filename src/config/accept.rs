@@ -56,26 +56,26 @@ impl RawValue {
 impl Setting {
     /// Stores the value in the configuration, and returns its normalized form without secrets. The error describes why
     /// the value is invalid.
-    pub fn accept(&self, config: &mut Settings, raw: &RawValue) -> Result<Value, String> {
+    pub fn accept(&self, settings: &mut Settings, raw: &RawValue) -> Result<Value, String> {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if normalize::clean(text).is_empty()) {
             return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }
         Ok(match &self.kind {
             Kind::Text(set) => {
-                Value::String(redact::addresses(&set(config, normalize::clean(text(raw, "a string")?))?))
+                Value::String(redact::addresses(&set(settings, normalize::clean(text(raw, "a string")?))?))
             }
             // Double quotes are significant in SQL, so they are kept.
-            Kind::Sql(set) => Value::String(set(config, normalize::trim(text(raw, "a string")?))?),
-            Kind::Joined(set) => Value::String(redact::addresses(&set(config, normalize::clean(&raw.joined()?))?)),
+            Kind::Sql(set) => Value::String(set(settings, normalize::trim(text(raw, "a string")?))?),
+            Kind::Joined(set) => Value::String(redact::addresses(&set(settings, normalize::clean(&raw.joined()?))?)),
             Kind::Integer { min, max, set } => {
                 let number = amounts::integer(normalize::clean(text_or_number(raw, "an integer")?), *min, *max)?;
-                set(config, number);
+                set(settings, number);
                 integer(number)
             }
             Kind::Size { min, max, set } => {
                 let text = normalize::clean(text_or_number(raw, "a size such as \"32MiB\" or a number of bytes")?);
                 let size = amounts::size(text, *min, *max)?;
-                set(config, size);
+                set(settings, size);
                 match AmountKind::Size.read(text) {
                     Ok((_, false)) => integer(size),
                     _ => Value::String(amounts::size_text(size)),
@@ -84,7 +84,7 @@ impl Setting {
             Kind::Duration { min, max, set } => {
                 let text = normalize::clean(text_or_number(raw, "a duration such as \"25s\"")?);
                 let duration = amounts::duration(text, *min, *max)?;
-                set(config, duration);
+                set(settings, duration);
                 Value::String(amounts::duration_text(duration))
             }
             Kind::Choice(choices) => {
@@ -96,33 +96,33 @@ impl Setting {
                 };
                 let wanted = values::choice(text, choices.iter().map(|(name, _)| *name))?;
                 if let Some((_, set)) = choices.iter().find(|(name, _)| *name == wanted) {
-                    set(config);
+                    set(settings);
                 }
                 Value::String(wanted.to_owned())
             }
             Kind::Switch(set) => {
                 let on = values::switch(normalize::clean(&raw.joined()?))?;
-                set(config, on);
+                set(settings, on);
                 Value::Boolean(on)
             }
             Kind::List(set) => {
                 let names = list(raw)?;
-                set(config, names.clone());
+                set(settings, names.clone());
                 Value::Array(names.into_iter().map(Value::String).collect())
             }
             Kind::Map(set) => {
                 let members = map(raw)?;
-                set(config, members.clone());
+                set(settings, members.clone());
                 Value::Table(members.into_iter().map(|(name, value)| (name, Value::String(value))).collect())
             }
             Kind::Secret(set) => {
-                set(config, secret(text(raw, "a string")?)?);
+                set(settings, secret(text(raw, "a string")?)?);
                 Value::String(HIDDEN.to_owned())
             }
             Kind::Path(set) => {
                 let path = normalize::path(text(raw, "the path of a file")?, Path::new(""));
                 let shown = Value::String(path.to_string_lossy().into_owned());
-                set(config, path);
+                set(settings, path);
                 shown
             }
         })

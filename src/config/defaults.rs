@@ -12,38 +12,38 @@ use super::{
 };
 
 /// Applies a `headers.profile`.
-pub(super) fn set_header_names(config: &mut Settings, names: [&str; 5], cloudevents: bool) {
-    let headers = &mut config.headers;
+pub(super) fn set_header_names(settings: &mut Settings, names: [&str; 5], cloudevents: bool) {
+    let headers = &mut settings.headers;
     [headers.id, headers.event_type, headers.token, headers.created_at, headers.origin] = names.map(str::to_owned);
     headers.cloudevents = cloudevents;
 }
 
-/// Returns a setting's default under the header profile of `config`, or `None` if the setting is unset by default.
-pub(super) fn default_text<'a>(setting: &Setting, config: &'a Settings) -> Option<&'a str> {
+/// Returns a setting's default under the header profile of `settings`, or `None` if the setting is unset by default.
+pub(super) fn default_text<'a>(setting: &Setting, settings: &'a Settings) -> Option<&'a str> {
     match setting.key {
-        "headers.id" => Some(&config.headers.id),
-        "headers.event_type" => Some(&config.headers.event_type),
-        "headers.token" => Some(&config.headers.token),
-        "headers.created_at" => Some(&config.headers.created_at),
-        "headers.origin" => Some(&config.headers.origin),
+        "headers.id" => Some(&settings.headers.id),
+        "headers.event_type" => Some(&settings.headers.event_type),
+        "headers.token" => Some(&settings.headers.token),
+        "headers.created_at" => Some(&settings.headers.created_at),
+        "headers.origin" => Some(&settings.headers.origin),
         _ => setting.default,
     }
 }
 
-pub(super) fn default_value(setting: &Setting, config: &Settings) -> Option<toml::Value> {
-    setting.accept(&mut config.clone(), &RawValue::Text(default_text(setting, config)?.to_owned())).ok()
+pub(super) fn default_value(setting: &Setting, settings: &Settings) -> Option<toml::Value> {
+    setting.accept(&mut settings.clone(), &RawValue::Text(default_text(setting, settings)?.to_owned())).ok()
 }
 
 /// Returns the configuration in which every setting has its default.
 pub(super) fn defaults() -> Settings {
-    let mut config = blank();
+    let mut settings = blank();
     for setting in SETTINGS {
         if let Some(text) = setting.default {
             // A unit test verifies that every default is valid.
-            let _ = setting.accept(&mut config, &RawValue::Text(text.to_owned()));
+            let _ = setting.accept(&mut settings, &RawValue::Text(text.to_owned()));
         }
     }
-    config
+    settings
 }
 
 /// Returns a configuration with placeholder values, which the defaults then overwrite.

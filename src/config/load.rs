@@ -41,7 +41,7 @@ pub struct RequiredServers {
 /// A configuration, with its warnings and the source of each value.
 #[derive(Debug)]
 pub struct LoadedConfig {
-    pub config: Settings,
+    pub settings: Settings,
     /// The warnings, which the command logs at startup.
     pub warnings: Vec<String>,
     /// Every setting in the order of the table, then the properties that were given.
@@ -60,31 +60,31 @@ pub fn load(
     entries.splice(..0, login::heroku_certificates(&entries, environment));
     given_twice(&entries, &mut problems);
 
-    let mut config = Settings::default();
+    let mut settings = Settings::default();
     let mut sources = Vec::new();
     for setting in SETTINGS {
-        sources.push(apply_setting(setting, &entries, &mut config, &mut problems));
+        sources.push(apply_setting(setting, &entries, &mut settings, &mut problems));
     }
-    sources.extend(apply_properties(&entries, &mut config, &mut problems));
-    login::apply_tokens(&mut config, &sources, &mut problems);
-    let sections = tables::load(&config, tables, &mut sources, &mut problems);
-    tables::complete(&mut config, sections, environment, &mut problems);
+    sources.extend(apply_properties(&entries, &mut settings, &mut problems));
+    login::apply_tokens(&mut settings, &sources, &mut problems);
+    let sections = tables::load(&settings, tables, &mut sources, &mut problems);
+    tables::complete(&mut settings, sections, environment, &mut problems);
     if file_is_known {
-        missing(&config, environment, needs, &mut problems);
+        missing(&settings, environment, needs, &mut problems);
     }
     if needs.kafka
-        && config.kafka.token.method().is_none()
+        && settings.kafka.token.method().is_none()
         && !problems.iter().any(|problem| problem.key.as_ref().is_some_and(|key| key.starts_with(kafka::PROPERTIES)))
-        && let Some((name, text)) = kafka::login(&config.kafka.properties)
+        && let Some((name, text)) = kafka::login(&settings.kafka.properties)
     {
         problems.push(Problem { source: None, key: Some(AssignmentTarget::Property(name).key()), text });
     }
     if !problems.is_empty() {
         return Err(ConfigErrors { problems });
     }
-    config.record_settings = RecordSettingsState::of(&config, &sources).into();
-    let warnings = warnings(given, &config);
-    Ok(LoadedConfig { config, warnings, sources })
+    settings.record_settings = RecordSettingsState::of(&settings, &sources).into();
+    let warnings = warnings(given, &settings);
+    Ok(LoadedConfig { settings, warnings, sources })
 }
 
 /// Returns the assignments of all sources, the file's table sections, and false if the file could not be read.
@@ -147,7 +147,7 @@ fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
 fn apply_setting(
     setting: &'static Setting,
     entries: &[Assignment],
-    config: &mut Settings,
+    settings: &mut Settings,
     problems: &mut Vec<Problem>,
 ) -> EffectiveSetting {
     let own = |entry: &&Assignment| match entry.target {
@@ -166,10 +166,10 @@ fn apply_setting(
             (AssignmentTarget::SettingFile(_), Kind::Secret(set), RawValue::Text(path)) => {
                 let secret = SecretSource::File(normalize::path(path, Path::new("")));
                 let readable = if counts { secret.read().map(|_| ()).map_err(|error| error.text()) } else { Ok(()) };
-                set(config, secret);
+                set(settings, secret);
                 readable.map(|()| toml::Value::String(path.clone()))
             }
-            _ => setting.accept(config, &entry.raw),
+            _ => setting.accept(settings, &entry.raw),
         };
         match result {
             Ok(value) => shown = Some(value),
@@ -182,7 +182,7 @@ fn apply_setting(
         }
         None => EffectiveSetting {
             key: setting.key.to_owned(),
-            value: defaults::default_value(setting, config),
+            value: defaults::default_value(setting, settings),
             unset: setting.unset,
             source: SettingSource::Default,
         },
@@ -191,10 +191,10 @@ fn apply_setting(
 
 fn apply_properties(
     entries: &[Assignment],
-    config: &mut Settings,
+    settings: &mut Settings,
     problems: &mut Vec<Problem>,
 ) -> Vec<EffectiveSetting> {
-    let by_brokers = config.kafka.properties.get(kafka::PROTOCOL).cloned();
+    let by_brokers = settings.kafka.properties.get(kafka::PROTOCOL).cloned();
     let mut effective: BTreeMap<&str, EffectiveSetting> = BTreeMap::new();
     for entry in entries {
         let wins = |other: &Assignment| {
@@ -205,7 +205,7 @@ fn apply_properties(
             (AssignmentTarget::Property(name), raw) => (*name, raw.joined().and_then(|text| kafka::plain(name, &text))),
             (AssignmentTarget::PropertyFile(name), RawValue::Text(path)) if counts => {
                 let path = normalize::path(path, Path::new(""));
-                config.kafka.secret_files.insert((*name).to_owned(), path.clone());
+                settings.kafka.secret_files.insert((*name).to_owned(), path.clone());
                 let secret = SecretSource::File(path).read();
                 (*name, secret.map(|secret| secret.expose().to_owned()).map_err(|error| error.text()))
             }
@@ -231,24 +231,24 @@ fn apply_properties(
                 let key = entry.target.key();
                 let source = entry.source.clone();
                 effective.insert(name, EffectiveSetting { key, value: shown, unset: "", source });
-                config.kafka.properties.insert(name.to_owned(), Secret::new(value));
+                settings.kafka.properties.insert(name.to_owned(), Secret::new(value));
             }
             Err(text) => problems.push(Problem::at(&entry.source, entry.target.key(), text)),
         }
     }
-    for (name, text) in kafka::queue_below_window(&config.kafka.properties, &config.window) {
+    for (name, text) in kafka::queue_below_window(&settings.kafka.properties, &settings.window) {
         let source = effective.get(name).map(|effective| effective.source.clone());
         problems.push(Problem { source, key: Some(AssignmentTarget::Property(name).key()), text });
     }
-    if config.kafka.producer == ProducerKind::Direct {
-        for (name, text) in kafka::direct::refusals(&config.kafka.properties) {
+    if settings.kafka.producer == ProducerKind::Direct {
+        for (name, text) in kafka::direct::refusals(&settings.kafka.properties) {
             let setting = effective.get(name);
             let key = setting.map_or_else(|| format!("{}.{name}", kafka::PROPERTIES), |setting| setting.key.clone());
             problems.push(Problem { source: setting.map(|setting| setting.source.clone()), key: Some(key), text });
         }
     }
     if let (Some(by_brokers), Some(protocol)) = (by_brokers, effective.get(kafka::PROTOCOL))
-        && config.kafka.properties.get(kafka::PROTOCOL) != Some(&by_brokers)
+        && settings.kafka.properties.get(kafka::PROTOCOL) != Some(&by_brokers)
     {
         let by_brokers = by_brokers.expose();
         let text = format!("contradicts the prefix {by_brokers}:// in kafka.brokers; remove that prefix");
@@ -272,25 +272,25 @@ fn within_size_limit(path: &Path) -> Result<(), String> {
     }
 }
 
-fn missing(config: &Settings, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {
+fn missing(settings: &Settings, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {
     let mut missing = |key: &str, text: &str| {
         if !problems.iter().any(|problem| problem.key.as_deref().is_some_and(|other| other.starts_with(key))) {
             problems.push(Problem { source: None, key: Some(key.to_owned()), text: text.to_owned() });
         }
     };
-    if needs.postgres && config.postgres.url.is_none() && !environment::names_a_database(environment) {
+    if needs.postgres && settings.postgres.url.is_none() && !environment::names_a_database(environment) {
         let text = "no database is configured; set --database-url, WALPOST_DATABASE_URL (or _FILE), DATABASE_URL, \
             libpq's variables such as PGHOST, or postgres.url in the configuration file";
         missing("postgres.url", text);
     }
-    if needs.kafka && config.kafka.brokers.is_none() {
+    if needs.kafka && settings.kafka.brokers.is_none() {
         let text = "no Kafka broker is configured; set --brokers, WALPOST_BROKERS, KAFKA_BOOTSTRAP_SERVERS, or \
             kafka.brokers in the configuration file, for example to localhost:9092";
         missing("kafka.brokers", text);
     }
 }
 
-fn warnings(given: &CommandLineSettings, config: &Settings) -> Vec<String> {
+fn warnings(given: &CommandLineSettings, settings: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
     let address = given.settings.iter().find(|(key, _, _)| *key == "postgres.url");
     if address.is_some_and(|(_, _, address)| values::holds_password(address.expose())) {
@@ -306,12 +306,12 @@ fn warnings(given: &CommandLineSettings, config: &Settings) -> Vec<String> {
              {variable} or {variable}_FILE instead"
         ));
     }
-    warnings.extend(kafka::unused_login(&config.kafka.properties));
-    if config.feedback.interval > FEEDBACK_INTERVAL_WARN {
+    warnings.extend(kafka::unused_login(&settings.kafka.properties));
+    if settings.feedback.interval > FEEDBACK_INTERVAL_WARN {
         warnings.push(format!(
             "feedback.interval is {}; keep it well below wal_sender_timeout (60s by default), after which Postgres \
              closes a silent connection",
-            amounts::duration_text(config.feedback.interval)
+            amounts::duration_text(settings.feedback.interval)
         ));
     }
     warnings

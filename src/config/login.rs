@@ -66,14 +66,14 @@ impl TokenSettings {
 }
 
 /// Reports token settings that conflict, and adds the Kafka properties that a token implies.
-pub(super) fn apply_tokens(config: &mut Settings, sources: &[EffectiveSetting], problems: &mut Vec<Problem>) {
+pub(super) fn apply_tokens(settings: &mut Settings, sources: &[EffectiveSetting], problems: &mut Vec<Problem>) {
     let mut refuse = |section: &str, method: &TokenMethod, text: String| {
         let key = format!("{section}.{}", method.key());
         let source = sources.iter().find(|setting| setting.key == key).map(|setting| setting.source.clone());
         problems.push(Problem { source, key: Some(key), text });
     };
-    for (section, settings) in [("postgres", &config.postgres.token), ("kafka", &config.kafka.token)] {
-        match Vec::from_iter(settings.methods()).as_slice() {
+    for (section, token) in [("postgres", &settings.postgres.token), ("kafka", &settings.kafka.token)] {
+        match Vec::from_iter(token.methods()).as_slice() {
             [first, second, ..] => {
                 refuse(
                     section,
@@ -89,11 +89,11 @@ pub(super) fn apply_tokens(config: &mut Settings, sources: &[EffectiveSetting], 
             _ => {}
         }
     }
-    if let (Some(method), Some(_)) = (config.postgres.token.method(), &config.postgres.password) {
+    if let (Some(method), Some(_)) = (settings.postgres.token.method(), &settings.postgres.password) {
         refuse("postgres", &method, "cannot be combined with postgres.password; remove one of them".to_owned());
     }
-    let Some(method) = config.kafka.token.method() else { return };
-    let properties = &mut config.kafka.properties;
+    let Some(method) = settings.kafka.token.method() else { return };
+    let properties = &mut settings.kafka.properties;
     properties.entry(PROTOCOL.to_owned()).or_insert_with(|| Secret::new("sasl_ssl"));
     properties.entry("sasl.mechanism".to_owned()).or_insert_with(|| Secret::new("OAUTHBEARER"));
     let allowed: [(&str, &[&str]); 4] = [
@@ -142,16 +142,16 @@ mod tests {
     fn loaded(variables: &[(&str, &str)]) -> Result<Settings, String> {
         let environment = [("KAFKA_URL", "kafka://h:9096")].iter().chain(variables).copied().collect();
         let needs = RequiredServers { postgres: false, kafka: true };
-        load(&CommandLineSettings::default(), &environment, needs).map(|it| it.config).map_err(|it| it.to_string())
+        load(&CommandLineSettings::default(), &environment, needs).map(|it| it.settings).map_err(|it| it.to_string())
     }
 
     #[test]
     fn a_token_implies_oauthbearer_over_tls_and_conflicts_are_refused() {
         let command = ("WALPOST_KAFKA_TOKEN_COMMAND", "get-token --secret 'hunter2 x'");
-        let config = loaded(&[command]).unwrap();
-        assert_eq!(config.kafka.token.command, Some(["get-token", "--secret", "hunter2 x"].map(Secret::new).into()));
-        assert_eq!(config.kafka.properties[PROTOCOL].expose(), "sasl_ssl");
-        assert_eq!(config.kafka.properties["sasl.mechanism"].expose(), "OAUTHBEARER");
+        let settings = loaded(&[command]).unwrap();
+        assert_eq!(settings.kafka.token.command, Some(["get-token", "--secret", "hunter2 x"].map(Secret::new).into()));
+        assert_eq!(settings.kafka.properties[PROTOCOL].expose(), "sasl_ssl");
+        assert_eq!(settings.kafka.properties["sasl.mechanism"].expose(), "OAUTHBEARER");
         for (other, cause) in [
             (("WALPOST_KAFKA_TOKEN_FILE", "/run/token"), "kafka.token_file"),
             (("WALPOST_KAFKA_SASL_MECHANISM", "PLAIN"), "sasl.mechanism = PLAIN"),

@@ -114,12 +114,12 @@ impl Outbox {
 
     /// Returns the table of an outbox whose settings name exactly one.
     pub fn only_table(&self) -> Option<Table> {
-        (self.kind() == OutboxKind::Single).then(|| self.first())
+        (self.kind() == OutboxKind::Single).then(|| self.reference_table())
     }
 
-    /// Returns the first served table, or else `postgres.table`. The slot is inspected together with this table.
-    /// Anything that concerns each table of a list needs [`Outbox::tables`] instead.
-    pub fn first(&self) -> Table {
+    /// Returns the first served table, or else `postgres.table`, for what needs any one table, such as the inspection of
+    /// the slot. Anything that concerns each table of a list needs [`Outbox::tables`] instead.
+    pub fn reference_table(&self) -> Table {
         let first = self.list.tables().iter().find(|table| table.state == TableState::Served);
         first.map_or_else(|| self.for_entry(0), |table| self.for_table(table))
     }

@@ -110,8 +110,8 @@ fn is_same_table(one: &str, other: &str) -> bool {
 }
 
 impl RecordSettingsState {
-    /// Collects the values that `config` was loaded from.
-    pub(super) fn of(config: &Settings, sources: &[EffectiveSetting]) -> RecordSettingsState {
+    /// Collects the values that `settings` was loaded from.
+    pub(super) fn of(settings: &Settings, sources: &[EffectiveSetting]) -> RecordSettingsState {
         let given = || sources.iter().filter(|setting| !matches!(setting.source, SettingSource::Default));
         let values = |prefix: &str, topic: &str| {
             let value = |setting: &EffectiveSetting| {
@@ -125,12 +125,12 @@ impl RecordSettingsState {
         };
         let of_table = |table: &TableSettings| {
             let mut own = values(&full_key(Some(&table.name), ""), &table.topic);
-            own.retain(|key, _| key != "route.topic" || table.topic != config.main.topic);
+            own.retain(|key, _| key != "route.topic" || table.topic != settings.main.topic);
             (table.name.clone(), own)
         };
-        let tables = config.sections.iter().map(of_table).collect();
+        let tables = settings.sections.iter().map(of_table).collect();
         RecordSettingsState {
-            own: RecordSettings { values: values("", &config.main.topic), tables },
+            own: RecordSettings { values: values("", &settings.main.topic), tables },
             names_table: given().any(|setting| setting.key == "postgres.table"),
             ..RecordSettingsState::default()
         }
@@ -157,9 +157,9 @@ impl RecordSettings {
     fn effective(&self, table: Option<&str>, key: &str) -> Option<Value> {
         let given = table.and_then(|table| self.of_table(table)?.get(key)).or_else(|| self.values.get(key));
         let default = || {
-            let mut config = Settings::default();
-            apply(&self.values, &mut config).ok()?;
-            Some(serde_json::json!(defaults::default_value(settings::find(key)?, &config)?))
+            let mut settings = Settings::default();
+            apply(&self.values, &mut settings).ok()?;
+            Some(serde_json::json!(defaults::default_value(settings::find(key)?, &settings)?))
         };
         let is_empty = |value: &Value| [serde_json::json!([]), serde_json::json!({})].contains(value);
         given.cloned().or_else(default).filter(|value| !is_empty(value))
@@ -176,7 +176,7 @@ impl RecordSettings {
 }
 
 /// Applies values in the order of the table of settings, in which a profile precedes the names that it sets.
-fn apply(values: &ValuesByKey, config: &mut Settings) -> Result<(), String> {
+fn apply(values: &ValuesByKey, settings: &mut Settings) -> Result<(), String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     for (setting, value) in SETTINGS.iter().filter_map(|setting| Some((setting, values.get(setting.key)?))) {
         let raw = match value {
@@ -184,7 +184,7 @@ fn apply(values: &ValuesByKey, config: &mut Settings) -> Result<(), String> {
             Value::Object(map) => RawValue::Map(map.iter().map(|(name, value)| (name.clone(), text(value))).collect()),
             value => RawValue::Text(text(value)),
         };
-        setting.accept(config, &raw).map_err(|problem| format!("{} {problem}", setting.key))?;
+        setting.accept(settings, &raw).map_err(|problem| format!("{} {problem}", setting.key))?;
     }
     Ok(())
 }
@@ -220,18 +220,18 @@ impl Settings {
         };
         let mut merged =
             RecordSettings { values: merge(None, Some(&own.values), Some(&stored.values)), tables: Vec::new() };
-        let mut config = self.clone();
+        let mut settings = self.clone();
         let Settings { headers, main, .. } = Settings::default();
         let TableSettings { columns, header_columns, fixed_headers, connect, .. } = main;
-        config.headers = headers;
-        config.main = TableSettings { columns, header_columns, fixed_headers, connect, ..config.main };
-        apply(&merged.values, &mut config)?;
+        settings.headers = headers;
+        settings.main = TableSettings { columns, header_columns, fixed_headers, connect, ..settings.main };
+        apply(&merged.values, &mut settings)?;
 
         let mut tables = Vec::new();
         let only_stored = stored.tables.iter().filter(|(name, _)| own.of_table(name).is_none());
         for (name, _) in own.tables.iter().chain(only_stored.clone()) {
             let values = merge(Some(name), own.of_table(name), stored.of_table(name));
-            let mut table = config.clone();
+            let mut table = settings.clone();
             table.main.name.clone_from(name);
             apply(&values, &mut table)?;
             table.main.connect.complete();
@@ -243,11 +243,11 @@ impl Settings {
             merged.tables.push((name.clone(), values));
         }
         comparison.taken.extend(only_stored.map(|(name, _)| tables::section(name)));
-        config.main.connect.complete();
-        config.sections = tables.into();
-        let state = Arc::make_mut(&mut config.record_settings);
+        settings.main.connect.complete();
+        settings.sections = tables.into();
+        let state = Arc::make_mut(&mut settings.record_settings);
         (state.own, state.comparison) = (merged, Some(comparison));
-        Ok(config)
+        Ok(settings)
     }
 
     /// Returns the settings with which this process produces other records than `earlier` did, including removed ones.
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_command_without_settings_or_with_the_same_ones_gets_the_configuration_of_the_relay() {
-        let text = |config: Settings| format!("{:?}", Settings { record_settings: Default::default(), ..config });
+        let text = |settings: Settings| format!("{:?}", Settings { record_settings: Default::default(), ..settings });
         for given in ["", RELAY] {
             assert_eq!(text(completed(given)), text(loaded(RELAY).unwrap()));
             assert_eq!(completed(given).differences_from_relay(), []);
@@ -320,13 +320,14 @@ mod tests {
 
     #[test]
     fn a_given_value_takes_precedence_and_is_a_difference_only_if_it_changes_records() {
-        let config = completed(
+        let settings = completed(
             "after_publish = \"keep\"\n[route]\ntopic = \"other\"\n[headers]\nid = \"message_id\"\n[columns]\n\
              event_type = \"\"\n[tables.\"billing.outbox\"]\ncolumns.payload = \"text\"\n",
         );
-        let topics: Vec<String> = Outbox::declared(&config).tables().into_iter().map(|table| table.own.topic).collect();
+        let topics: Vec<String> =
+            Outbox::declared(&settings).tables().into_iter().map(|table| table.own.topic).collect();
         assert_eq!(topics, ["other", "bills", "other"]);
-        let differences: Vec<String> = config.differences_from_relay().iter().map(ToString::to_string).collect();
+        let differences: Vec<String> = settings.differences_from_relay().iter().map(ToString::to_string).collect();
         let expected = [
             r#"route.topic is "other" here, but "orders" for the relay"#,
             r#"tables."billing.outbox".columns.payload is ["text"] here, but ["body"] for the relay"#,

@@ -47,15 +47,15 @@ pub(crate) fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 
-/// Returns the settings of each section. `config` must otherwise be complete.
+/// Returns the settings of each section. `settings` must otherwise be complete.
 pub(super) fn load(
-    config: &Settings,
+    settings: &Settings,
     tables: Vec<TableSection>,
     sources: &mut Vec<EffectiveSetting>,
     problems: &mut Vec<Problem>,
 ) -> Vec<TableSettings> {
     let mut known: HashMap<TablePattern, String> = HashMap::new();
-    if let Ok(first) = TablePattern::parse(&config.main.name) {
+    if let Ok(first) = TablePattern::parse(&settings.main.name) {
         known.insert(first, "postgres.table".to_owned());
     }
     if let Some(surplus) = tables.get(TABLES_MAX - 1) {
@@ -83,7 +83,7 @@ pub(super) fn load(
             continue;
         }
         known.insert(table, section.clone());
-        let mut own = config.clone();
+        let mut own = settings.clone();
         own.main.name = name;
         let mut has_topic = false;
         for entry in &entries {
@@ -108,7 +108,7 @@ pub(super) fn load(
 
 /// Applies the defaults that depend on other settings, and resolves the variables in the topic of each table.
 pub(super) fn complete(
-    config: &mut Settings,
+    settings: &mut Settings,
     mut sections: Vec<TableSettings>,
     environment: &Environment,
     problems: &mut Vec<Problem>,
@@ -122,11 +122,11 @@ pub(super) fn complete(
             Err(text) => problems.push(Problem { source: None, key: Some("route.topic".to_owned()), text }),
         }
     };
-    complete(&mut config.main.connect, &mut config.main.topic);
+    complete(&mut settings.main.connect, &mut settings.main.topic);
     for table in &mut sections {
         complete(&mut table.connect, &mut table.topic);
     }
-    config.sections = sections.into();
+    settings.sections = sections.into();
 }
 
 /// Replaces each `{env:NAME}` of a topic template with the value of the variable.
@@ -162,28 +162,28 @@ pub(super) mod tests {
         fs::write(file.path(), text).unwrap();
         let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
         let loaded = load(&given, &Environment::default(), RequiredServers::default());
-        loaded.map(|loaded| loaded.config).map_err(|errors| errors.to_string())
+        loaded.map(|loaded| loaded.settings).map_err(|errors| errors.to_string())
     }
 
     #[test]
     fn a_section_inherits_the_settings_that_it_does_not_override() {
-        let config = loaded(
+        let settings = loaded(
             "on_null_key = \"allow\"\n[route]\ntopic = \"all\"\n[tables.\"Billing.Outbox\"]\nroute.topic = \"bills\"\n\
              after_publish = \"delete\"\n[tables.public.odd.columns]\npayload = \"body\"\n",
         )
         .unwrap();
-        let config = Outbox::declared(&config);
-        let tables = Vec::from_iter(config.tables().into_iter().map(|table| table.own));
+        let outbox = Outbox::declared(&settings);
+        let tables = Vec::from_iter(outbox.tables().into_iter().map(|table| table.own));
         let [_, bills, odd] = tables.as_slice() else { panic!("{} tables", tables.len()) };
         assert_eq!((bills.topic.as_str(), bills.after_publish), ("bills", AfterPublish::Delete));
         assert_eq!((odd.topic.as_str(), odd.after_publish), ("all", AfterPublish::Keep));
         assert_eq!(
             (odd.on_null_key, odd.columns.payload.as_slice()),
-            (config.main.on_null_key, &["body".to_owned()][..])
+            (outbox.main.on_null_key, &["body".to_owned()][..])
         );
-        assert!(config.main.columns.payload.is_empty());
-        assert_eq!(config.of_table("billing", "outbox").own.topic, "bills");
-        assert_eq!(config.of_table("public", "outbox_messages").own.name, "outbox_messages");
+        assert!(outbox.main.columns.payload.is_empty());
+        assert_eq!(outbox.of_table("billing", "outbox").own.topic, "bills");
+        assert_eq!(outbox.of_table("public", "outbox_messages").own.name, "outbox_messages");
     }
 
     /// A setting that `PER_TABLE` allows but `TableSettings` does not store would be silently ignored.
@@ -197,8 +197,8 @@ pub(super) mod tests {
                 _ if setting.example.is_empty() => "\"other\"".to_owned(),
                 _ => setting.example.to_owned(),
             };
-            let config = loaded(&format!("[tables.\"a.b\"]\n{} = {value}\n", setting.key)).unwrap();
-            assert_ne!(format!("{:?}", Outbox::declared(&config).tables()[1].own), unchanged, "{}", setting.key);
+            let settings = loaded(&format!("[tables.\"a.b\"]\n{} = {value}\n", setting.key)).unwrap();
+            assert_ne!(format!("{:?}", Outbox::declared(&settings).tables()[1].own), unchanged, "{}", setting.key);
         }
     }
 

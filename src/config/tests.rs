@@ -36,13 +36,14 @@ fn other_value(setting: &Setting) -> (&'static str, &'static str) {
 }
 
 /// Shows secrets, so that two configurations can be compared.
-fn everything(config: &Settings) -> String {
+fn everything(settings: &Settings) -> String {
     let secret =
         |source: &Option<SecretSource>| source.as_ref().map(|source| source.read().unwrap().expose().to_owned());
-    let properties: Vec<_> = config.kafka.properties.iter().map(|(k, v)| (k.clone(), v.expose().to_owned())).collect();
+    let properties: Vec<_> =
+        settings.kafka.properties.iter().map(|(k, v)| (k.clone(), v.expose().to_owned())).collect();
     let secrets =
-        (secret(&config.postgres.url), secret(&config.postgres.password), secret(&config.http.token), properties);
-    format!("{config:?} {secrets:?}")
+        (secret(&settings.postgres.url), secret(&settings.postgres.password), secret(&settings.http.token), properties);
+    format!("{settings:?} {secrets:?}")
 }
 
 fn environment<const N: usize>(variables: [(&str, &str); N]) -> Environment {
@@ -101,11 +102,11 @@ fn every_setting_is_taken_from_the_file_the_environment_and_its_flag() {
         let variable = setting.variable();
         let by_variable = from_environment([(&variable, text)]).unwrap_or_else(|e| panic!("{}: {e}", setting.key));
         let by_file = from_file(&in_section(setting, toml)).unwrap_or_else(|e| panic!("{}: {e}", setting.key));
-        assert_eq!(everything(&by_variable.config), everything(&by_file.config), "{}", setting.key);
-        assert_ne!(everything(&by_variable.config), default, "{} changes nothing", setting.key);
+        assert_eq!(everything(&by_variable.settings), everything(&by_file.settings), "{}", setting.key);
+        assert_ne!(everything(&by_variable.settings), default, "{} changes nothing", setting.key);
         if setting.flag.is_some() {
             let by_flag = from_flag(setting.key, text).unwrap();
-            assert_eq!(everything(&by_flag.config), everything(&by_file.config), "{}", setting.key);
+            assert_eq!(everything(&by_flag.settings), everything(&by_file.settings), "{}", setting.key);
         }
     }
 }
@@ -117,7 +118,7 @@ fn stray_characters_around_a_value_are_ignored() {
     for setting in SETTINGS {
         let (text, _) = other_value(setting);
         let variable = setting.variable();
-        let expected = everything(&from_environment([(&variable, text)]).unwrap().config);
+        let expected = everything(&from_environment([(&variable, text)]).unwrap().settings);
         let quoted = format!("\"{text}\"");
         for written in [
             &quoted,
@@ -131,10 +132,10 @@ fn stray_characters_around_a_value_are_ignored() {
             }
             let loaded = from_environment([(&variable, written)])
                 .unwrap_or_else(|errors| panic!("{variable}={written:?}: {errors}"));
-            assert_eq!(everything(&loaded.config), expected, "{variable}={written:?}");
+            assert_eq!(everything(&loaded.settings), expected, "{variable}={written:?}");
         }
         if setting.flag.is_some() {
-            assert_eq!(everything(&from_flag(setting.key, &quoted).unwrap().config), expected, "{}", setting.key);
+            assert_eq!(everything(&from_flag(setting.key, &quoted).unwrap().settings), expected, "{}", setting.key);
         }
     }
 }
@@ -182,24 +183,24 @@ fn the_source_with_the_highest_precedence_provides_the_value() {
     let mut given = file.given();
     let variables = environment([("WALPOST_SLOT", "from_variable"), ("WALPOST_KAFKA_LINGER_MS", "4")]);
     let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
-    assert_eq!(loaded.config.postgres.slot, "from_variable");
-    assert_eq!(loaded.config.kafka.properties["linger.ms"].expose(), "4");
-    assert_eq!(loaded.config.kafka.properties["batch.size"].expose(), "9");
+    assert_eq!(loaded.settings.postgres.slot, "from_variable");
+    assert_eq!(loaded.settings.kafka.properties["linger.ms"].expose(), "4");
+    assert_eq!(loaded.settings.kafka.properties["batch.size"].expose(), "9");
 
     given.settings.push(("postgres.slot", "--slot".to_owned(), Secret::new("from_flag")));
     // This is the alias of linger.ms.
     given.properties.push(("queue.buffering.max.ms".to_owned(), Secret::new("5")));
     let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
-    assert_eq!(loaded.config.postgres.slot, "from_flag");
-    assert_eq!(loaded.config.kafka.properties["linger.ms"].expose(), "5");
+    assert_eq!(loaded.settings.postgres.slot, "from_flag");
+    assert_eq!(loaded.settings.kafka.properties["linger.ms"].expose(), "5");
 }
 
 #[test]
 fn foreign_variables_are_read_in_their_order_and_an_empty_one_counts_as_unset() {
     let both = from_environment([("KAFKA_BOOTSTRAP_SERVERS", "a:1"), ("KAFKA_BROKERS", "b:1")]).unwrap();
-    assert_eq!(both.config.kafka.brokers.as_deref(), Some("a:1"));
+    assert_eq!(both.settings.kafka.brokers.as_deref(), Some("a:1"));
     let second = from_environment([("KAFKA_BOOTSTRAP_SERVERS", ""), ("KAFKA_BROKERS", "b:1")]).unwrap();
-    assert_eq!(second.config.kafka.brokers.as_deref(), Some("b:1"));
+    assert_eq!(second.settings.kafka.brokers.as_deref(), Some("b:1"));
     // A variable of another program is validated only if it takes effect.
     assert!(from_environment([("RUST_LOG", "inof")]).is_err());
     assert!(from_environment([("RUST_LOG", "inof"), ("WALPOST_LOG_LEVEL", "info")]).is_ok());
@@ -207,19 +208,19 @@ fn foreign_variables_are_read_in_their_order_and_an_empty_one_counts_as_unset() 
 
 #[test]
 fn the_defaults_are_those_that_are_documented() {
-    let config = Settings::default();
-    assert_eq!(config.main.name, "outbox_messages");
-    assert_eq!((config.postgres.slot.as_str(), config.postgres.publication.as_str()), ("walpost", "walpost"));
-    assert_eq!(config.main.topic, "outbox.event.{aggregate_type}");
-    assert_eq!(config.topics.create, TopicsCreate::Broker);
-    assert_eq!((config.window.messages, config.window.bytes), (50_000, 32 << 20));
-    assert_eq!(config.feedback.interval, Duration::from_secs(1));
-    assert_eq!(config.shutdown.timeout, Duration::from_secs(25));
-    assert_eq!(config.http.listen, Some(([127, 0, 0, 1], 9464).into()));
-    assert_eq!((config.headers.id.as_str(), config.headers.event_type.as_str()), ("id", "eventType"));
-    assert_eq!((config.headers.token.as_str(), config.headers.created_at.as_str()), ("token", ""));
-    assert_eq!((config.on_poison, config.on_route_error), (OnPoison::Park, OnRouteError::Wait));
-    assert_eq!((config.log.level.as_str(), config.log.format), ("info", None));
+    let settings = Settings::default();
+    assert_eq!(settings.main.name, "outbox_messages");
+    assert_eq!((settings.postgres.slot.as_str(), settings.postgres.publication.as_str()), ("walpost", "walpost"));
+    assert_eq!(settings.main.topic, "outbox.event.{aggregate_type}");
+    assert_eq!(settings.topics.create, TopicsCreate::Broker);
+    assert_eq!((settings.window.messages, settings.window.bytes), (50_000, 32 << 20));
+    assert_eq!(settings.feedback.interval, Duration::from_secs(1));
+    assert_eq!(settings.shutdown.timeout, Duration::from_secs(25));
+    assert_eq!(settings.http.listen, Some(([127, 0, 0, 1], 9464).into()));
+    assert_eq!((settings.headers.id.as_str(), settings.headers.event_type.as_str()), ("id", "eventType"));
+    assert_eq!((settings.headers.token.as_str(), settings.headers.created_at.as_str()), ("token", ""));
+    assert_eq!((settings.on_poison, settings.on_route_error), (OnPoison::Park, OnRouteError::Wait));
+    assert_eq!((settings.log.level.as_str(), settings.log.format), ("info", None));
     // Every default is a valid value of its setting.
     for setting in SETTINGS.iter().filter(|setting| setting.default.is_some()) {
         let text = accept::RawValue::Text(setting.default.unwrap().to_owned());
@@ -297,7 +298,7 @@ fn an_empty_variable_is_a_problem_unless_empty_has_a_meaning() {
         let loaded = from_environment([(&variable, "")]);
         assert_eq!(loaded.is_ok(), setting.empty.is_some(), "{}", setting.key);
     }
-    assert_eq!(from_environment([("WALPOST_HEADERS_TOKEN", "")]).unwrap().config.headers.token, "");
+    assert_eq!(from_environment([("WALPOST_HEADERS_TOKEN", "")]).unwrap().settings.headers.token, "");
     assert!(from_environment([("WALPOST_CONFIG", "")]).is_err());
     assert!(from_environment([("WALPOST_DATABASE_URL_FILE", "")]).is_err());
 }
@@ -332,9 +333,9 @@ fn an_invalid_value_is_reported_with_the_expected_type_or_range() {
 #[test]
 fn a_profile_provides_the_header_names_that_are_not_set() {
     let loaded = from_file("[headers]\nevent_type = \"kind\"\nprofile = \"plain\"\ncolumns = { a = \"b\" }").unwrap();
-    let headers = &loaded.config.headers;
+    let headers = &loaded.settings.headers;
     assert_eq!((headers.id.as_str(), headers.event_type.as_str()), ("message_id", "kind"));
-    assert_eq!(loaded.config.main.header_columns["a"], "b");
+    assert_eq!(loaded.settings.main.header_columns["a"], "b");
     assert!(show::toml(&loaded).contains("id = \"message_id\""));
 }
 
@@ -361,7 +362,7 @@ fn every_secret_can_be_read_from_a_file_without_its_trailing_newline() {
         let by_file = load(&file.given(), &Environment::default(), RequiredServers::default()).unwrap();
         let by_variable = from_environment([(variable, path.to_str().unwrap())]).unwrap();
         for loaded in [by_file, by_variable] {
-            let config = everything(&loaded.config);
+            let config = everything(&loaded.settings);
             assert!(config.contains("\"hunter2\""), "{variable}: {config}");
             assert!(loaded.sources.iter().any(|effective| effective.key == secret), "{variable}");
         }
@@ -431,7 +432,7 @@ fn the_example_file_is_the_template_and_loads() {
     let example = std::fs::read_to_string(path).unwrap();
     assert!(example == template::template(), "run `walpost config template > walpost.example.toml`");
     let loaded = from_file(&example).unwrap();
-    assert_eq!(everything(&loaded.config), everything(&Settings::default()), "as it is, it changes nothing");
+    assert_eq!(everything(&loaded.settings), everything(&Settings::default()), "as it is, it changes nothing");
     for setting in SETTINGS {
         let leaf = setting.key.rsplit('.').next().unwrap();
         assert!(example.lines().any(|line| line.starts_with(&format!("#{leaf} = "))), "{}", setting.key);
@@ -476,8 +477,9 @@ fn show_prints_loadable_toml_with_sources() {
     assert!(shown.contains("# preset is not set: walpost detects the layout"));
     let again = from_file(&shown).unwrap_or_else(|errors| panic!("{errors}\n{shown}"));
     // The file also spells out the defaults, so it differs in which settings were given.
-    let values = |config: &Settings| everything(&Settings { record_settings: Default::default(), ..config.clone() });
-    assert_eq!(values(&again.config), values(&loaded.config));
+    let values =
+        |settings: &Settings| everything(&Settings { record_settings: Default::default(), ..settings.clone() });
+    assert_eq!(values(&again.settings), values(&loaded.settings));
     let json = show::json(&loaded);
     assert_eq!(json["window.bytes"]["value"], "64MB");
     assert_eq!(json["window.messages"], serde_json::json!({ "value": 50000, "source": "default" }));

@@ -56,7 +56,7 @@ pub trait RecordProducer: Send {
 
 /// The [`Client`] that talks to real brokers.
 pub struct ClusterClient {
-    config: Arc<Settings>,
+    settings: Arc<Settings>,
     has_producer: Cell<bool>,
     cluster: Arc<KnownCluster>,
     mailbox: Arc<Mailbox>,
@@ -65,14 +65,14 @@ pub struct ClusterClient {
 }
 
 impl ClusterClient {
-    pub fn start(config: &Arc<Settings>, mailbox: &Arc<Mailbox>) -> KafkaResult<ClusterClient> {
+    pub fn start(settings: &Arc<Settings>, mailbox: &Arc<Mailbox>) -> KafkaResult<ClusterClient> {
         let cluster = Arc::<KnownCluster>::default();
         Ok(ClusterClient {
-            config: config.clone(),
+            settings: settings.clone(),
             has_producer: Cell::new(false),
             mailbox: mailbox.clone(),
-            metadata: metadata_worker::start(config, cluster.clone(), mailbox.clone())?,
-            tails: TailReader::start(config, cluster.clone(), mailbox.clone())?,
+            metadata: metadata_worker::start(settings, cluster.clone(), mailbox.clone())?,
+            tails: TailReader::start(settings, cluster.clone(), mailbox.clone())?,
             cluster,
         })
     }
@@ -80,12 +80,12 @@ impl ClusterClient {
 
 impl Client for ClusterClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
-        let ClusterClient { config, cluster, mailbox, .. } = self;
-        Ok(match config.kafka.producer {
-            ProducerKind::Direct => Box::new(DirectProducer::start(config, kind, generation, cluster, mailbox)?),
+        let ClusterClient { settings, cluster, mailbox, .. } = self;
+        Ok(match settings.kafka.producer {
+            ProducerKind::Direct => Box::new(DirectProducer::start(settings, kind, generation, cluster, mailbox)?),
             ProducerKind::Librdkafka => {
                 let background = self.has_producer.replace(true);
-                Box::new(Producer::start(config, kind, generation, cluster, mailbox, background)?)
+                Box::new(Producer::start(settings, kind, generation, cluster, mailbox, background)?)
             }
         })
     }

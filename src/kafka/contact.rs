@@ -29,34 +29,35 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Returns the cluster's identity and metadata, and blocks until then. The remedy of an error is empty if the brokers
 /// are merely unreachable.
-pub(crate) fn cluster(config: &Settings) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
-    let credentials = Credentials::of(config).map_err(not_created)?;
-    attempt(config, &credentials, &credentials.files(), false)
+pub(crate) fn cluster(settings: &Settings) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
+    let credentials = Credentials::of(settings).map_err(not_created)?;
+    attempt(settings, &credentials, &credentials.files(), false)
 }
 
 /// Checks whether a broker accepts a login with these files. It blocks, and the caller logs the outcome.
 pub(crate) fn try_login(
-    config: &Settings,
+    settings: &Settings,
     credentials: &Arc<Credentials>,
     files: &CredentialFiles,
 ) -> Result<(), Diagnosis> {
-    attempt(config, credentials, files, true).map(drop)
+    attempt(settings, credentials, files, true).map(drop)
 }
 
 fn attempt(
-    config: &Settings,
+    settings: &Settings,
     credentials: &Arc<Credentials>,
     files: &CredentialFiles,
     is_trial: bool,
 ) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
     let mailbox = Arc::<Mailbox>::default();
-    let advice = ConnectionDiagnoser::new(config);
-    let context = ReportingContext::new(config, credentials, mailbox.clone(), 0);
+    let advice = ConnectionDiagnoser::new(settings);
+    let context = ReportingContext::new(settings, credentials, mailbox.clone(), 0);
     context.quiet.store(is_trial, Relaxed);
     // A trial of new credentials needs no grace period, because it is repeated if it fails.
     let grace = if is_trial { Duration::ZERO } else { REFUSAL_GRACE };
-    let create = |settings: &rdkafka::ClientConfig| settings.create_with_context::<_, ThreadedProducer<_>>(context);
-    let producer = credentials.open_with(files, properties::contact(config), create).map_err(not_created)?;
+    let create =
+        |client_config: &rdkafka::ClientConfig| client_config.create_with_context::<_, ThreadedProducer<_>>(context);
+    let producer = credentials.open_with(files, properties::contact(settings), create).map_err(not_created)?;
     let first_request_ends = Instant::now() + REQUEST_TIMEOUT;
     let mut until = first_request_ends + RETRY_TIMEOUT;
     let (sender, responses) = mpsc::channel();

@@ -48,7 +48,7 @@ pub(crate) struct ReportingContext {
 
 impl ReportingContext {
     pub(crate) fn new(
-        config: &Settings,
+        settings: &Settings,
         credentials: &Arc<Credentials>,
         mailbox: Arc<Mailbox>,
         generation: u32,
@@ -56,9 +56,9 @@ impl ReportingContext {
         ReportingContext {
             mailbox,
             generation,
-            advice: ConnectionDiagnoser::new(config),
+            advice: ConnectionDiagnoser::new(settings),
             credentials: credentials.clone(),
-            is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
+            is_event_hubs: settings.kafka.brokers.as_deref().is_some_and(is_event_hubs),
             quiet: AtomicBool::new(false),
             muted: AtomicBool::new(false),
             has_changed_cluster: AtomicBool::new(false),

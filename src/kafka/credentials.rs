@@ -65,24 +65,24 @@ impl<T> Deref for AuthenticatedClient<T> {
 
 impl Credentials {
     /// Returns the credentials that all clients with these settings share. They are renewed while one of them exists.
-    pub(crate) fn of(config: &Settings) -> KafkaResult<Arc<Credentials>> {
+    pub(crate) fn of(settings: &Settings) -> KafkaResult<Arc<Credentials>> {
         static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|credentials| credentials.strong_count() > 0);
-        if let Some(credentials) = shared.iter().filter_map(Weak::upgrade).find(|it| it.settings == config.kafka) {
+        if let Some(credentials) = shared.iter().filter_map(Weak::upgrade).find(|it| it.settings == settings.kafka) {
             return Ok(credentials);
         }
         let credentials = Arc::new(Credentials {
-            settings: config.kafka.clone(),
+            settings: settings.kafka.clone(),
             // If the files cannot be read here, librdkafka reads them itself and reports what is wrong.
-            files: Mutex::new(Arc::new(CredentialFiles::read(&config.kafka).unwrap_or_default())),
+            files: Mutex::new(Arc::new(CredentialFiles::read(&settings.kafka).unwrap_or_default())),
             version: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
-            tokens: BearerTokens::start(&config.kafka)?,
+            tokens: BearerTokens::start(&settings.kafka)?,
             certificate: Arc::default(),
         });
         credentials.note_certificate();
-        rotation::start(config, &credentials)?;
+        rotation::start(settings, &credentials)?;
         shared.push(Arc::downgrade(&credentials));
         Ok(credentials)
     }

@@ -77,25 +77,25 @@ impl Shared {
 impl DirectProducer {
     /// Starts the producer's thread. This does not wait for a broker.
     pub(crate) fn start(
-        config: &Arc<Settings>,
+        settings: &Arc<Settings>,
         kind: ProducerFailureMode,
         generation: u32,
         cluster: &KnownCluster,
         mailbox: &Arc<Mailbox>,
     ) -> KafkaResult<DirectProducer> {
-        let credentials = Credentials::of(config)?;
+        let credentials = Credentials::of(settings)?;
         // The version is read before the files. If they change in between, the producer is only replaced once too often.
         let credentials_version = credentials.version();
-        let configured = config.kafka.brokers.clone().unwrap_or_default();
+        let configured = settings.kafka.brokers.clone().unwrap_or_default();
         let advertised = cluster.addresses();
         let seeds = configured.split(',').chain(advertised.split(',')).filter(|address| !address.is_empty());
         let shared = Arc::new(Shared {
-            engine: Mutex::new(Engine::new(Limits::new(config, kind), seeds)),
+            engine: Mutex::new(Engine::new(Limits::new(settings, kind), seeds)),
             wake: Notify::new(),
             cluster_id: OnceLock::new(),
             is_closed: AtomicBool::new(false),
         });
-        let driver = Driver::new(config, &shared, &credentials, mailbox, generation);
+        let driver = Driver::new(settings, &shared, &credentials, mailbox, generation);
         worker::spawn("kafka-direct", move || driver.run())?;
         Ok(DirectProducer { shared, credentials, credentials_version })
     }

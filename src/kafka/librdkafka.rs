@@ -84,24 +84,24 @@ impl RunningProducer {
 
 impl Producer {
     pub(crate) fn start(
-        config: &Settings,
+        settings: &Settings,
         kind: ProducerFailureMode,
         generation: u32,
         cluster: &Arc<KnownCluster>,
         mailbox: &Arc<Mailbox>,
         background: bool,
     ) -> KafkaResult<Producer> {
-        let settings = properties::producer(config, kind);
-        let credentials = Credentials::of(config)?;
+        let client_config = properties::producer(settings, kind);
+        let credentials = Credentials::of(settings)?;
         let credentials_version = credentials.version();
-        let context = ReportingContext::new(config, &credentials, mailbox.clone(), generation);
+        let context = ReportingContext::new(settings, &credentials, mailbox.clone(), generation);
         // The relay is healthy even if an additional producer cannot connect.
         let is_additional = kind.role() != PoolRole::First;
         context.muted.store(is_additional, Ordering::Relaxed);
         let opener = credentials.clone();
         let mut create: Box<dyn FnOnce() -> KafkaResult<Poller> + Send> = Box::new(move || {
-            opener.open(settings, |settings| {
-                let producer = settings.create_with_context(context)?;
+            opener.open(client_config, |client_config| {
+                let producer = client_config.create_with_context(context)?;
                 ReportingContext::report_throttling(&producer);
                 PolledProducer::start(producer)
             })

@@ -32,8 +32,8 @@ const TEMPORARY_REFUSALS: [(&str, &str); 3] = [
 pub(crate) struct ConnectionDiagnoser(config::Kafka);
 
 impl ConnectionDiagnoser {
-    pub(crate) fn new(config: &Settings) -> ConnectionDiagnoser {
-        ConnectionDiagnoser(config.kafka.clone())
+    pub(crate) fn new(settings: &Settings) -> ConnectionDiagnoser {
+        ConnectionDiagnoser(settings.kafka.clone())
     }
 
     /// The remedy is empty unless the login needs a correction. `error` must not contain secrets.

@@ -83,14 +83,14 @@ impl From<KafkaError> for InvalidKafkaSettings {
 }
 
 /// Validates each property on its own, without a client.
-pub fn parse(config: &Settings) -> Result<(), InvalidKafkaSettings> {
-    Ok(common(config, ClientConfig::new()).create_native_config().map(drop)?)
+pub fn parse(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
+    Ok(common(settings, ClientConfig::new()).create_native_config().map(drop)?)
 }
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
-pub fn check(config: &Settings) -> Result<(), InvalidKafkaSettings> {
+pub fn check(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
     let mut client =
-        producer(config, ProducerFailureMode::Gapless { batch_size: batch_size(config), role: PoolRole::First });
+        producer(settings, ProducerFailureMode::Gapless { batch_size: batch_size(settings), role: PoolRole::First });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
         // With this mechanism, the client would request a token immediately.
@@ -101,9 +101,9 @@ pub fn check(config: &Settings) -> Result<(), InvalidKafkaSettings> {
 }
 
 /// Adds the defaults of all clients to those in `client`, and then the user's properties.
-fn common(config: &Settings, mut client: ClientConfig) -> ClientConfig {
+fn common(settings: &Settings, mut client: ClientConfig) -> ClientConfig {
     client
-        .set("bootstrap.servers", config.kafka.brokers.as_deref().unwrap_or_default())
+        .set("bootstrap.servers", settings.kafka.brokers.as_deref().unwrap_or_default())
         .set("client.id", "walpost")
         .set("socket.keepalive.enable", "true")
         .set("reconnect.backoff.max.ms", "5000")
@@ -111,7 +111,7 @@ fn common(config: &Settings, mut client: ClientConfig) -> ClientConfig {
         // timeout.
         .set("connections.max.idle.ms", "180000")
         .set("enable.metrics.push", "false");
-    let properties = &config.kafka.properties;
+    let properties = &settings.kafka.properties;
     if !properties.contains_key("https.ca.pem") {
         // This applies to OIDC token endpoints, for which OpenSSL's default directory may not exist. "probe" searches
         // the usual locations, but ignores OpenSSL's variables.
@@ -127,25 +127,25 @@ fn common(config: &Settings, mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientConfig {
+pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> ClientConfig {
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
-    let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
-    let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
+    let queue_kbytes = (settings.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
+    let queue_messages = settings.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
     let mut defaults = ClientConfig::new();
     defaults
-        .set("linger.ms", linger(config, kind.role()).as_millis().to_string())
-        .set(IN_FLIGHT, requests_in_flight(config, kind.role()).to_string())
+        .set("linger.ms", linger(settings, kind.role()).as_millis().to_string())
+        .set(IN_FLIGHT, requests_in_flight(settings, kind.role()).to_string())
         .set("batch.num.messages", BATCH_RECORDS.to_string())
-        .set("message.max.bytes", default_request_bytes(config).to_string())
+        .set("message.max.bytes", default_request_bytes(settings).to_string())
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
-    let lookup = config.kafka.properties.get("client.dns.lookup").map(|value| value.expose());
+    let lookup = settings.kafka.properties.get("client.dns.lookup").map(|value| value.expose());
     if lookup == Some("resolve_canonical_bootstrap_servers_only") {
         // A new bootstrap would resolve the names while it holds the client's lock, which the relay's loop needs. The
         // sink replaces a producer that hangs, and the new one bootstraps in the background.
         defaults.set("metadata.recovery.strategy", "none");
     }
-    let mut client = common(config, defaults);
+    let mut client = common(settings, defaults);
     client
         // An acknowledgement must mean that all in-sync replicas have stored the record.
         .set("acks", "all")
@@ -166,44 +166,49 @@ pub(super) fn producer(config: &Settings, kind: ProducerFailureMode) -> ClientCo
 }
 
 /// Returns the default `message.max.bytes`. librdkafka requires a limit, but the topic's should decide.
-pub(super) fn default_request_bytes(config: &Settings) -> usize {
-    if config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs) { EVENT_HUBS_BYTES_MAX } else { 100_000_000 }
+pub(super) fn default_request_bytes(settings: &Settings) -> usize {
+    if settings.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs) { EVENT_HUBS_BYTES_MAX } else { 100_000_000 }
 }
 
-pub(super) fn batch_size(config: &Settings) -> usize {
-    config.kafka.properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok()).unwrap_or(BATCH_SIZE)
+pub(super) fn batch_size(settings: &Settings) -> usize {
+    settings
+        .kafka
+        .properties
+        .get("batch.size")
+        .and_then(|value| value.expose().trim().parse().ok())
+        .unwrap_or(BATCH_SIZE)
 }
 
 /// Returns how long a producer waits for more records before it sends a batch.
-pub(super) fn linger(config: &Settings, role: PoolRole) -> Duration {
+pub(super) fn linger(settings: &Settings, role: PoolRole) -> Duration {
     let default = if role == PoolRole::Backlog { BACKLOG_LINGER } else { LINGER };
-    let millis = config.kafka.properties.get("linger.ms").and_then(|value| value.expose().trim().parse::<f64>().ok());
+    let millis = settings.kafka.properties.get("linger.ms").and_then(|value| value.expose().trim().parse::<f64>().ok());
     millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(default)
 }
 
 /// Returns how many requests a producer has in flight on one connection at most.
-pub(super) fn requests_in_flight(config: &Settings, role: PoolRole) -> usize {
-    let configured = config.kafka.properties.get(IN_FLIGHT).and_then(|value| value.expose().trim().parse().ok());
+pub(super) fn requests_in_flight(settings: &Settings, role: PoolRole) -> usize {
+    let configured = settings.kafka.properties.get(IN_FLIGHT).and_then(|value| value.expose().trim().parse().ok());
     configured.unwrap_or(if role == PoolRole::First { REQUESTS_MAX } else { ADDITIONAL_REQUESTS_MAX })
 }
 
 /// Returns the settings of the admin client. It never produces, so its metadata requests may create topics.
-pub(super) fn admin(config: &Settings) -> ClientConfig {
-    let mut client = common(config, ClientConfig::new());
+pub(super) fn admin(settings: &Settings) -> ClientConfig {
+    let mut client = common(settings, ClientConfig::new());
     // Nothing reads this client's log, so its lines would pile up.
     client.set("log.connection.close", "false");
-    client.set("allow.auto.create.topics", (config.topics.create == TopicsCreate::Broker).to_string());
+    client.set("allow.auto.create.topics", (settings.topics.create == TopicsCreate::Broker).to_string());
     client
 }
 
 /// Returns the settings of a client that only requests the cluster's metadata.
-pub(super) fn contact(config: &Settings) -> ClientConfig {
-    common(config, ClientConfig::new())
+pub(super) fn contact(settings: &Settings) -> ClientConfig {
+    common(settings, ClientConfig::new())
 }
 
 /// Returns the settings of a consumer that joins no group and leaves no trace in the cluster.
-pub(super) fn consumer(config: &Settings) -> ClientConfig {
-    let mut client = common(config, ClientConfig::new());
+pub(super) fn consumer(settings: &Settings) -> ClientConfig {
+    let mut client = common(settings, ClientConfig::new());
     // The nearest replica may lag behind the leader, which would look like the end of the partition.
     client.remove("client.rack").remove("statistics.interval.ms");
     client
@@ -221,8 +226,8 @@ pub(super) fn consumer(config: &Settings) -> ClientConfig {
 }
 
 /// Returns the settings of the consumer that reads the ends of partitions with little memory.
-pub(super) fn tail(config: &Settings) -> ClientConfig {
-    let mut client = consumer(config);
+pub(super) fn tail(settings: &Settings) -> ClientConfig {
+    let mut client = consumer(settings);
     client
         // The last offsets may hold no record: transaction markers, or compacted records.
         .set("enable.partition.eof", "true")
@@ -246,47 +251,51 @@ mod tests {
     use super::*;
     use crate::config::Secret;
 
-    fn config(properties: &[(&str, &str)]) -> Settings {
-        let mut config = Settings::default();
+    fn settings_with(properties: &[(&str, &str)]) -> Settings {
+        let mut settings = Settings::default();
         let named = |(name, value): &(&str, &str)| (kafka::canonical(name).unwrap().to_owned(), Secret::new(*value));
-        config.kafka.properties = properties.iter().map(named).collect();
-        config
+        settings.kafka.properties = properties.iter().map(named).collect();
+        settings
     }
 
     #[test]
     fn each_property_is_set_under_its_one_name() {
-        let clients = [producer(&config(&[]), ProducerFailureMode::Isolating), admin(&config(&[])), tail(&config(&[]))];
+        let clients = [
+            producer(&settings_with(&[]), ProducerFailureMode::Isolating),
+            admin(&settings_with(&[])),
+            tail(&settings_with(&[])),
+        ];
         for client in &clients {
             assert!(client.config_map().into_keys().all(|name| kafka::canonical(name) == Some(name)));
         }
-        let one = producer(&config(&[("max.in.flight", "1")]), ProducerFailureMode::Isolating);
+        let one = producer(&settings_with(&[("max.in.flight", "1")]), ProducerFailureMode::Isolating);
         assert_eq!(one.get(IN_FLIGHT), Some("1"));
     }
 
     #[test]
     fn the_defaults_suit_hosted_brokers() {
         let at = |brokers: &str, properties: &[(&str, &str)]| {
-            let mut config = config(properties);
-            config.kafka.brokers = Some(brokers.to_owned());
-            producer(&config, ProducerFailureMode::Isolating)
+            let mut settings = settings_with(properties);
+            settings.kafka.brokers = Some(brokers.to_owned());
+            producer(&settings, ProducerFailureMode::Isolating)
         };
         let event_hubs = "Shop.ServiceBus.Windows.Net:9093";
         assert_eq!(at(event_hubs, &[]).get("message.max.bytes"), Some("1000000"));
         assert_eq!(at(event_hubs, &[("message.max.bytes", "5000000")]).get("message.max.bytes"), Some("5000000"));
         assert_eq!(at("a.servicebus.windows.net.example:9092", &[]).get("message.max.bytes"), Some("100000000"));
-        for client in [at("kafka:9092", &[]), admin(&config(&[])), tail(&config(&[]))] {
+        for client in [at("kafka:9092", &[]), admin(&settings_with(&[])), tail(&settings_with(&[]))] {
             assert_eq!(client.get("connections.max.idle.ms"), Some("180000"));
         }
     }
 
     #[test]
     fn the_sink_knows_the_limits_that_its_producers_use() {
-        let configured = config(&[("queue.buffering.max.ms", "0.5"), ("max.in.flight", "4")]);
-        for (config, linger_ms, requests) in [(config(&[]), "1", [5, 3]), (configured, "0.5", [4, 4])] {
-            assert_eq!((linger(&config, PoolRole::First).as_secs_f64() * 1000.0).to_string(), linger_ms);
+        let configured = settings_with(&[("queue.buffering.max.ms", "0.5"), ("max.in.flight", "4")]);
+        for (settings, linger_ms, requests) in [(settings_with(&[]), "1", [5, 3]), (configured, "0.5", [4, 4])] {
+            assert_eq!((linger(&settings, PoolRole::First).as_secs_f64() * 1000.0).to_string(), linger_ms);
             for (role, requests) in [PoolRole::First, PoolRole::Additional].into_iter().zip(requests) {
-                let client = producer(&config, ProducerFailureMode::Gapless { batch_size: 1, role });
-                assert_eq!(requests_in_flight(&config, role), requests);
+                let client = producer(&settings, ProducerFailureMode::Gapless { batch_size: 1, role });
+                assert_eq!(requests_in_flight(&settings, role), requests);
                 assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
                 assert_eq!(client.get("linger.ms"), Some(linger_ms));
             }
@@ -295,9 +304,10 @@ mod tests {
 
     #[test]
     fn only_the_producer_gets_the_fixed_properties() {
-        let config = config(&[("enable.gapless.guarantee", "true"), ("enable.idempotence", "true"), ("acks", "all")]);
-        check(&config).unwrap();
-        for client in [admin(&config), tail(&config)] {
+        let settings =
+            settings_with(&[("enable.gapless.guarantee", "true"), ("enable.idempotence", "true"), ("acks", "all")]);
+        check(&settings).unwrap();
+        for client in [admin(&settings), tail(&settings)] {
             let _: BaseProducer<LastErrorContext> = client.create_with_context(LastErrorContext::default()).unwrap();
         }
     }
@@ -306,11 +316,14 @@ mod tests {
     fn invalid_properties_are_found_without_a_broker() {
         for wrong in [("linger.ms", "99999999"), ("ssl.cipher.suites", "no-such-cipher"), ("debug", "no-such-context")]
         {
-            assert!(check(&config(&[("security.protocol", "ssl"), wrong])).is_err(), "{wrong:?}");
+            assert!(check(&settings_with(&[("security.protocol", "ssl"), wrong])).is_err(), "{wrong:?}");
         }
-        assert_eq!(parse(&config(&[("linger.ms", "99999999")])).unwrap_err().property.as_deref(), Some("linger.ms"));
+        assert_eq!(
+            parse(&settings_with(&[("linger.ms", "99999999")])).unwrap_err().property.as_deref(),
+            Some("linger.ms")
+        );
         let oidc =
             [("security.protocol", "sasl_ssl"), ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
-        check(&config(&oidc)).unwrap();
+        check(&settings_with(&oidc)).unwrap();
     }
 }

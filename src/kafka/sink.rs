@@ -103,20 +103,20 @@ pub struct SinkBusy(pub Record);
 
 impl KafkaSink {
     /// Creates a sink. This does not wait for a broker.
-    pub fn start(config: Arc<Settings>) -> Result<KafkaSink, InvalidKafkaSettings> {
+    pub fn start(settings: Arc<Settings>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
-        let client = ClusterClient::start(&config, &mailbox)?;
-        KafkaSink::over(Box::new(client), &config, mailbox)
+        let client = ClusterClient::start(&settings, &mailbox)?;
+        KafkaSink::over(Box::new(client), &settings, mailbox)
     }
 
     /// Creates a sink for any client that responds through `mailbox`.
     pub fn over(
         client: Box<dyn Client>,
-        config: &Settings,
+        settings: &Settings,
         mailbox: Arc<Mailbox>,
     ) -> Result<KafkaSink, InvalidKafkaSettings> {
-        let topics = Topics::new(config);
-        let mut producers = Producers::new(config, Instant::now());
+        let topics = Topics::new(settings);
+        let mut producers = Producers::new(settings, Instant::now());
         // The first producer is created now, because it needs half a second to get its id.
         producers.restart(topics.batch_size, &*client)?;
         client.request(MetadataRequest::Cluster);
@@ -127,17 +127,17 @@ impl KafkaSink {
             mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
             rate: RecordRate::default(),
-            gathering: Gathering::new(config),
+            gathering: Gathering::new(settings),
             lag: Duration::ZERO,
             #[cfg(feature = "simulation")]
             scripted_lag: None,
             producers,
             topics,
-            deduplication: Deduplication::new(config),
+            deduplication: Deduplication::new(settings),
             losses: LossWatch::default(),
             lost: 0,
             brokers: BrokerWatch::new(Instant::now()),
-            advice: ConnectionDiagnoser::new(config),
+            advice: ConnectionDiagnoser::new(settings),
             attempts: 0,
             rebuilds: Vec::new(),
             throttled: Duration::ZERO,

@@ -124,20 +124,20 @@ pub struct Router {
 impl Router {
     /// Creates a router, and parses its topic templates.
     pub fn new(outbox: &Outbox) -> Result<Router, TemplateError> {
-        let first = Router::of_table(&outbox.first())?;
+        let first = Router::of_table(&outbox.reference_table())?;
         Ok(Router { entries: EntryRouters::new(outbox)?, ..first })
     }
 
     /// Creates a router for the rows of one table.
-    pub fn of_table(config: &Table) -> Result<Router, TemplateError> {
+    pub fn of_table(table: &Table) -> Result<Router, TemplateError> {
         Ok(Router {
-            template: Template::parse(&config.own.topic)?,
-            template_is_default: config.own.topic == Settings::default().main.topic,
-            partitioner: config.route.partitioner,
-            on_null_payload: config.own.on_null_payload,
-            on_null_key: config.own.on_null_key,
-            own: OwnHeaders::new(config),
-            connect: config.own.connect.is_used().then(|| config.own.connect.clone()),
+            template: Template::parse(&table.own.topic)?,
+            template_is_default: table.own.topic == Settings::default().main.topic,
+            partitioner: table.route.partitioner,
+            on_null_payload: table.own.on_null_payload,
+            on_null_key: table.own.on_null_key,
+            own: OwnHeaders::new(table),
+            connect: table.own.connect.is_used().then(|| table.own.connect.clone()),
             bindings: BTreeMap::new(),
             topics: InternedNames::default(),
             header_names: InternedNames::default(),

@@ -11,8 +11,8 @@ use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, SqlSession};
 
 /// Opens a SQL session, and also returns the connector for opening more.
-pub(crate) async fn postgres(config: &Settings, application_name: &str) -> Fallible<(Connector, SqlSession)> {
-    let connector = Connector::new(&config.postgres)?;
+pub(crate) async fn postgres(settings: &Settings, application_name: &str) -> Fallible<(Connector, SqlSession)> {
+    let connector = Connector::new(&settings.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))
 }

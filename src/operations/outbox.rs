@@ -11,17 +11,17 @@ use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
-pub(crate) async fn find_table(session: &Client, config: &Table) -> Fallible<TableFacts> {
-    let name = TablePattern::parse(&config.own.name)?.literal();
+pub(crate) async fn find_table(session: &Client, table: &Table) -> Fallible<TableFacts> {
+    let name = TablePattern::parse(&table.own.name)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
-    require_id_header(config)?;
-    let outbox = find(session, config).await?;
+pub async fn cleaner(session: &SqlSession, table: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
+    require_id_header(table)?;
+    let outbox = find(session, table).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
-    if outbox.receipts != ReceiptAccess::Writable && matches!(config.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
+    if outbox.receipts != ReceiptAccess::Writable && matches!(table.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
         let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered \
             message could be mistaken for a published row";
         let remedy = format!("run `{}` as the owner, and restart the relay", grants_command());
@@ -31,13 +31,13 @@ pub async fn cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) ->
 }
 
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub(crate) async fn usable_cleaner(session: &SqlSession, config: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
-    let cleaner = cleaner(session, config, mode).await?;
-    let InspectedOutbox { scope, receipts, table, .. } = &cleaner.outbox;
+pub(crate) async fn usable_cleaner(session: &SqlSession, table: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
+    let cleaner = cleaner(session, table, mode).await?;
+    let InspectedOutbox { scope, receipts, table: facts, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
         let reason = format!(
             "the rows of {} need receipts, because {why}, but walpost.receipts is missing or not accessible",
-            table.sql()
+            facts.sql()
         );
         return Err(Failure::new(
             FailureKind::Configuration,
@@ -48,8 +48,8 @@ pub(crate) async fn usable_cleaner(session: &SqlSession, config: &Table, mode: C
     Ok(cleaner)
 }
 
-pub(crate) fn require_id_header(config: &Settings) -> Fallible {
-    if config.headers.id.is_empty() {
+pub(crate) fn require_id_header(settings: &Settings) -> Fallible {
+    if settings.headers.id.is_empty() {
         let reason = "headers.id is empty, so a parked row could be mistaken for a published row";
         return Err(Failure::new(FailureKind::Configuration, reason, "set headers.id to a header name"));
     }
@@ -62,31 +62,31 @@ async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowA
 }
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
-/// be applied to `config`.
-pub(crate) async fn find(session: &SqlSession, config: &Table) -> Fallible<InspectedOutbox> {
-    inspect(session, config, find_table(session, config).await?).await
+/// be applied to `table`.
+pub(crate) async fn find(session: &SqlSession, table: &Table) -> Fallible<InspectedOutbox> {
+    inspect(session, table, find_table(session, table).await?).await
 }
 
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
-pub(crate) async fn inspect(session: &SqlSession, config: &Table, table: TableFacts) -> Fallible<InspectedOutbox> {
+pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: TableFacts) -> Fallible<InspectedOutbox> {
     cleanup::tune_session(session).await?;
-    let slot = config.postgres.outbox();
-    let mapping = columns::mapping(config, &table)?;
+    let slot = table.postgres.outbox();
+    let mapping = columns::mapping(table, &table_facts)?;
     let layout = shard_layout::read(session, slot).await?;
-    let mut shards: Vec<Outbox> = layout.in_state(ShardState::Open).map(|shard| shard.config(&config.outbox)).collect();
+    let mut shards: Vec<Outbox> = layout.in_state(ShardState::Open).map(|shard| shard.outbox(&table.outbox)).collect();
     if shards.is_empty() {
-        shards.push(config.outbox.clone());
+        shards.push(table.outbox.clone());
     }
     let version = session.server_version();
     let mut publications = Vec::new();
     let mut shared_fingerprint = None;
     for shard in shards {
         let name = &shard.postgres.publication;
-        let read_fingerprint = || catalog::fingerprint(session, version, name, &table.schema, &table.name);
-        let whole = if config.outbox.kind().tables_can_change() { None } else { Some(read_fingerprint().await?) };
-        let facts = catalog::publication_of(session, version, &shard, Some(&table)).await?;
+        let read_fingerprint = || catalog::fingerprint(session, version, name, &table_facts.schema, &table_facts.name);
+        let whole = if table.outbox.kind().tables_can_change() { None } else { Some(read_fingerprint().await?) };
+        let facts = catalog::publication_of(session, version, &shard, Some(&table_facts)).await?;
         if whole.is_none() {
-            let first = catalog::recorded_table(session, config).await?;
+            let first = catalog::recorded_table(session, table).await?;
             shared_fingerprint =
                 Some(catalog::fingerprint::expression_for(version, name, &first.schema, &first.name).into());
         } else if whole != Some(read_fingerprint().await?) {
@@ -97,14 +97,14 @@ pub(crate) async fn inspect(session: &SqlSession, config: &Table, table: TableFa
     }
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
-    let scope = HorizonScope::read(session, config, &table, &mapping, filter).await?;
+    let scope = HorizonScope::read(session, table, &table_facts, &mapping, filter).await?;
     let receipts = receipts::access(session).await?;
     Ok(InspectedOutbox {
         name: slot.to_owned(),
-        identity: columns::identity(config, &table),
-        earlier_message_ids: config.own.columns.stored.message_ids.clone(),
+        identity: columns::identity(table, &table_facts),
+        earlier_message_ids: table.own.columns.stored.message_ids.clone(),
         closing_slots: layout.in_state(ShardState::Closing).map(|shard| shard.slot.clone()).collect(),
-        table,
+        table: table_facts,
         shared_fingerprint,
         mapping,
         publications,

@@ -47,13 +47,13 @@ pub fn refuse_if(problem: Option<Diagnosis>) -> Fallible {
 
 /// Inspects the slot, together with the first table.
 pub async fn inspect(client: &Client, outbox: &Outbox) -> Fallible<Inspection> {
-    inspect_table(client, &outbox.first()).await
+    inspect_table(client, &outbox.reference_table()).await
 }
 
-pub async fn inspect_table(client: &Client, config: &Table) -> Fallible<Inspection> {
-    let mut database = Inspection::read(client, config, &TablePattern::parse(&config.own.name)?.literal()).await?;
+pub async fn inspect_table(client: &Client, table: &Table) -> Fallible<Inspection> {
+    let mut database = Inspection::read(client, table, &TablePattern::parse(&table.own.name)?.literal()).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
-        let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
+        let refusal = definition::topic_refusal(client, table, database.lookup.found()).await?;
         checkpoint.was_refused = refusal == Some(ProgressWhenCheckFailed::BeforeAnyRecord);
     }
     Ok(database)
@@ -61,9 +61,9 @@ pub async fn inspect_table(client: &Client, config: &Table) -> Fallible<Inspecti
 
 /// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other
 /// differences.
-pub async fn check_topics(client: &Client, config: &Outbox) -> Fallible {
-    let findings = continuity::check_tables(client, config).await;
-    let refusal = continuity::decide(config, findings, |difference| tracing::warn!("{difference}"));
+pub async fn check_topics(client: &Client, outbox: &Outbox) -> Fallible {
+    let findings = continuity::check_tables(client, outbox).await;
+    let refusal = continuity::decide(outbox, findings, |difference| tracing::warn!("{difference}"));
     refusal.map_or(Ok(()), |why| Err(Failure::new(FailureKind::Decision, why.reason, why.remedy)))
 }
 

@@ -85,13 +85,13 @@ impl From<RecoveryRefusal> for Failure {
 }
 
 impl RecoveryHook for AutomaticRecovery {
-    fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
-        Box::pin(async move { self.attempt(config, telemetry).await.unwrap_or_else(|error| outcome_of(&error)) })
+    fn recover<'a>(&'a mut self, outbox: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome> {
+        Box::pin(async move { self.attempt(outbox, telemetry).await.unwrap_or_else(|error| outcome_of(&error)) })
     }
 
-    fn close_gaps<'a>(&self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, Fallible<bool>> {
+    fn close_gaps<'a>(&self, outbox: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, Fallible<bool>> {
         Box::pin(async move {
-            let closed = Recovery::connect(config, RecoveryKind::Automatic(telemetry)).await?.close_gaps().await?;
+            let closed = Recovery::connect(outbox, RecoveryKind::Automatic(telemetry)).await?.close_gaps().await?;
             if closed.tables.is_empty() { closed.failure.map_or(Ok(false), Err) } else { Ok(true) }
         })
     }
@@ -108,14 +108,14 @@ impl AutomaticRecovery {
         Ok(())
     }
 
-    async fn attempt(&mut self, config: &Outbox, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
-        if config.auto_recover == AutoRecover::Never {
+    async fn attempt(&mut self, outbox: &Outbox, telemetry: &Telemetry) -> Fallible<RecoveryOutcome> {
+        if outbox.auto_recover == AutoRecover::Never {
             return Ok(RecoveryOutcome::NotApplicable);
         }
-        let slot = &config.postgres.slot;
-        let mut recovery = Recovery::connect(config, RecoveryKind::Automatic(telemetry)).await?;
+        let slot = &outbox.postgres.slot;
+        let mut recovery = Recovery::connect(outbox, RecoveryKind::Automatic(telemetry)).await?;
         let Recovery { connector, control, .. } = &recovery;
-        let database = inspect(control, config).await?;
+        let database = inspect(control, outbox).await?;
         require_primary(&database)?;
         let Some(checkpoint) = &database.checkpoint else { return Ok(RecoveryOutcome::NotApplicable) };
         let is_in_progress = recovery::is_under_way(Some(checkpoint));
@@ -123,10 +123,10 @@ impl AutomaticRecovery {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} is being recovered by {holder}")));
         }
         self.reset_attempts(control, slot).await?;
-        let Some((cause, _)) = find_cause(control, connector, config, &database).await? else {
+        let Some((cause, _)) = find_cause(control, connector, outbox, &database).await? else {
             // Another process may have repaired the slot since the relay looked at it.
             let is_repaired =
-                matches!(database.verdict(config, None), ResumeVerdict::Resume { .. }) && !checkpoint.is_unused();
+                matches!(database.verdict(outbox, None), ResumeVerdict::Resume { .. }) && !checkpoint.is_unused();
             let pending = || RecoveryOutcome::Pending(format!("another process has recovered slot {slot}"));
             return Ok(if is_repaired { pending() } else { RecoveryOutcome::NotApplicable });
         };
@@ -145,7 +145,7 @@ impl AutomaticRecovery {
         }
         let parked_changes = parked::changes(control).await?;
 
-        let mut sink = start_sink(config)?;
+        let mut sink = start_sink(outbox)?;
         let has_kafka = recovery.identify_cluster(&mut sink, KAFKA_TIMEOUT).await.is_ok();
         let began = Instant::now();
         match recovery.run_for_relay(&database, &mut sink, has_kafka).await {
@@ -189,54 +189,53 @@ impl AutomaticRecovery {
 async fn find_cause(
     client: &Client,
     connector: &Connector,
-    config: &Outbox,
+    outbox: &Outbox,
     database: &Inspection,
 ) -> Fallible<Option<(RecoveryCause, RecoveryNote)>> {
-    let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
-    let resume_facts = database.slot_history(config, None);
-    Ok(auto_recovery::cause(&resume_facts, config.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
+    let note: Option<RecoveryNote> = notes::read(client, &outbox.postgres.slot, RecoveryNote::KEY).await?;
+    let resume_facts = database.slot_history(outbox, None);
+    Ok(auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.
-async fn missing_rows(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
-    if let Some(reason) = events_without_rows(config) {
+async fn missing_rows(client: &Client, outbox: &Outbox) -> Fallible<Option<String>> {
+    if let Some(reason) = events_without_rows(outbox) {
         return Ok(Some(reason));
     }
-    for config in &config.tables() {
-        if let Some(reason) = LastRowWatch::new(config, &find_table(client, config).await?).missing_rows(client).await?
-        {
+    for table in &outbox.tables() {
+        if let Some(reason) = LastRowWatch::new(table, &find_table(client, table).await?).missing_rows(client).await? {
             return Ok(Some(reason));
         }
     }
     Ok(None)
 }
 
-fn events_without_rows(config: &Outbox) -> Option<String> {
-    config.messages.prefix.as_ref().map(|_| "logical messages (messages.prefix) are in no table".to_owned())
+fn events_without_rows(outbox: &Outbox) -> Option<String> {
+    outbox.messages.prefix.as_ref().map(|_| "logical messages (messages.prefix) are in no table".to_owned())
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub(crate) async fn obstacle(client: &Client, config: &Outbox) -> Fallible<Option<String>> {
-    if config.auto_recover == AutoRecover::Never {
+pub(crate) async fn obstacle(client: &Client, outbox: &Outbox) -> Fallible<Option<String>> {
+    if outbox.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
     }
     if !notes::is_available(client).await? {
         return Ok(Some("the owner of the schema walpost has not run `walpost setup` with this release".to_owned()));
     }
-    for config in config.tables().iter().filter(|config| !config.own.row_filter.is_empty()) {
-        let table = &find_table(client, config).await?;
-        let changing = changing_columns(&config.own.row_filter, config, table, &columns::mapping(config, table)?);
+    for table in outbox.tables().iter().filter(|table| !table.own.row_filter.is_empty()) {
+        let facts = &find_table(client, table).await?;
+        let changing = changing_columns(&table.own.row_filter, table, facts, &columns::mapping(table, facts)?);
         if let Some(column) = changing.first() {
-            let name = table.sql();
+            let name = facts.sql();
             return Ok(Some(format!(
                 "rows of {name} that the row filter excludes may have matched it before an UPDATE of {column}"
             )));
         }
     }
-    let note: Option<RecoveryNote> = notes::read(client, &config.postgres.slot, RecoveryNote::KEY).await?;
+    let note: Option<RecoveryNote> = notes::read(client, &outbox.postgres.slot, RecoveryNote::KEY).await?;
     match note {
-        None if config.messages.prefix.is_none() => Ok(None),
-        _ => missing_rows(client, config).await,
+        None if outbox.messages.prefix.is_none() => Ok(None),
+        _ => missing_rows(client, outbox).await,
     }
 }
 
@@ -252,9 +251,9 @@ impl Recovery<'_> {
         let ends = timelines::since(&self.connector, old, database.identity.timeline.unwrap_or(old)).await?;
         let is_restored = ends.iter().any(|end| end.is_restore);
         let was_requested = self.was_requested(database).await?;
-        let missing_rows = events_without_rows(self.config).filter(|_| !was_requested);
+        let missing_rows = events_without_rows(self.outbox).filter(|_| !was_requested);
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
-        if definition::topic_refusal(&self.control, &self.config.first(), database.table()).await?.is_some() {
+        if definition::topic_refusal(&self.control, &self.outbox.reference_table(), database.table()).await?.is_some() {
             return Err(Failure::new(
                 FailureKind::Decision,
                 "the check of an existing topic has stopped the relay",
@@ -275,7 +274,7 @@ impl Recovery<'_> {
     /// slot still has the events that are in no table.
     pub(super) async fn was_requested(&self, database: &Inspection) -> Fallible<bool> {
         let note: Option<RecoveryNote> =
-            notes::read(&self.control, &self.config.postgres.slot, RecoveryNote::KEY).await?;
+            notes::read(&self.control, &self.outbox.postgres.slot, RecoveryNote::KEY).await?;
         let cause = note.and_then(|note| note.attempts).map(|(cause, _)| cause);
         Ok(cause == Some(RecoveryCause::PublicationChanged) && database.has_readable_slot())
     }
@@ -283,10 +282,10 @@ impl Recovery<'_> {
     /// Checks the conditions under the lock, and counts the attempt. This does nothing for an operator's command.
     pub(super) async fn begin_attempt(&self, plan: &RecoveryPlan) -> Fallible {
         let Some(telemetry) = self.kind.relay() else { return Ok(()) };
-        let Some((cause, note)) = find_cause(&self.control, &self.connector, self.config, &plan.database).await? else {
+        let Some((cause, note)) = find_cause(&self.control, &self.connector, self.outbox, &plan.database).await? else {
             return Err(Failure::new(FailureKind::Temporary, format!("`{RECOVER}` has begun a recovery"), ""));
         };
-        notes::write(&self.control, &self.config.postgres.slot, RecoveryNote::KEY, &note.with_attempt(cause)).await?;
+        notes::write(&self.control, &self.outbox.postgres.slot, RecoveryNote::KEY, &note.with_attempt(cause)).await?;
         telemetry.connected(Target::Postgres, ConnectionStatus::connected());
         self.show_progress(plan, plan.tables().count());
         Ok(())
@@ -323,7 +322,7 @@ impl Recovery<'_> {
 
     /// Lets an operator's command wait for a relay's recovery, so that a scheduled `walpost recover` does not fail.
     pub(super) async fn wait_for_relay(&self) {
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         let mut is_logged = false;
         while self.kind.relay().is_none()
             && let Ok(Some(holder)) = recovery::lock_holder(&self.control, slot).await

@@ -63,7 +63,7 @@ impl Recovery<'_> {
         let Some(condition) = &rows.history else { return Ok(None) };
         // The search can read a long history, so it has a session that can be ended for a migration.
         let (session, pid) = self.searcher.get_or_try_init(|| self.connect_searcher()).await?;
-        let name = rows.table.sql();
+        let name = rows.facts.sql();
         // With EXISTS, the planner would hope for an early match instead of using the index.
         let count = format!("SELECT count(*) > 0 FROM {name} WHERE {condition}");
         let settings = format!("SET LOCAL jit = off; SET LOCAL enable_seqscan = {}", !rows.is_indexed());

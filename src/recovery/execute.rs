@@ -44,8 +44,8 @@ impl Recovery<'_> {
     /// Takes the lock, and plans and runs the recovery. The future may be dropped at any time.
     pub(crate) async fn execute(&self, sink: &mut KafkaSink) -> Fallible<Work<Recovered>> {
         self.wait_for_relay().await;
-        lock(&self.control, &self.config.postgres.slot, "recovered").await?;
-        shards::follow_earlier_slots(&self.control, self.config).await?;
+        lock(&self.control, &self.outbox.postgres.slot, "recovered").await?;
+        shards::follow_earlier_slots(&self.control, self.outbox).await?;
         self.publish_replacement().await?;
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
@@ -69,7 +69,7 @@ impl Recovery<'_> {
         if plan.horizon.is_none() {
             self.forget_older_rows().await?;
         }
-        table_list::follow(&self.control, plan.database.version, self.config, &plan.database.recorded, &[]).await?;
+        table_list::follow(&self.control, plan.database.version, self.outbox, &plan.database.recorded, &[]).await?;
         Ok(Work::Rows(Recovered { plan, tally, new_epoch }))
     }
 
@@ -83,18 +83,18 @@ impl Recovery<'_> {
             return Ok(false);
         }
         wait_for_previous_relay(plan, Instant::now() + TAKEOVER_DELAY).await;
-        let (mut publisher, _) = self.open(plan, Some(self.config)).await?;
-        publisher.keep_receipts(&self.control, self.config, Vec::new()).await?;
-        let tables = KnownTables::of(self.config, plan.tables().map(|rows| &rows.table));
-        publisher.carry_out_requests(self.config, &tables, start_sink(self.config)?).await?;
+        let (mut publisher, _) = self.open(plan, Some(self.outbox)).await?;
+        publisher.keep_receipts(&self.control, self.outbox, Vec::new()).await?;
+        let tables = KnownTables::of(self.outbox, plan.tables().map(|rows| &rows.facts));
+        publisher.carry_out_requests(self.outbox, &tables, start_sink(self.outbox)?).await?;
         Ok(true)
     }
 
     /// Prepares the slot, and publishes the rows. Also returns the position at which a new epoch must begin.
     async fn publish(&self, plan: &RecoveryPlan, sink: &mut KafkaSink) -> Fallible<(RowCounts, Option<Lsn>)> {
-        definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
-        let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
-        publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
+        definition::forget_refused_run(&self.control, self.outbox, &plan.checkpoint).await?;
+        let (mut publisher, mut reader) = self.open(plan, Some(self.outbox)).await?;
+        publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?).await?;
         let mut progress = self.stored_progress(&plan.database).await?;
         // A relay has done this before it took the lock.
         if self.kind.relay().is_none() {
@@ -127,11 +127,11 @@ impl Recovery<'_> {
         let publishing = async {
             for (index, rows) in tables.iter().enumerate() {
                 self.show_progress(plan, tables.len() - index);
-                publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.config, &rows.table));
+                publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.table, &rows.facts));
                 let rows_before = publisher.tally.rows;
                 self.publish_table(plan, rows, snapshots, &mut publisher, &mut reader, sink).await?;
-                if let Some(progress) = progress.as_mut().filter(|_| !self.has_obstacle(&rows.table)) {
-                    progress.complete(&self.control, &rows.table, publisher.tally.rows > rows_before).await?;
+                if let Some(progress) = progress.as_mut().filter(|_| !self.has_obstacle(&rows.facts)) {
+                    progress.complete(&self.control, &rows.facts, publisher.tally.rows > rows_before).await?;
                 }
             }
             Fallible::Ok(())
@@ -163,7 +163,7 @@ impl Recovery<'_> {
             }
         }
         // Rows may have been deleted while the recovery was waiting for the snapshot.
-        if self.tolerate(&rows.config, &rows.table, self.require_rows(rows, None).await)?.is_some() {
+        if self.tolerate(&rows.table, &rows.facts, self.require_rows(rows, None).await)?.is_some() {
             rows.note_shortcut(&self.control).await?;
             let mut source = rows.open(publisher, reader, None).await?;
             publisher.publish(&mut source, reader, sink).await?;
@@ -184,10 +184,10 @@ impl Recovery<'_> {
     /// Ends the warnings about rows from before the slot, except for those that still need an operator's decision.
     async fn forget_older_rows(&self) -> Fallible {
         if !matches!(self.kind, RecoveryKind::FirstRows(_)) {
-            table_list::decide(&self.control, self.config).await?;
+            table_list::decide(&self.control, self.outbox).await?;
         }
-        if table_list::undecided(&self.control, self.config).await?.is_empty()
-            && let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await
+        if table_list::undecided(&self.control, self.outbox).await?.is_empty()
+            && let Err(error) = backlog::forget(&self.control, &self.outbox.postgres.slot).await
         {
             tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
@@ -197,8 +197,8 @@ impl Recovery<'_> {
     /// Stores a checkpoint for a slot that another tool created and that cannot send every row, because the recovery
     /// needs one.
     async fn save_inferred_checkpoint(&self) -> Fallible {
-        let Ok(None) = checkpoint::read(&self.control, &self.config.postgres.slot).await else { return Ok(()) };
-        let database = self.inspect(self.config).await?;
+        let Ok(None) = checkpoint::read(&self.control, &self.outbox.postgres.slot).await else { return Ok(()) };
+        let database = self.inspect(self.outbox).await?;
         let Some(inferred) = &database.checkpoint else { return Ok(()) };
         let new = NewCheckpoint {
             slot: &inferred.slot_name,
@@ -218,7 +218,7 @@ impl Recovery<'_> {
         let mut policies = Vec::new();
         for rows in plan.tables() {
             let policy =
-                ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
+                ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref()).await?;
             policies.push(Arc::new(policy));
         }
         if plan.horizon.is_none() || plan.publication_changed() {
@@ -230,10 +230,10 @@ impl Recovery<'_> {
     /// Lets the horizon cover the rows that are written from now on.
     async fn begin_intervals(&self, tables: &[&TableRowSelection]) {
         for rows in tables {
-            if let Err(error) = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await {
+            if let Err(error) = interval::begin(&self.control, &rows.table, &rows.facts, &rows.mapping).await {
                 tracing::warn!(
                     "walpost will record each published row of {} for cleanup: {}",
-                    rows.table.sql(),
+                    rows.facts.sql(),
                     error.text()
                 );
             }
@@ -243,7 +243,7 @@ impl Recovery<'_> {
     /// Commits the state `recovering`.
     async fn begin(&self, plan: &RecoveryPlan) -> Fallible {
         let control = &self.control;
-        checkpoint::make_durable(control, self.config.postgres.wait_until_visible).await?;
+        checkpoint::make_durable(control, self.outbox.postgres.wait_until_visible).await?;
         // A backend that waits for a lock must not write the checkpoint long after this process has exited. If the
         // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
         // with another recovery.
@@ -251,7 +251,7 @@ impl Recovery<'_> {
         tracing::info!(
             "{}: publishing from the table {}",
             plan.reason,
-            some_of(&Vec::from_iter(plan.tables().map(|rows| rows.table.sql())))
+            some_of(&Vec::from_iter(plan.tables().map(|rows| rows.facts.sql())))
         );
         let begun =
             log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, self.kind.holder())).await?;
@@ -263,12 +263,12 @@ impl Recovery<'_> {
     async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> Fallible<NewEpochValues> {
         let database = &plan.database;
         let table = &database.recorded;
-        let publication = &self.config.postgres.publication;
+        let publication = &self.outbox.postgres.publication;
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let is_harmless = fingerprint::agree(&database.fingerprint, &current, &["publication"])
-                && members::harmless_change(&self.control, database.version, self.config, table, &[]).await?.is_some();
+                && members::harmless_change(&self.control, database.version, self.outbox, table, &[]).await?.is_some();
             if !is_harmless {
                 // The new slot may have omitted rows, even if the change is undone before the next attempt.
                 self.forget_progress().await?;
@@ -292,9 +292,9 @@ impl Recovery<'_> {
         };
         let finishing = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new));
         // Other settings produce other records, so the horizon would pass rows whose own records are not in Kafka.
-        let breaks_interval = plan.doubts_older_rows || !self.config.differences_from_relay().is_empty();
+        let breaks_interval = plan.doubts_older_rows || !self.outbox.differences_from_relay().is_empty();
         let begun = if breaks_interval {
-            interval::end_with(&self.control, self.config.postgres.outbox(), finishing).await?
+            interval::end_with(&self.control, self.outbox.postgres.outbox(), finishing).await?
         } else {
             finishing.await?
         };

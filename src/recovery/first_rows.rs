@@ -17,26 +17,26 @@ use crate::units::counted;
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
-pub(crate) async fn publish(client: &Client, config: &Outbox, tables: &[InspectedTable], rows: RowRange) -> Fallible {
-    let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
+pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[InspectedTable], rows: RowRange) -> Fallible {
+    let checkpoint = match checkpoint::read(client, &outbox.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,
     };
     let Some(checkpoint) = checkpoint.filter(|it| it.is_unused()) else { return Ok(()) };
     let mut is_needed = recovery::is_under_way(Some(&checkpoint));
-    for InspectedTable { config, facts, .. } in tables {
+    for InspectedTable { table, facts, .. } in tables {
         let (has_wanted, has_left) =
-            rows.conditions(config, facts, &columns::mapping(config, facts)?).has_rows(client, facts).await?;
+            rows.conditions(table, facts, &columns::mapping(table, facts)?).has_rows(client, facts).await?;
         is_needed |= has_wanted;
         if has_left {
-            table_list::leave_rows(client, config, facts).await?;
+            table_list::leave_rows(client, table, facts).await?;
         }
     }
     if !is_needed {
         return Ok(());
     }
-    let mut backfill = Recovery::connect(config, RecoveryKind::FirstRows(rows)).await?;
-    let mut sink = start_sink(config)?;
+    let mut backfill = Recovery::connect(outbox, RecoveryKind::FirstRows(rows)).await?;
+    let mut sink = start_sink(outbox)?;
     backfill.identify_cluster(&mut sink, KAFKA_TIMEOUT).await?;
     if let Work::Rows(published) = backfill.execute(&mut sink).await? {
         tracing::info!("walpost has published {} that preceded the slot", counted(published.tally.rows, "row"));

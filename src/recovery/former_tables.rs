@@ -8,11 +8,11 @@ use crate::postgres::{Client, QueryError};
 /// have sent their rows.
 pub(super) async fn renamed(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     database: &Inspection,
 ) -> Result<Vec<InspectedTable>, QueryError> {
-    let gone = config.list.tables().iter().filter(|table| table.state == TableState::Gone);
-    let gone = gone.map(|table| config.for_table(table)).collect();
+    let gone = outbox.list.tables().iter().filter(|table| table.state == TableState::Gone);
+    let gone = gone.map(|table| outbox.for_table(table)).collect();
     let mut tables = catalog::inspect_tables(client, database.version, gone).await?;
     tables.retain(|table| table.publication.as_ref().is_some_and(|publication| publication.in_itself));
     Ok(tables)
@@ -22,10 +22,10 @@ pub(super) async fn renamed(
 /// their OIDs and their names.
 pub(super) async fn lost(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     read: &[InspectedTable],
 ) -> Result<Vec<TableFacts>, QueryError> {
-    let mut lost = members::stored(client, &config.postgres.slot).await?;
+    let mut lost = members::stored(client, &settings.postgres.slot).await?;
     lost.retain(|member| !member.is_skipped && read.iter().all(|table| table.facts.oid != member.oid));
     let facts = |members::Member { oid, schema, name, .. }| TableFacts { oid, schema, name, ..TableFacts::default() };
     Ok(lost.into_iter().map(facts).collect())

@@ -44,7 +44,7 @@ impl Recovery<'_> {
     ) -> Fallible<(Progress, Snapshots)> {
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
         if progress.is_some() {
-            tracing::info!("slot {}: continuing the interrupted recovery", self.config.postgres.slot);
+            tracing::info!("slot {}: continuing the interrupted recovery", self.outbox.postgres.slot);
         } else if let Some(tables) = &plan.only_copies {
             wait_for_previous_relay(plan, takeover_at).await;
             if let Some(lsn) = self.drain_slot(plan, tables).await? {
@@ -72,7 +72,7 @@ impl Recovery<'_> {
     }
 
     async fn replace_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> Fallible<(Progress, Snapshots)> {
-        let name = &self.config.postgres.slot;
+        let name = &self.outbox.postgres.slot;
         let pid = reader.pid();
         self.drop_slot(plan).await?;
         if let Some(before) = self.lockable_storage(plan).await? {
@@ -97,7 +97,7 @@ impl Recovery<'_> {
     async fn lockable_storage(&self, plan: &RecoveryPlan) -> Fallible<Option<TableStorage>> {
         let mut storage = TableStorage::new();
         for (index, rows) in self.tables_left(plan, None).into_iter().enumerate() {
-            storage.extend(recovery::storage(&self.control, rows.table.oid).await?);
+            storage.extend(recovery::storage(&self.control, rows.facts.oid).await?);
             if index > 0 && storage.len() > SHARED_LOCKS_MAX {
                 return Ok(None);
             }
@@ -143,7 +143,7 @@ impl Recovery<'_> {
                 telemetry.set_state(State::Recovering, format!("the recovery is blocked: {line}"), remedy);
             }
         };
-        wait_for_creation(&self.config.postgres.slot, wait, Some(&self.control), reader, CREATION_TIMEOUT, report).await
+        wait_for_creation(&self.outbox.postgres.slot, wait, Some(&self.control), reader, CREATION_TIMEOUT, report).await
     }
 
     /// Returns the slot, if it exists, as soon as this or an interrupted recovery has released it.
@@ -151,7 +151,7 @@ impl Recovery<'_> {
         let was_read = plan.checkpoint.state == LastHolderState::Recovering || plan.only_copies.is_some();
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            let existing = slot::facts(&self.control, &self.config.postgres.slot).await?;
+            let existing = slot::facts(&self.control, &self.outbox.postgres.slot).await?;
             match require_free(existing.as_ref()) {
                 Err(_) if was_read && Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
                 Err(held) => return Err(held.into()),
@@ -162,7 +162,7 @@ impl Recovery<'_> {
 
     /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
     async fn drop_slot(&self, plan: &RecoveryPlan) -> Fallible {
-        let name = &self.config.postgres.slot;
+        let name = &self.outbox.postgres.slot;
         if self.free_slot(plan).await?.is_some() {
             match slot::drop(&self.control, name).await {
                 // undefined_object is expected, because a slot disappears if its recovery is killed while creating it.
@@ -183,7 +183,7 @@ impl Recovery<'_> {
     }
 
     pub(super) async fn check_slot(&self, consistent_point: Lsn) -> Fallible {
-        let name = &self.config.postgres.slot;
+        let name = &self.outbox.postgres.slot;
         let slot = slot::facts(&self.control, name).await?;
         let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
             None => "dropped",

@@ -26,10 +26,10 @@ pub(super) type Obstacles = BTreeMap<u32, (LastRowWatch, Failure)>;
 
 impl Recovery<'_> {
     /// Returns `None` if the result of a step on one table is a failure that only that table must wait for.
-    pub(super) fn tolerate<T>(&self, config: &Table, table: &TableFacts, result: Fallible<T>) -> Fallible<Option<T>> {
+    pub(super) fn tolerate<T>(&self, table: &Table, facts: &TableFacts, result: Fallible<T>) -> Fallible<Option<T>> {
         match result {
             Err(error) if self.can_leave_gaps && !error.kind().is_retryable() => {
-                self.obstacles.borrow_mut().insert(table.oid, (LastRowWatch::new(config, table), error));
+                self.obstacles.borrow_mut().insert(facts.oid, (LastRowWatch::new(table, facts), error));
                 Ok(None)
             }
             result => result.map(Some),
@@ -47,7 +47,7 @@ impl Recovery<'_> {
 
     /// Fails with the first obstacle if all of `tables` have one.
     pub(super) fn require_a_table(&self, tables: &[TableRowSelection]) -> Fallible {
-        if tables.iter().any(|rows| !self.has_obstacle(&rows.table)) {
+        if tables.iter().any(|rows| !self.has_obstacle(&rows.facts)) {
             return Ok(());
         }
         self.obstacles.borrow_mut().pop_first().map_or(Ok(()), |(_, (_, error))| Err(error))
@@ -60,7 +60,7 @@ impl Recovery<'_> {
 
     /// Notes the tables that a long migration has locked.
     pub(super) async fn skip_locked_tables(&self, tables: &[InspectedTable]) -> Fallible {
-        let mut locked = Vec::from_iter(tables.iter().filter(|table| !self.has_obstacle(&table.facts)));
+        let mut locked = Vec::from_iter(tables.iter().filter(|inspected| !self.has_obstacle(&inspected.facts)));
         for pause in [Duration::ZERO, LOCK_PATIENCE] {
             if locked.is_empty() {
                 break;
@@ -68,11 +68,11 @@ impl Recovery<'_> {
             tokio::time::sleep(pause).await;
             let oids: Vec<u32> =
                 query::read(&self.control, "pg_locks").all(statement!(recovery, locked_tables), &[]).await?;
-            locked.retain(|table| oids.contains(&table.facts.oid));
+            locked.retain(|inspected| oids.contains(&inspected.facts.oid));
         }
-        for InspectedTable { config, facts, .. } in locked {
+        for InspectedTable { table, facts, .. } in locked {
             let error = Failure::new(FailureKind::Temporary, format!("another session has locked {}", facts.sql()), "");
-            self.obstacles.borrow_mut().insert(facts.oid, (LastRowWatch::new(config, facts), error));
+            self.obstacles.borrow_mut().insert(facts.oid, (LastRowWatch::new(table, facts), error));
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl Recovery<'_> {
                 self.require_rows(rows, None).await?;
                 self.require_no_history(rows).await
             };
-            if self.tolerate(&rows.config, &rows.table, checked.await)?.is_none() {
+            if self.tolerate(&rows.table, &rows.facts, checked.await)?.is_none() {
                 reader.end().await.map_err(replication_failed)?;
             }
         }
@@ -102,13 +102,13 @@ impl Recovery<'_> {
         if self.kind.relay().is_none() {
             return Ok(());
         }
-        let watch = LastRowWatch::new(&rows.config, &rows.table);
+        let watch = LastRowWatch::new(&rows.table, &rows.facts);
         let reason = match last_row {
             Some(last_row) => watch.missing_rows_after(&self.control, last_row).await?,
             None => watch.missing_rows(&self.control).await?,
         };
         let Some(reason) = reason else { return Ok(()) };
-        if last_row.is_none() && self.was_requested(&self.inspect(self.config).await?).await? {
+        if last_row.is_none() && self.was_requested(&self.inspect(self.outbox).await?).await? {
             return Ok(());
         }
         Err(RecoveryRefusal::RowsMayBeGone(reason).into())
@@ -124,7 +124,7 @@ impl Recovery<'_> {
             let last_row = watch.read(&self.control).await?;
             let lost = LostSlot { horizon, epoch: plan.checkpoint.epoch, last_row };
             let transaction = session.begin("").await?;
-            gaps::open_after_loss(&self.control, self.config, &watch.table, lost, ends_at, why).await?;
+            gaps::open_after_loss(&self.control, self.outbox, &watch.table, lost, ends_at, why).await?;
             session.commit(transaction).await?;
         }
         Ok(())

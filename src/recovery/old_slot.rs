@@ -33,8 +33,8 @@ impl Recovery<'_> {
         let keeps_slot = self.was_requested(database).await?;
         let wanted_table = |facts: &TableFacts| WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
         let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
-        for InspectedTable { config, facts, .. } in tables {
-            let watch = LastRowWatch::new(config, facts);
+        for InspectedTable { table, facts, .. } in tables {
+            let watch = LastRowWatch::new(table, facts);
             let is_in_doubt = is_replaced || !matches!(watch.missing_rows(client).await, Ok(None));
             // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
             let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
@@ -46,7 +46,7 @@ impl Recovery<'_> {
                 wanted.push(table);
             }
         }
-        Ok((!wanted.is_empty() || self.config.messages.prefix.is_some()).then_some(wanted))
+        Ok((!wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
     }
 
     /// Publishes these events, and returns the position at which the slot continues, or `None` if it must be replaced.
@@ -68,9 +68,9 @@ impl Recovery<'_> {
         self.wait_for_standby(plan).await?;
         let section = SlotSection {
             slot: name,
-            publications: std::slice::from_ref(&self.config.postgres.publication),
+            publications: std::slice::from_ref(&self.outbox.postgres.publication),
             tables: tables.iter().collect(),
-            messages: self.config.messages.prefix.as_deref(),
+            messages: self.outbox.messages.prefix.as_deref(),
             from: if is_same_wal && checkpoint.confirmed_lsn <= to {
                 position.max(checkpoint.confirmed_lsn)
             } else {
@@ -92,10 +92,10 @@ impl Recovery<'_> {
         let section = SlotSection { tables: widened.iter().collect(), ..section };
         let mut publisher = WaitingRowsPublisher {
             client: &self.control,
-            config: &Arc::new(self.config.clone()),
-            tables: KnownTables::of(self.config, tables.iter().map(|table| &table.facts)),
-            router: Router::new(self.config)?,
-            sink: start_sink(self.config)?,
+            outbox: &Arc::new(self.outbox.clone()),
+            tables: KnownTables::of(self.outbox, tables.iter().map(|table| &table.facts)),
+            router: Router::new(self.outbox)?,
+            sink: start_sink(self.outbox)?,
             // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
             parked: ParkedStore { epoch: checkpoint.epoch + i64::from(!is_same_wal), ..self.parked_store(plan) },
             topic_gate: None,

@@ -79,7 +79,7 @@ impl Recovery<'_> {
     /// Returns the plan, as soon as no other session reads the slot.
     pub(crate) async fn plan(&self) -> Fallible<Work<RecoveryPlan>> {
         let client = &self.control;
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         if self.kind.is_backfill()
             && shard_layout::is_known(client).await?
             && shard_layout::closes_at(client, slot).await?.is_some()
@@ -93,7 +93,7 @@ impl Recovery<'_> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         let mut is_logged = false;
         loop {
-            let database = self.inspect(self.config).await?;
+            let database = self.inspect(self.outbox).await?;
             let situation = self.situation(&database).await?;
             let reason = match situation.work(self.kind)? {
                 Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
@@ -113,21 +113,21 @@ impl Recovery<'_> {
         }
     }
 
-    pub(super) async fn inspect(&self, config: &Outbox) -> Fallible<Inspection> {
-        let database = inspect(&self.control, config).await?;
+    pub(super) async fn inspect(&self, outbox: &Outbox) -> Fallible<Inspection> {
+        let database = inspect(&self.control, outbox).await?;
         require_primary(&database)?;
         let mut database = database.permitted()?;
-        database.require_table(config)?;
-        refuse_if(database.other_outbox(&self.control, &config.postgres.publication).await?)?;
+        database.require_table(outbox)?;
+        refuse_if(database.other_outbox(&self.control, &outbox.postgres.publication).await?)?;
         // A recovery is impossible without the schema `walpost`, and `walpost setup` reports what is missing.
         if database.schema_version.is_some() {
-            database.infer_checkpoint(&self.control, config, true).await?;
+            database.infer_checkpoint(&self.control, outbox, true).await?;
         }
         Ok(database)
     }
 
     async fn situation(&self, database: &Inspection) -> Fallible<SlotSituation<'_>> {
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         let checkpoint = database.checkpoint.as_ref();
         let has_streamed = checkpoint.is_some_and(|checkpoint| !checkpoint.is_unused());
         let contents = if database.has_intact_slot() {
@@ -139,7 +139,7 @@ impl Recovery<'_> {
         };
         Ok(SlotSituation {
             slot,
-            verdict: database.verdict(self.config, self.cluster_id.as_deref()),
+            verdict: database.verdict(self.outbox, self.cluster_id.as_deref()),
             contents,
             reader: database.slot_holder(),
             is_unused: checkpoint.is_some_and(Checkpoint::is_unused),
@@ -157,9 +157,9 @@ impl Recovery<'_> {
         situation: &SlotSituation<'_>,
     ) -> Fallible<RecoveryPlan> {
         // The list must be at least as new as the fingerprint, which the recovery compares again at its end.
-        let config = &definition::apply(&self.control, self.config).await?;
+        let outbox = &definition::apply(&self.control, self.outbox).await?;
         let is_replaced = self.assume_published(&mut database).await?.is_some();
-        let only_table = config.only_table();
+        let only_table = outbox.only_table();
         if let Some(only) = &only_table {
             super::rows::require_publication(only, &database)?;
         }
@@ -195,66 +195,67 @@ impl Recovery<'_> {
             Some(horizon.map_err(|cause| rows_unknown(&reason, &cause))?)
         };
         let is_other_table = only_table.is_some() && table_oid != checkpoint.table_oid;
-        let mut inspected = match only_table.zip(database.table()) {
+        let mut inspected_tables = match only_table.zip(database.table()) {
             Some((only, table)) => {
                 if !is_replaced {
                     refuse_if(database.row_filter_mismatch(&self.control, &only).await?)?;
                 }
-                vec![InspectedTable { config: only, facts: table.clone(), publication: database.publication.clone() }]
+                vec![InspectedTable { table: only, facts: table.clone(), publication: database.publication.clone() }]
             }
-            None => database.all_tables(&self.control, config).await?.or_else(|why| refuse(why.reason, why.remedy))?,
+            None => database.all_tables(&self.control, outbox).await?.or_else(|why| refuse(why.reason, why.remedy))?,
         };
-        inspected.extend(former_tables::renamed(&self.control, config, &database).await?);
-        let lost = former_tables::lost(&self.control, config, &inspected).await?;
+        inspected_tables.extend(former_tables::renamed(&self.control, outbox, &database).await?);
+        let lost = former_tables::lost(&self.control, outbox, &inspected_tables).await?;
         let slot = situation.handling(self.kind);
         let progress = self.stored_progress(&database).await?;
         let mut only_copies = None;
         if situation.drops_readable_events(self.kind) && progress.is_none() {
             // The settings must still say how the rows of a lost table are mapped.
-            let dropped = Vec::from_iter(lost.iter().filter(|it| config.list.with_oid(it.oid).is_some()).cloned());
-            only_copies = self.only_copies(&database, &inspected, &dropped, is_other_table).await?;
+            let dropped = Vec::from_iter(lost.iter().filter(|it| outbox.list.with_oid(it.oid).is_some()).cloned());
+            only_copies = self.only_copies(&database, &inspected_tables, &dropped, is_other_table).await?;
         }
         if self.can_leave_gaps {
             // An open gap has an older horizon, and no end.
             let gaps = self.gaps().await?.into_iter().filter(|gap| gap.details.lost_slot().is_some());
             let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
-            inspected.retain(|table| !with_gap.contains(&table.facts.oid));
+            inspected_tables.retain(|table| !with_gap.contains(&table.facts.oid));
         }
         // Otherwise, the recovery must wait for the transaction that holds the lock in any case.
         if self.limits_lock_waits() && progress.is_some_and(|progress| progress.is_visible()) {
-            self.skip_locked_tables(&inspected).await?;
+            self.skip_locked_tables(&inspected_tables).await?;
         }
-        let joined = JoinRecord::read_all(&self.control, config).await?;
+        let joined = JoinRecord::read_all(&self.control, outbox).await?;
         let range = match self.kind {
             RecoveryKind::FirstRows(range) => range,
             _ => horizon.map_or(RowRange::All, RowRange::AtRisk),
         };
         let occasion = Occasion::Slot { slot, is_late_backfill: is_late };
-        let undecided = if is_late { table_list::undecided(&self.control, config).await? } else { Vec::new() };
+        let undecided = if is_late { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
         let mut tables = Vec::new();
-        for table in inspected.iter().filter(|table| !self.has_obstacle(&table.facts)) {
+        for inspected in inspected_tables.iter().filter(|inspected| !self.has_obstacle(&inspected.facts)) {
             if let Some(horizon) = horizon
-                && !self.knows(table, &checkpoint, &database, horizon).await?
+                && !self.knows(inspected, &checkpoint, &database, horizon).await?
             {
                 return Err(Failure::new(
                     FailureKind::Decision,
                     format!(
                         "{reason}. The checkpoint does not include {}, so its rows at risk are unknown",
-                        table.facts.sql()
+                        inspected.facts.sql()
                     ),
                     RECOVER_ALL,
                 ));
             }
             // The rows that a table has left when it joined can be told from the others without a mark.
-            let is_undecided = undecided.iter().any(|(oid, _)| *oid == table.facts.oid);
-            let has_mark = backlog::mark(&table.config, &table.facts).is_some();
+            let is_undecided = undecided.iter().any(|(oid, _)| *oid == inspected.facts.oid);
+            let has_mark = backlog::mark(&inspected.table, &inspected.facts).is_some();
             if has_mark || is_undecided || !self.kind.skips_marked_rows() {
-                let rows = self.table_rows(table, &database, range, occasion, joined.get(&table.facts.oid)).await;
-                tables.extend(self.tolerate(&table.config, &table.facts, rows)?);
+                let rows =
+                    self.table_rows(inspected, &database, range, occasion, joined.get(&inspected.facts.oid)).await;
+                tables.extend(self.tolerate(&inspected.table, &inspected.facts, rows)?);
             } else if undecided.is_empty() {
                 let reason = format!(
                     "{} has no column published_at, so it is unknown which rows another relay has published",
-                    table.facts.sql()
+                    inspected.facts.sql()
                 );
                 return Err(Failure::new(
                     FailureKind::Usage,
@@ -306,21 +307,21 @@ impl Recovery<'_> {
     /// and the checkpoint while the slot remained.
     async fn knows(
         &self,
-        table: &InspectedTable,
+        inspected_tables: &InspectedTable,
         checkpoint: &Checkpoint,
         database: &Inspection,
         horizon: u64,
     ) -> Fallible<bool> {
-        let InspectedTable { config, facts, .. } = table;
+        let InspectedTable { table, facts, .. } = inspected_tables;
         if checkpoint.fingerprint.newer_than_slot().is_none() {
-            return Ok(!config.outbox.kind().tables_can_change()
+            return Ok(!table.outbox.kind().tables_can_change()
                 || checkpoint.fingerprint == database.fingerprint
                 || fingerprint::names(&checkpoint.fingerprint, facts.oid));
         }
-        let watches = Watches::read(&self.control, config).await?;
+        let watches = Watches::read(&self.control, table).await?;
         let slot_start = Moment { transaction: horizon.cast_signed(), ..watches.now };
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
-            || !joining::has_history(&self.control, facts, &columns::mapping(config, facts)?).await?)
+            || !joining::has_history(&self.control, facts, &columns::mapping(table, facts)?).await?)
     }
 }
 

@@ -140,14 +140,14 @@ impl Recovery<'_> {
 
     /// Removes the note, so that no later attempt relies on it and the checkpoint's row stays small.
     pub(super) async fn forget_progress(&self) -> Fallible {
-        notes::write(&self.control, &self.config.postgres.slot, KEY, &None::<ProgressNote>).await?;
+        notes::write(&self.control, &self.outbox.postgres.slot, KEY, &None::<ProgressNote>).await?;
         Ok(())
     }
 
     fn choices(&self) -> String {
         let choices =
             if let RecoveryKind::Operator(choices) = self.kind { choices } else { OperatorChoices::default() };
-        let description = format!("{choices:?} {:?}", self.config.differences_from_relay());
+        let description = format!("{choices:?} {:?}", self.outbox.differences_from_relay());
         hex::encode(openssl::sha::sha256(description.as_bytes()))
     }
 }

@@ -25,18 +25,18 @@ impl ReplacedTables {
     /// Returns `None` if there are no such tables, their rows are not wanted, or the slot needs a recovery first.
     pub(crate) async fn find(
         client: &Client,
-        config: &Outbox,
+        outbox: &Outbox,
         kind: RecoveryKind<'_>,
     ) -> Fallible<Option<ReplacedTables>> {
         let RecoveryKind::Operator(OperatorChoices { all_rows: true, unmarked_only, .. }) = kind else {
             return Ok(None);
         };
-        let tables = config.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
+        let tables = outbox.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
         if tables.is_empty() {
             return Ok(None);
         }
-        let database = inspect(client, config).await?;
-        if !matches!(database.verdict(config, None), ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }) {
+        let database = inspect(client, outbox).await?;
+        if !matches!(database.verdict(outbox, None), ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }) {
             return Ok(None);
         }
         let wanted = if unmarked_only { RowRange::Unmarked } else { RowRange::All };
@@ -50,18 +50,18 @@ impl ReplacedTables {
     /// Counts the rows that the tables would bring.
     pub(crate) async fn count(&self, client: &Client) -> Fallible<u64> {
         let mut rows = 0;
-        for config in &self.tables {
-            let table = outbox::find_table(client, config).await?;
-            let conditions = self.wanted.conditions(config, &table, &catalog::columns::mapping(config, &table)?);
-            rows += catalog::count_rows(client, &table, &conditions.is_unpublished).await?.unsigned_abs();
+        for table in &self.tables {
+            let facts = outbox::find_table(client, table).await?;
+            let conditions = self.wanted.conditions(table, &facts, &catalog::columns::mapping(table, &facts)?);
+            rows += catalog::count_rows(client, &facts, &conditions.is_unpublished).await?.unsigned_abs();
         }
         Ok(rows)
     }
 
     /// Adds the tables to the publication, and returns the number of rows that they have brought.
-    pub(crate) async fn join(&self, client: &Client, config: &Outbox) -> Fallible<u64> {
+    pub(crate) async fn join(&self, client: &Client, outbox: &Outbox) -> Fallible<u64> {
         if self.is_slot_free {
-            Watches::read(client, config).await?.store(client, config, false).await?;
+            Watches::read(client, outbox).await?.store(client, outbox, false).await?;
         }
         let mut rows = 0;
         for table in &self.tables {
@@ -75,9 +75,9 @@ impl Recovery<'_> {
     /// If the only table was replaced, this makes the inspection show it as published, and returns the step that
     /// publishes it.
     pub(super) async fn assume_published(&self, database: &mut Inspection) -> Fallible<Option<SetupStep>> {
-        let config = self.config;
+        let outbox = self.outbox;
         let (Some(only), Some(table), Some(checkpoint), Some(publication)) =
-            (config.only_table(), database.lookup.found(), &database.checkpoint, &mut database.publication)
+            (outbox.only_table(), database.lookup.found(), &database.checkpoint, &mut database.publication)
         else {
             return Ok(None);
         };
@@ -89,8 +89,8 @@ impl Recovery<'_> {
         {
             return Ok(None);
         }
-        let layout = shard_layout::read(&self.control, config.postgres.outbox()).await?;
-        let row_filter = match layout.places.iter().find(|shard| shard.slot == config.postgres.slot) {
+        let layout = shard_layout::read(&self.control, outbox.postgres.outbox()).await?;
+        let row_filter = match layout.places.iter().find(|shard| shard.slot == outbox.postgres.slot) {
             Some(shard) => shards::row_filter(&only, table, shard)?,
             None => Some(only.own.row_filter.clone()).filter(|filter| !filter.is_empty()),
         };
@@ -110,7 +110,7 @@ impl Recovery<'_> {
 
     /// Adds a table that has replaced the outbox to the publication.
     pub(super) async fn publish_replacement(&self) -> Fallible {
-        let mut database = inspect(&self.control, self.config).await?;
+        let mut database = inspect(&self.control, self.outbox).await?;
         if (self.kind.reads_all_rows() || database.was_partitioned)
             && let Some(step) = self.assume_published(&mut database).await?
         {

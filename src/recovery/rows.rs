@@ -33,8 +33,8 @@ use crate::units::counted;
 
 /// The rows of one table that are to be published.
 pub(crate) struct TableRowSelection {
-    pub config: Table,
-    pub table: TableFacts,
+    pub table: Table,
+    pub facts: TableFacts,
     pub mapping: Mapping,
     pub relation: Arc<Relation>,
     pub select: String,
@@ -63,7 +63,7 @@ impl TableRowSelection {
     }
 
     pub(super) fn validate(&self) -> Fallible<ValidatedTable<'_>> {
-        Ok(ValidatedTable::new(&self.config, &self.table, &self.relation)?)
+        Ok(ValidatedTable::new(&self.table, &self.facts, &self.relation)?)
     }
 
     /// Locks the table until the reader's transaction ends. If `is_impatient`, a long wait is a temporary failure.
@@ -71,8 +71,8 @@ impl TableRowSelection {
         if is_impatient {
             reader.limit_lock_waits().await.map_err(replication_failed)?;
         }
-        let name = self.table.sql();
-        let is_same = log_lock_wait(&name, reader.lock(&self.table)).await.map_err(|error| self.unreadable(error))?;
+        let name = self.facts.sql();
+        let is_same = log_lock_wait(&name, reader.lock(&self.facts)).await.map_err(|error| self.unreadable(error))?;
         if is_same { Ok(()) } else { try_again(format!("table {name} was replaced")) }
     }
 
@@ -112,11 +112,11 @@ impl TableRowSelection {
     /// Calls [`TrustedColumn::note_shortcut`] if necessary. This must follow the snapshot.
     pub(super) async fn note_shortcut(&self, client: &Client) -> Fallible {
         let Some(column) = &self.inserted_by else { return Ok(()) };
-        Ok(column.note_shortcut(client, &self.config, &self.table).await?)
+        Ok(column.note_shortcut(client, &self.table, &self.facts).await?)
     }
 
     fn unreadable(&self, error: ConnectError) -> Failure {
-        let table = self.table.sql();
+        let table = self.facts.sql();
         match (error.kind(), error.sqlstate(), error.failure()) {
             (ErrorKind::NotPermitted, _, Some(failure)) => {
                 let reason = format!("the role may not read all rows of {table}: {failure}");
@@ -149,51 +149,51 @@ impl Recovery<'_> {
         occasion: Occasion<'_>,
         joined: Option<&JoinRecord>,
     ) -> Fallible<TableRowSelection> {
-        let InspectedTable { config, facts: table, .. } = inspected;
+        let InspectedTable { table, facts, .. } = inspected;
         let client = &self.control;
-        let mapping = columns::mapping(config, table)?;
-        let columns = recovery::columns(client, table.oid).await?;
+        let mapping = columns::mapping(table, facts)?;
+        let columns = recovery::columns(client, facts.oid).await?;
         let relation = Arc::new(relation(inspected, &columns, database.version));
         let row_filter = inspected.row_filter().map(|filter| shards::reopened(filter).to_owned());
-        let outbox = outbox::inspect(client, config, table.clone()).await?;
+        let outbox = outbox::inspect(client, table, facts.clone()).await?;
         let gap = if let Occasion::Gap(gap) = occasion { Some(gap) } else { None };
         let horizon = if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None };
-        let recent = order::of_new_rows(client, config, table, &mapping, &columns, horizon).await?;
+        let recent = order::of_new_rows(client, table, facts, &mapping, &columns, horizon).await?;
         let is_late_backfill = matches!(occasion, Occasion::Slot { is_late_backfill: true, .. });
         let is_left_to_slot = match occasion {
             // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
             _ if is_late_backfill => outbox.scope.condition.clone(),
             // The slot may also repeat rows outside the interval, but an UPDATE makes xmin unfit to tell which.
             Occasion::Slot { slot: SlotHandling::Keep, .. } => {
-                interval::read(client, config, table, &mapping).await?.map(|interval| interval.contains)
+                interval::read(client, table, facts, &mapping).await?.map(|interval| interval.contains)
             }
             _ => None,
         };
         // A gap has suspended the table's interval, and has kept the last row of that time.
         let (last_row, is_covered) = match gap.map(|gap| (gap.details.lost_slot(), &gap.details.interval)) {
             Some((Some(lost), interval)) => {
-                let start = interval.as_ref().and_then(|interval| interval.first_id(table));
+                let start = interval.as_ref().and_then(|interval| interval.first_id(facts));
                 (Some(&lost.last_row), start.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))))
             }
             _ => (None, outbox.scope.condition.clone()),
         };
         let (mut new_children, mut inserted_by) = (Vec::new(), None);
         if let Some(horizon) = horizon {
-            new_children = recovery::new_children(client, table, &config.postgres.publication, horizon).await?;
+            new_children = recovery::new_children(client, facts, &table.postgres.publication, horizon).await?;
             if let Some(checkpoint) = database.checkpoint.as_ref().filter(|_| self.kind.is_after_upgrade()) {
                 new_children.retain(|child| !fingerprint::names(&checkpoint.fingerprint, *child));
             }
-            let watch = &LastRowWatch::new(config, table);
+            let watch = &LastRowWatch::new(table, facts);
             let is_after_upgrade = self.kind.is_after_upgrade();
             let history =
                 ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered: is_covered.as_deref() };
-            inserted_by = self.trusted_column(config, &outbox, &columns, history).await?;
+            inserted_by = self.trusted_column(table, &outbox, &columns, history).await?;
         }
         let selection = select(&SelectionFacts {
             kind: self.kind,
             range,
-            config,
             table,
+            facts,
             mapping: &mapping,
             row_filter: row_filter.as_deref(),
             new_children: &new_children,
@@ -204,22 +204,22 @@ impl Recovery<'_> {
             is_late_backfill,
             is_covered: is_covered.as_deref(),
             is_earlier: earlier_rows::condition(&outbox, &columns, gap.map(|gap| &gap.details)).as_deref(),
-            is_given_up: is_given_up(client, config, &outbox, is_late_backfill).await?.as_deref(),
+            is_given_up: is_given_up(client, table, &outbox, is_late_backfill).await?.as_deref(),
             has_no_receipt: &outbox.has_no_receipt(client).await?,
         });
 
-        if let rows @ 1.. = count(client, table, selection.undecided.as_deref()).await? {
-            return Err(filter_needs_decision(config, &outbox, row_filter.as_deref(), rows));
+        if let rows @ 1.. = count(client, facts, selection.undecided.as_deref()).await? {
+            return Err(filter_needs_decision(table, &outbox, row_filter.as_deref(), rows));
         }
         let mark = mapping.mark().map(|mark| mark.value.as_str());
         let order_by = match mark.filter(|_| self.kind.is_backfill()) {
-            Some(mark) => order::of_old_rows(client, table, &mapping, &columns, &format!("{mark} IS NULL")).await?,
+            Some(mark) => order::of_old_rows(client, facts, &mapping, &columns, &format!("{mark} IS NULL")).await?,
             None => recent.order_by,
         };
-        let key = Router::of_table(config)?.ordering_scope_sql(&table.relation(), &mapping)?;
+        let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), &mapping)?;
         let successors = selection.successors.as_deref().zip(recent.column.as_ref());
         let select = RowSelection {
-            table,
+            table: facts,
             columns: &relation.columns,
             condition: &selection.rows,
             order_by: order_by.as_deref(),
@@ -232,13 +232,13 @@ impl Recovery<'_> {
         }
         .sql();
         Ok(TableRowSelection {
-            config: config.clone(),
             table: table.clone(),
+            facts: facts.clone(),
             mapping,
             relation,
             select,
             row_filter,
-            given_up: count(client, table, selection.given_up.as_deref()).await?,
+            given_up: count(client, facts, selection.given_up.as_deref()).await?,
             order_warning: recent.warning,
             history: selection.history,
             inserted_by,
@@ -247,12 +247,12 @@ impl Recovery<'_> {
 
     async fn trusted_column(
         &self,
-        config: &Table,
+        table: &Table,
         outbox: &InspectedOutbox,
         columns: &[StreamedColumn],
         history: ColumnHistory<'_>,
     ) -> Fallible<Option<TrustedColumn>> {
-        match TrustedColumn::read(&self.control, config, &outbox.mapping, columns, history).await {
+        match TrustedColumn::read(&self.control, table, &outbox.mapping, columns, history).await {
             Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => Err(error.into()),
             // A later step waits for the lock, or reports why the table cannot be read.
             Err(error) if error.sqlstate().is_some() => Ok(None),
@@ -262,10 +262,10 @@ impl Recovery<'_> {
 }
 
 /// Describes the table as the stream would. A table that was renamed out of its pattern keeps its former name.
-fn relation(table: &InspectedTable, columns: &[StreamedColumn], version: u32) -> Relation {
-    let publication = table.publication.clone().unwrap_or_default();
-    let mut relation = recovery::streamed_relation(&table.facts, columns, &publication, version);
-    let listed = &table.config.listed;
+fn relation(inspected: &InspectedTable, columns: &[StreamedColumn], version: u32) -> Relation {
+    let publication = inspected.publication.clone().unwrap_or_default();
+    let mut relation = recovery::streamed_relation(&inspected.facts, columns, &publication, version);
+    let listed = &inspected.table.listed;
     if listed.state == TableState::Gone {
         relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
         relation.name.clone_from(&listed.name.name);
@@ -276,14 +276,14 @@ fn relation(table: &InspectedTable, columns: &[StreamedColumn], version: u32) ->
 /// Returns [`SelectionFacts::is_given_up`].
 async fn is_given_up(
     client: &Client,
-    config: &Table,
+    table: &Table,
     outbox: &InspectedOutbox,
     is_late_backfill: bool,
 ) -> Fallible<Option<String>> {
     let kinds: &[UnsentKind] =
         if is_late_backfill { &[UnsentKind::Discarded, UnsentKind::Withheld] } else { &[UnsentKind::Discarded] };
     let exists: bool = query::read(client, "walpost.unsent_messages").one(&outbox.has_unsent(kinds), &[]).await?;
-    Ok(exists.then(|| match config.own.after_publish {
+    Ok(exists.then(|| match table.own.after_publish {
         AfterPublish::Mark if !is_late_backfill => outbox.is_discarded(),
         _ => outbox.is_unsent(kinds),
     }))
@@ -296,9 +296,9 @@ async fn count(client: &Client, table: &TableFacts, condition: Option<&str>) -> 
     Ok(query::read(client, &name).one::<i64>(&count, &[]).await?.unsigned_abs())
 }
 
-fn filter_needs_decision(config: &Table, outbox: &InspectedOutbox, filter: Option<&str>, rows: u64) -> Failure {
+fn filter_needs_decision(table: &Table, outbox: &InspectedOutbox, filter: Option<&str>, rows: u64) -> Failure {
     let own = RowFilter::parse(filter).own.unwrap_or_default();
-    let changing = changing_columns(&own, config, &outbox.table, &outbox.mapping).join(", ");
+    let changing = changing_columns(&own, table, &outbox.table, &outbox.mapping).join(", ");
     let (rows, name) = (counted(rows, "row"), outbox.table.sql());
     Failure::new(
         FailureKind::Decision,
@@ -314,26 +314,26 @@ fn filter_needs_decision(config: &Table, outbox: &InspectedOutbox, filter: Optio
 }
 
 /// Fails unless the publication will include the rows that commit after the new slot is created.
-pub(super) fn require_publication(config: &Table, database: &Inspection) -> Fallible {
-    columns::mapped_columns(config, database.usable_table()?)?;
+pub(super) fn require_publication(table: &Table, database: &Inspection) -> Fallible {
+    columns::mapped_columns(table, database.usable_table()?)?;
     let publication = database.publication.as_ref();
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
         return refuse_if(publication.ancestor_problem(database.usable_table()?).or(publication.unusable()));
     }
-    let name = &config.postgres.publication;
-    let table = database.usable_table()?.sql();
-    let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(config));
+    let name = &table.postgres.publication;
+    let table_name = database.usable_table()?.sql();
+    let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(table));
     if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
         let own = "its own slot and publication (postgres.slot, postgres.publication)";
         let other = other.sql();
         let name = quote_ident(name);
         remedy = format!(
-            "if {other} is another outbox, give {table} {own}; otherwise, {remedy}\n\
+            "if {other} is another outbox, give {table_name} {own}; otherwise, {remedy}\n\
              ALTER PUBLICATION {name} DROP TABLE {other};"
         );
     }
     refuse(
-        format!("the publication {name} does not include the inserts into {table}, so no rows would be streamed"),
+        format!("the publication {name} does not include the inserts into {table_name}, so no rows would be streamed"),
         remedy,
     )
 }

@@ -20,8 +20,8 @@ const RECENT_JOIN: u64 = 100_000_000;
 pub(super) struct SelectionFacts<'a> {
     pub kind: RecoveryKind<'a>,
     pub range: RowRange,
-    pub config: &'a Table,
-    pub table: &'a TableFacts,
+    pub table: &'a Table,
+    pub facts: &'a TableFacts,
     pub mapping: &'a Mapping,
     /// The row filter of the publication.
     pub row_filter: Option<&'a str>,
@@ -68,9 +68,9 @@ fn not(condition: &str) -> String {
     format!("({condition}) IS NOT TRUE")
 }
 
-pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
-    let SelectionFacts { kind, range, config, table, mapping, .. } = *facts;
-    let has_no_receipt = facts.has_no_receipt.to_owned();
+pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
+    let SelectionFacts { kind, range, table, facts: table_facts, mapping, .. } = *given;
+    let has_no_receipt = given.has_no_receipt.to_owned();
     let is_unmarked = mapping.mark().map(|mark| format!("{} IS NULL", mark.value));
 
     // `wanted` says which rows may be unpublished, and `allowed` which rows may be published at all.
@@ -79,50 +79,51 @@ pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
     match range {
         RowRange::All => {}
         RowRange::AtRisk(horizon) => {
-            wanted.extend(facts.inserted_by.map(TrustedColumn::condition));
-            wanted.push(at_risk_condition(horizon, facts.new_children));
-            let joined = facts.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN);
-            allowed.extend(joined.map(|joined| not(&joining::was_left(joined, config, table, mapping))));
+            wanted.extend(given.inserted_by.map(TrustedColumn::condition));
+            wanted.push(at_risk_condition(horizon, given.new_children));
+            let joined = given.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN);
+            allowed.extend(joined.map(|joined| not(&joining::was_left(joined, table, table_facts, mapping))));
         }
         existing => {
-            let conditions = existing.conditions(config, table, mapping);
+            let conditions = existing.conditions(table, table_facts, mapping);
             wanted.extend([conditions.is_unpublished, conditions.is_wanted]);
         }
     }
 
-    let (filter, is_in_doubt) = row_filter(facts);
+    let (filter, is_in_doubt) = row_filter(given);
     let undecided = is_in_doubt
         .map(|in_doubt| all(wanted.iter().chain(&allowed).chain(&is_unmarked).chain([&in_doubt, &has_no_receipt])));
     allowed.extend(filter);
-    allowed.extend(facts.is_left_to_slot.map(not));
-    if facts.is_late_backfill {
+    allowed.extend(given.is_left_to_slot.map(not));
+    if given.is_late_backfill {
         allowed.push(has_no_receipt.clone());
     }
-    let skips_marked = kind.skips_marked_rows() || config.skip_marked_rows && !row_moves::new_rows_are_marked(table);
+    let skips_marked =
+        kind.skips_marked_rows() || table.skip_marked_rows && !row_moves::new_rows_are_marked(table_facts);
     allowed.extend(is_unmarked.filter(|_| skips_marked));
 
     let mut is_settled = None;
     let mut is_earlier = None;
     if let RowRange::AtRisk(_) = range {
         let is_not_at_risk = not(&all(&wanted));
-        if let (AfterPublish::Mark, Some(mark), Some(order)) = (config.own.after_publish, mapping.mark(), facts.order) {
+        if let (AfterPublish::Mark, Some(mark), Some(order)) = (table.own.after_publish, mapping.mark(), given.order) {
             // Marking has renewed the xmin of such a row, which precedes a settled one and so needs no duplicate.
-            let last_settled = format!("SELECT max({}) FROM {} WHERE {is_not_at_risk}", order.name, table.sql());
+            let last_settled = format!("SELECT max({}) FROM {} WHERE {is_not_at_risk}", order.name, table_facts.sql());
             wanted.push(not(&format!("{} IS NOT NULL AND {} < ({last_settled})", mark.value, order.name)));
         }
-        is_earlier = facts.is_earlier.map(str::to_owned);
+        is_earlier = given.is_earlier.map(str::to_owned);
         if matches!(kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
             allowed.extend(is_earlier.take().as_deref().map(not));
         }
         // A timestamp has no index, so the search for successors would read the table that the shortcut has spared.
-        let uses_index = facts.inserted_by.is_some_and(|column| column.uses_index);
-        if facts.order.is_some_and(|order| order.is_sequence || !uses_index) {
-            let has_evidence = format!("{} OR NOT ({has_no_receipt})", facts.is_covered.unwrap_or("false"));
+        let uses_index = given.inserted_by.is_some_and(|column| column.uses_index);
+        if given.order.is_some_and(|order| order.is_sequence || !uses_index) {
+            let has_evidence = format!("{} OR NOT ({has_no_receipt})", given.is_covered.unwrap_or("false"));
             is_settled = Some([not(&all(&wanted)), has_evidence]);
         }
     }
 
-    let is_given_up = facts.is_given_up.map(str::to_owned);
+    let is_given_up = given.is_given_up.map(str::to_owned);
     let given_up = is_given_up.as_ref().map(|is_given_up| all(wanted.iter().chain(&allowed).chain([is_given_up])));
     allowed.extend(is_given_up.map(|is_given_up| format!("NOT {is_given_up}")));
     Selection {
@@ -138,11 +139,11 @@ pub(super) fn select(facts: &SelectionFacts<'_>) -> Selection {
 ///
 /// The stream evaluates the filter on each row as it was inserted, but the table has only the current values. The columns
 /// of an event never change, but a row may have matched a filter on any other column before an UPDATE.
-fn row_filter(facts: &SelectionFacts<'_>) -> (Option<String>, Option<String>) {
-    let whole = facts.row_filter.map(str::to_owned);
-    let RowFilter { own, shard } = RowFilter::parse(facts.row_filter);
-    let own = own.filter(|own| !changing_columns(own, facts.config, facts.table, facts.mapping).is_empty());
-    match (own, facts.kind.filtered_rows()) {
+fn row_filter(given: &SelectionFacts<'_>) -> (Option<String>, Option<String>) {
+    let whole = given.row_filter.map(str::to_owned);
+    let RowFilter { own, shard } = RowFilter::parse(given.row_filter);
+    let own = own.filter(|own| !changing_columns(own, given.table, given.facts, given.mapping).is_empty());
+    match (own, given.kind.filtered_rows()) {
         (None, _) | (_, Some(FilteredRowsPolicy::Skip)) => (whole, None),
         (Some(_), Some(FilteredRowsPolicy::Publish)) => (shard, None),
         (Some(own), None) => (whole, Some(all(shard.iter().chain([&not(&own)])))),
@@ -152,12 +153,12 @@ fn row_filter(facts: &SelectionFacts<'_>) -> (Option<String>, Option<String>) {
 /// Returns the columns of a row filter that are not part of the event, and may therefore be updated.
 pub(super) fn changing_columns<'a>(
     filter: &str,
-    config: &Table,
-    table: &'a TableFacts,
+    table: &Table,
+    facts: &'a TableFacts,
     mapping: &Mapping,
 ) -> Vec<&'a str> {
-    let constant = row_moves::used_columns(config, mapping);
-    RowFilter::columns_in(filter, table).into_iter().filter(|column| !constant.contains(column)).collect()
+    let constant = row_moves::used_columns(table, mapping);
+    RowFilter::columns_in(filter, facts).into_iter().filter(|column| !constant.contains(column)).collect()
 }
 
 #[cfg(test)]

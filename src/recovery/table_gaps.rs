@@ -49,8 +49,8 @@ impl Recovery<'_> {
         if self.kind.is_backfill() || !gaps::are_available(&self.control).await? {
             return Ok(Vec::new());
         }
-        let mut gaps = gaps::list(&self.control, &self.config.postgres.slot).await?;
-        gaps.retain(|gap| !held_tables::is_held(gap, self.config));
+        let mut gaps = gaps::list(&self.control, &self.outbox.postgres.slot).await?;
+        gaps.retain(|gap| !held_tables::is_held(gap, self.outbox));
         Ok(gaps)
     }
 
@@ -61,16 +61,16 @@ impl Recovery<'_> {
             return Ok(closed);
         }
         self.wait_for_relay().await;
-        lock(&self.control, &self.config.postgres.slot, "recovered").await?;
+        lock(&self.control, &self.outbox.postgres.slot, "recovered").await?;
         query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
         // The rows of a gap must fit, however many rows wait behind it.
         let unlimited = ParkedLimits { max_rows: u64::MAX / 2, max_bytes: u64::MAX / 2 };
-        let config = definition::apply(&self.control, self.config).await?.with_settings(|it| it.parked = unlimited);
-        let database = self.inspect(&config).await?;
-        let joined = JoinRecord::read_all(&self.control, &config).await?;
+        let outbox = definition::apply(&self.control, self.outbox).await?.with_settings(|it| it.parked = unlimited);
+        let database = self.inspect(&outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, &outbox).await?;
         for gap in self.gaps().await? {
             let name = &gap.details.table_name;
-            let listed = config.tables_where(|table| table.oid_or(database.recorded.oid) == gap.details.table_oid);
+            let listed = outbox.tables_where(|table| table.oid_or(database.recorded.oid) == gap.details.table_oid);
             let result = match catalog::inspect_tables(&self.control, database.version, listed).await?.pop() {
                 Some(table) => self.close_gap(&gap, &table, &database, joined.get(&table.facts.oid)).await,
                 // This process may have other settings than the relay, which is no reason to give rows up.
@@ -105,7 +105,7 @@ impl Recovery<'_> {
     async fn close_gap(
         &self,
         gap: &Gap,
-        table: &InspectedTable,
+        inspected: &InspectedTable,
         database: &Inspection,
         joined: Option<&JoinRecord>,
     ) -> Fallible<u64> {
@@ -122,20 +122,20 @@ impl Recovery<'_> {
             }
             rows => {
                 // Postgres may not stream the rows of a transaction that was open when the entry was added.
-                joining::wait_for_writers(&self.control, &table.facts).await?;
-                let mapping = columns::mapping(&table.config, &table.facts)?;
-                rows.widened(&self.control, &table.config, &table.facts, &mapping).await?
+                joining::wait_for_writers(&self.control, &inspected.facts).await?;
+                let mapping = columns::mapping(&inspected.table, &inspected.facts)?;
+                rows.widened(&self.control, &inspected.table, &inspected.facts, &mapping).await?
             }
         };
-        let rows = self.table_rows(table, database, range, Occasion::Gap(gap), joined).await?;
+        let rows = self.table_rows(inspected, database, range, Occasion::Gap(gap), joined).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         rows.check(&mut reader, true).await?;
         self.require_no_history(&rows).await?;
         if !matches!(range, RowRange::All | RowRange::AtRisk(_)) {
-            let conditions = range.conditions(&rows.config, &rows.table, &rows.mapping);
-            let (_, omits_unpublished_rows) = conditions.has_rows(&self.control, &rows.table).await?;
+            let conditions = range.conditions(&rows.table, &rows.facts, &rows.mapping);
+            let (_, omits_unpublished_rows) = conditions.has_rows(&self.control, &rows.facts).await?;
             if omits_unpublished_rows {
-                tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.config, &rows.table).await?);
+                tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.table, &rows.facts).await?);
             }
         }
         let parked = tokio::select! {
@@ -144,14 +144,14 @@ impl Recovery<'_> {
         };
         drop(reader);
         // A table without an interval keeps getting receipts.
-        let _ = interval::begin(&self.control, &rows.config, &rows.table, &rows.mapping).await;
+        let _ = interval::begin(&self.control, &rows.table, &rows.facts, &rows.mapping).await;
         Ok(parked)
     }
 
     /// Waits until a running relay has parked the rows that the reader's snapshot shows, which would otherwise be
     /// duplicated. A relay that has no rows to settle leaves its checkpoint where it is.
     async fn wait_for_stream(&self) -> Fallible {
-        let (client, name) = (&self.control, &self.config.postgres.slot);
+        let (client, name) = (&self.control, &self.outbox.postgres.slot);
         let goal = catalog::identity(client).await?.flush_lsn;
         let began = Instant::now();
         let (mut reached, mut moved_at) = (None, began);
@@ -186,26 +186,26 @@ impl Recovery<'_> {
 
         // Receipts have their own transactions, and no effect until their messages are published.
         let session = self.connector.sql(RECOVER).await?;
-        checkpoint::make_durable(&session, self.config.postgres.wait_until_visible).await?;
+        checkpoint::make_durable(&session, self.outbox.postgres.wait_until_visible).await?;
         let system_identifier = gap.system_identifier.clone();
         let store = ParkedStore { slot: slot.clone(), system_identifier, epoch: checkpoint.epoch, holder: None };
         let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
         publisher.park_in(&session, store);
         publisher.park_before(gap.ends_at).await?;
-        let policy = ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
+        let policy = ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref()).await?;
         policy.require_receipts();
-        publisher.keep_receipts(&self.control, &rows.config, vec![Arc::new(policy)]).await?;
+        publisher.keep_receipts(&self.control, &rows.table, vec![Arc::new(policy)]).await?;
         let mut source = rows.open(&mut publisher, reader, Some(streamed)).await?;
         rows.note_shortcut(&self.control).await?;
 
         let table = query::write(&session, "walpost.parked_messages");
         let transaction = table.begin("").await?;
-        publisher.publish(&mut source, reader, &mut start_sink(self.config)?).await?;
+        publisher.publish(&mut source, reader, &mut start_sink(self.outbox)?).await?;
         if !gap.close(&session).await? {
             return try_again("its gap was discarded");
         }
         if let Some(interval) = &gap.details.interval {
-            interval.resume(&session, self.config.postgres.outbox(), rows.table.oid).await?;
+            interval.resume(&session, self.outbox.postgres.outbox(), rows.facts.oid).await?;
         }
         table.commit(transaction).await?;
         Ok(publisher.tally.waiting)

@@ -59,10 +59,10 @@ pub(crate) enum MismatchSeverity {
 }
 
 /// Compares `record` with the last records of its topic.
-async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Settings>, record: Record) -> Vec<TopicFinding> {
-    let (sampler, config) = (sampler.clone(), config.clone());
-    let check = move || match sampler.read(&config, &record.topic, SampleSize::SMALL) {
-        Ok(sample) => compare::findings(&config, &sample, &record),
+async fn check_topic(sampler: &Arc<TopicSampler>, settings: &Arc<Settings>, record: Record) -> Vec<TopicFinding> {
+    let (sampler, settings) = (sampler.clone(), settings.clone());
+    let check = move || match sampler.read(&settings, &record.topic, SampleSize::SMALL) {
+        Ok(sample) => compare::findings(&settings, &sample, &record),
         Err(error) => {
             let reason = format!(
                 "could not check that walpost's records match the existing records of the topic {}: {error}",
@@ -85,12 +85,12 @@ async fn check_topic(sampler: &Arc<TopicSampler>, config: &Arc<Settings>, record
 }
 
 /// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
-pub(crate) async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicFinding> {
-    let records = records_by_topic(client, config).await;
-    let (sampler, config) = (Arc::default(), config.settings());
+pub(crate) async fn check_tables(client: &Client, outbox: &Outbox) -> Vec<TopicFinding> {
+    let records = records_by_topic(client, outbox).await;
+    let (sampler, settings) = (Arc::default(), outbox.settings());
     let mut findings = Vec::new();
     for record in records.into_values() {
-        findings.extend(check_topic(&sampler, &config, record).await);
+        findings.extend(check_topic(&sampler, &settings, record).await);
         if findings.last().is_some_and(|finding| finding.severity == MismatchSeverity::Unchecked) {
             break;
         }
@@ -99,19 +99,19 @@ pub(crate) async fn check_tables(client: &Client, config: &Outbox) -> Vec<TopicF
 }
 
 /// Returns whether one of those topics has another producer's records, or cannot be read.
-pub(super) async fn may_have_other_producer(client: &Client, config: &Outbox) -> bool {
-    let records = records_by_topic(client, config).await;
-    let (sampler, config) = (TopicSampler::default(), config.settings());
+pub(super) async fn may_have_other_producer(client: &Client, outbox: &Outbox) -> bool {
+    let records = records_by_topic(client, outbox).await;
+    let (sampler, settings) = (TopicSampler::default(), outbox.settings());
     let has_only_own_records = move |topic: Arc<str>| {
-        let sample = sampler.read(&config, &topic, SampleSize::SMALL);
-        sample.is_ok_and(|sample| sample.records.iter().all(|record| compare::is_own(&config, record)))
+        let sample = sampler.read(&settings, &topic, SampleSize::SMALL);
+        sample.is_ok_and(|sample| sample.records.iter().all(|record| compare::is_own(&settings, record)))
     };
     tokio::task::spawn_blocking(move || !records.into_keys().all(has_only_own_records)).await.unwrap_or(true)
 }
 
-async fn records_by_topic(client: &Client, config: &Outbox) -> BTreeMap<Arc<str>, Record> {
+async fn records_by_topic(client: &Client, outbox: &Outbox) -> BTreeMap<Arc<str>, Record> {
     let mut records = BTreeMap::new();
-    for table in config.sample_tables().iter().filter(|_| config.kafka.brokers.is_some()) {
+    for table in outbox.sample_tables().iter().filter(|_| outbox.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
     }
     records
@@ -119,24 +119,24 @@ async fn records_by_topic(client: &Client, config: &Outbox) -> BTreeMap<Arc<str>
 
 async fn first_record_of_each_topic(
     client: &Client,
-    config: &Table,
+    table: &Table,
     records: &mut BTreeMap<Arc<str>, Record>,
 ) -> Option<()> {
-    let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
-    let table = lookup.found()?;
-    let mapped = catalog::columns::mapped_columns(config, table).ok()?;
-    let mut relation = table.relation();
+    let lookup = catalog::table(client, &TableName::parse(&table.own.name).ok()?).await.ok()?;
+    let facts = lookup.found()?;
+    let mapped = catalog::columns::mapped_columns(table, facts).ok()?;
+    let mut relation = facts.relation();
     relation.columns.retain(|column| mapped.contains(&column.name));
     let relation: Arc<Relation> = Arc::new(relation);
-    let mapping = Mapping::of_stream(&relation, config).ok()?;
-    let mut router = Router::of_table(config).ok()?;
+    let mapping = Mapping::of_stream(&relation, table).ok()?;
+    let mut router = Router::of_table(table).ok()?;
     router.bind(&relation, &mapping).ok()?;
     let columns = Vec::from_iter(mapped.iter().map(|name| quote_ident(name))).join(", ");
-    let filter = if config.own.row_filter.is_empty() { "true" } else { &config.own.row_filter };
-    let mut reader = TableReader::connect(&Connector::new(&config.postgres).ok()?, APPLICATION_NAME).await.ok()?;
+    let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
+    let mut reader = TableReader::connect(&Connector::new(&table.postgres).ok()?, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;
     reader
-        .open(&format!("SELECT {columns} FROM {} WHERE ({filter}) LIMIT {ROWS_MAX}", table.sql()), relation)
+        .open(&format!("SELECT {columns} FROM {} WHERE ({filter}) LIMIT {ROWS_MAX}", facts.sql()), relation)
         .await
         .ok()?;
     reader.fetch().await.ok()?;
@@ -155,7 +155,7 @@ async fn first_record_of_each_topic(
 
 /// Returns the finding for which the user must decide, and reports the other differences through `warn`.
 pub(crate) fn decide(
-    config: &Settings,
+    settings: &Settings,
     findings: Vec<TopicFinding>,
     mut warn: impl FnMut(Diagnosis),
 ) -> Option<Diagnosis> {
@@ -163,7 +163,7 @@ pub(crate) fn decide(
     for TopicFinding { severity, diagnosis, .. } in findings {
         match severity {
             MismatchSeverity::Match => {}
-            MismatchSeverity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+            MismatchSeverity::KeysMove if settings.route.on_moved_keys == OnMovedKeys::Stop => {
                 let remedy = format!(
                     "{}. To publish anyway, let the consumers catch up and set route.on_moved_keys = \"continue\"",
                     diagnosis.remedy

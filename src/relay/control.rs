@@ -144,7 +144,7 @@ pub enum OptionalCheckpointWriter {
 
 /// The objects that the control connection maintains or watches during one session.
 pub struct ControlContext {
-    pub config: Arc<Outbox>,
+    pub outbox: Arc<Outbox>,
     /// The server whose WAL is streamed.
     pub server: DatabaseIdentity,
     /// The [`recorded_table`](crate::catalog::recorded_table), with which the session computes the fingerprint.
@@ -177,7 +177,7 @@ impl ControlConnection {
         let (questions, asked) = mpsc::unbounded_channel();
         let mut connection = ControlConnection::over(|requests, events| async move {
             let has_checkpoint = matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_));
-            let slot = has_checkpoint.then(|| context.config.postgres.slot.clone());
+            let slot = has_checkpoint.then(|| context.outbox.postgres.slot.clone());
             let answers = transactions::serve(connector.clone(), context.server.clone(), slot, asked, events.clone());
             tokio::select! {
                 never = answers => match never {},

@@ -7,7 +7,7 @@ use crate::config::Settings;
 use crate::message::router::{Header, Record};
 
 /// Returns the record for `dead_letter.topic`.
-pub(crate) fn of(config: &Settings, mut record: Record, reason: &str, sentence: &str) -> Record {
+pub(crate) fn of(settings: &Settings, mut record: Record, reason: &str, sentence: &str) -> Record {
     let header =
         |name: &str, value: &str| Header { name: name.into(), value: Some(Bytes::copy_from_slice(value.as_bytes())) };
     record.headers.extend([
@@ -17,6 +17,6 @@ pub(crate) fn of(config: &Settings, mut record: Record, reason: &str, sentence: 
     ]);
     // The row's own timestamp may be the reason for the refusal.
     record.timestamp = None;
-    record.topic = config.dead_letter.topic.as_str().into();
+    record.topic = settings.dead_letter.topic.as_str().into();
     record
 }

@@ -40,19 +40,19 @@ pub(crate) struct JoinAttempts(BTreeMap<u32, Failure>);
 
 impl JoinAttempts {
     /// Makes one attempt for each waiting table that is due.
-    pub(crate) async fn run(&mut self, connector: &Connector, config: &Outbox) {
-        self.0.retain(|oid, _| config.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
+    pub(crate) async fn run(&mut self, connector: &Connector, outbox: &Outbox) {
+        self.0.retain(|oid, _| outbox.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
         let mut session = None;
-        for table in config.list.tables() {
+        for table in outbox.list.tables() {
             let TableState::Waiting(origin) = table.state else { continue };
             let is_due = self.0.get(&table.oid).is_none_or(|failure| failure.retry_at <= Instant::now());
-            let Some(rows) = RowRange::of(origin, config).filter(|_| is_due) else { continue };
+            let Some(rows) = RowRange::of(origin, outbox).filter(|_| is_due) else { continue };
             let connected = match session.take() {
                 Some(connected) => connected,
                 None => connector.sql(APPLICATION_NAME).await,
             };
             let result = match session.insert(connected) {
-                Ok(session) => joining::join(session, &config.for_table(table), rows).await,
+                Ok(session) => joining::join(session, &outbox.for_table(table), rows).await,
                 Err(error) => Err(JoinError::temporary(error.text())),
             };
             let attempts = self.0.remove(&table.oid).map_or(0, |failure| failure.attempts) + 1;
@@ -72,7 +72,7 @@ impl JoinAttempts {
     }
 
     /// Describes the tables that need attention. Unless it `is_final`, it omits failures that may soon pass.
-    pub(crate) fn problem(&self, config: &Outbox, is_final: bool) -> TableProblem {
+    pub(crate) fn problem(&self, outbox: &Outbox, is_final: bool) -> TableProblem {
         let failure = |table: &ListedTable| {
             let Failure { error, attempts, .. } =
                 self.0.get(&table.oid).filter(|_| matches!(table.state, TableState::Waiting(_)))?;
@@ -80,18 +80,18 @@ impl JoinAttempts {
         };
         let names = |wanted: &dyn Fn(&ListedTable) -> bool| {
             let names =
-                Vec::from_iter(config.list.tables().iter().filter(|it| wanted(it)).map(|it| it.name.to_string()));
+                Vec::from_iter(outbox.list.tables().iter().filter(|it| wanted(it)).map(|it| it.name.to_string()));
             (!names.is_empty()).then(|| some_of(&names))
         };
         let is_replaced = |it: &ListedTable| matches!(it.state, TableState::Waiting(TableOrigin::Replaces(_)));
-        if let Some(tables) = names(&is_replaced).filter(|_| !config.is_development) {
+        if let Some(tables) = names(&is_replaced).filter(|_| !outbox.is_development) {
             let reason = format!(
                 "the rows of {tables} are not published, because a table that is recreated may hold a restored \
                  history; the other tables continue"
             );
             return Some((State::PublicationChanged, Diagnosis::new(reason, RECOVER_ALL)));
         }
-        let why = if let Some(error) = config.list.tables().iter().find_map(|table| failure(table)) {
+        let why = if let Some(error) = outbox.list.tables().iter().find_map(|table| failure(table)) {
             let (tables, Diagnosis { reason, remedy }) = (names(&|it| failure(it) == Some(error))?, error.diagnosis());
             let remedy = match error {
                 JoinError::Temporary(_) if !is_final => "this relay retries automatically, and loses no row",
@@ -118,14 +118,14 @@ pub struct Joiner {
 }
 
 impl Joiner {
-    pub fn start(connector: Connector, config: Arc<Outbox>) -> Joiner {
-        let (tables, mut wanted) = watch::channel(config);
+    pub fn start(connector: Connector, outbox: Arc<Outbox>) -> Joiner {
+        let (tables, mut wanted) = watch::channel(outbox);
         let (results, attempts) = watch::channel(JoinAttempts::default());
         tokio::spawn(async move {
             let mut attempts = JoinAttempts::default();
             loop {
-                let config = wanted.borrow_and_update().clone();
-                attempts.run(&connector, &config).await;
+                let outbox = wanted.borrow_and_update().clone();
+                attempts.run(&connector, &outbox).await;
                 results.send_replace(attempts.clone());
                 if let Ok(Err(_)) = timeout(RETRY_AFTER.0, wanted.changed()).await {
                     return;
@@ -135,8 +135,8 @@ impl Joiner {
         Joiner { tables, attempts }
     }
 
-    pub fn set_tables(&self, config: Arc<Outbox>) {
-        self.tables.send_replace(config);
+    pub fn set_tables(&self, outbox: Arc<Outbox>) {
+        self.tables.send_replace(outbox);
     }
 
     pub fn problem(&self) -> TableProblem {

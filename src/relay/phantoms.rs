@@ -57,7 +57,7 @@ impl PhantomWatch {
     pub(crate) async fn signed_on(
         &mut self,
         client: &Client,
-        config: &Arc<Outbox>,
+        outbox: &Arc<Outbox>,
         server: &DatabaseIdentity,
         found: Option<&Checkpoint>,
         epoch: i64,
@@ -82,9 +82,9 @@ impl PhantomWatch {
             self.task = JoinSet::new();
         }
         let counter =
-            Counter { connector: self.connector.clone(), config: config.clone(), telemetry: self.telemetry.clone() };
+            Counter { connector: self.connector.clone(), outbox: outbox.clone(), telemetry: self.telemetry.clone() };
         let known = previous.into_iter().chain(found).chain([current]).collect();
-        match failovers::note(client, &config.postgres.slot, known).await {
+        match failovers::note(client, &outbox.postgres.slot, known).await {
             Ok(Some(true)) if self.task.is_empty() => _ = self.task.spawn(counter.run()),
             Ok(None) if has_changed => counter.report(now_ms, 0, 0, Some(NO_NOTES.to_owned())),
             Ok(_) => {}
@@ -100,7 +100,7 @@ pub(crate) fn time_text(ms: i64) -> String {
 
 struct Counter {
     connector: Connector,
-    config: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     telemetry: Arc<Telemetry>,
 }
 
@@ -119,8 +119,8 @@ impl Counter {
     /// Returns whether all counts are final.
     async fn attempt(&self) -> Result<bool, FailoverError> {
         let client = self.connector.sql(APPLICATION_NAME).await?;
-        let history = within(failovers::read(&client, self.config.postgres.outbox())).await?;
-        if history.counting_slot != self.config.postgres.slot {
+        let history = within(failovers::read(&client, self.outbox.postgres.outbox())).await?;
+        if history.counting_slot != self.outbox.postgres.slot {
             return Ok(true);
         }
         let counts = history.failovers.iter().flatten().map(|failover| self.count(&client, &history, failover));
@@ -147,7 +147,7 @@ impl Counter {
         failover: &Failover,
         stored: &mut PhantomCount,
     ) -> Result<(), FailoverError> {
-        let query = Arc::new(query(client, &self.connector, &self.config, history, failover).await?);
+        let query = Arc::new(query(client, &self.connector, &self.outbox, history, failover).await?);
         let alive = Arc::new(());
         let mut search = PhantomSearch::default();
         for pause in SEARCH_PAUSES {

@@ -18,9 +18,9 @@ pub enum PgoutputMode {
 }
 
 impl PgoutputMode {
-    pub(super) fn decoder(self, config: &Settings) -> Decoder {
-        let decoder = Decoder::with_messages(config.messages.prefix.as_deref());
-        if self == PgoutputMode::Streaming { decoder.streaming(config.window.bytes / 4) } else { decoder }
+    pub(super) fn decoder(self, settings: &Settings) -> Decoder {
+        let decoder = Decoder::with_messages(settings.messages.prefix.as_deref());
+        if self == PgoutputMode::Streaming { decoder.streaming(settings.window.bytes / 4) } else { decoder }
     }
 }
 

@@ -78,7 +78,7 @@ pub(super) struct DeliveredRecord {
 /// Sends routed rows to Kafka, tracks them until they are settled, and applies the policies for rows that cannot be
 /// sent.
 pub(super) struct Publisher<'a, O> {
-    config: &'a Outbox,
+    outbox: &'a Outbox,
     router: &'a mut Router,
     sink: &'a mut KafkaSink,
     source: RowSource,
@@ -110,7 +110,7 @@ pub(super) struct Publisher<'a, O> {
 
 impl<'a, O: PublishObserver> Publisher<'a, O> {
     pub(crate) fn new(
-        config: &'a Outbox,
+        outbox: &'a Outbox,
         router: &'a mut Router,
         sink: &'a mut KafkaSink,
         source: RowSource,
@@ -119,7 +119,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         confirmed: Lsn,
     ) -> Self {
         Publisher {
-            config,
+            outbox,
             router,
             sink,
             source,
@@ -147,8 +147,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         Publisher { receipts, ..self }
     }
 
-    pub(crate) fn update_receipts(&mut self, config: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
-        self.receipts.update(config, policies);
+    pub(crate) fn update_receipts(&mut self, outbox: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
+        self.receipts.update(outbox, policies);
     }
 
     /// Notes that a column of a streamed row does not hold the id of the row's transaction.
@@ -225,11 +225,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     pub(crate) fn window_has_room(&self) -> bool {
-        (self.tracker.window_messages() < self.config.window.messages || injected_bug!(ReadsWithoutBound))
-            && self.tracker.window_bytes() < self.config.window.bytes
+        (self.tracker.window_messages() < self.outbox.window.messages || injected_bug!(ReadsWithoutBound))
+            && self.tracker.window_bytes() < self.outbox.window.bytes
             // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer
             // returns them.
-            && self.tracker.in_flight().1 * 2 < self.config.window.bytes
+            && self.tracker.in_flight().1 * 2 < self.outbox.window.bytes
     }
 
     pub(crate) fn can_send(&self) -> bool {
@@ -290,8 +290,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn ticket(&mut self, row: &Row, position: StreamPosition) -> Ticket {
-        debug_assert!(self.tracker.window_messages() < self.config.window.messages, "the window is bounded");
-        debug_assert!(self.tracker.window_bytes() < self.config.window.bytes, "the window is bounded");
+        debug_assert!(self.tracker.window_messages() < self.outbox.window.messages, "the window is bounded");
+        debug_assert!(self.tracker.window_bytes() < self.outbox.window.bytes, "the window is bounded");
         let ticket = self.tracker.row(position.ordinal, weight(row));
         self.receipts.hold(ticket, row);
         ticket
@@ -299,9 +299,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     /// Keeps what is needed in addition to the record if the row has to be parked.
     fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
-        if let Some(large) = LargeRowReference::of(row, mapping, self.receipts.key_positions(row), self.config) {
+        if let Some(large) = LargeRowReference::of(row, mapping, self.receipts.key_positions(row), self.outbox) {
             self.large_rows.insert(ticket, large);
-        } else if (self.config.on_route_error == OnRouteError::Park || self.defers_topics)
+        } else if (self.outbox.on_route_error == OnRouteError::Park || self.defers_topics)
             && row.frame.len() <= KEPT_BYTES_MAX
         {
             self.source_rows.insert(ticket, row.clone());

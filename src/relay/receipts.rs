@@ -60,42 +60,41 @@ impl ReceiptPolicy {
     /// Reads the policy for a table. `row_filter` is the filter of the table's publication.
     pub async fn read(
         client: &Client,
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         row_filter: Option<&str>,
     ) -> Result<ReceiptPolicy, QueryError> {
         let without_receipts = ReceiptPolicy {
-            identity: Arc::new(columns::identity(config, table)),
+            identity: Arc::new(columns::identity(table, facts)),
             plan: None,
-            is_for_after_publish: config.own.after_publish != AfterPublish::Keep,
+            is_for_after_publish: table.own.after_publish != AfterPublish::Keep,
             is_only_evidence: AtomicBool::new(false),
             early_rows: None,
             lacks_select: false,
         };
-        let (Ok(mapping), Ok(mapped)) = (columns::mapping(config, table), columns::mapped_columns(config, table))
-        else {
+        let (Ok(mapping), Ok(mapped)) = (columns::mapping(table, facts), columns::mapped_columns(table, facts)) else {
             return Ok(without_receipts);
         };
         // Without SELECT, the role could never remove the receipts of rows that the application deletes. A record that
         // differs from the relay's is no evidence.
         let privileges = query::read(client, "the table's privileges");
-        if !privileges.one::<bool>(statement!(cleanup, right), &[&table.oid, &"SELECT"]).await? {
-            return Ok(ReceiptPolicy { lacks_select: config.listed.state == TableState::Served, ..without_receipts });
+        if !privileges.one::<bool>(statement!(cleanup, right), &[&facts.oid, &"SELECT"]).await? {
+            return Ok(ReceiptPolicy { lacks_select: table.listed.state == TableState::Served, ..without_receipts });
         }
-        if !config.differences_from_relay().is_empty() {
+        if !table.differences_from_relay().is_empty() {
             return Ok(without_receipts);
         }
         let HorizonScope { not_plain, first_id, .. } =
-            HorizonScope::read(client, config, table, &mapping, row_filter).await?;
+            HorizonScope::read(client, table, facts, &mapping, row_filter).await?;
         if let Some(why) = not_plain {
-            tracing::debug!("the published rows of {} are recorded in walpost.receipts, because {why}", table.sql());
+            tracing::debug!("the published rows of {} are recorded in walpost.receipts, because {why}", facts.sql());
         }
-        let limit = if CleanupMode::asked_for(config).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
+        let limit = if CleanupMode::asked_for(table).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
         let early_rows = first_id.filter(|(_, first_row)| *first_row > 0).map(|(id_column, first_row)| {
             RowsOutsideHorizon { id_column, first_row, receipts_left: AtomicU64::new(limit) }
         });
         Ok(ReceiptPolicy {
-            plan: Some(columns::receipt_plan(config, table, &mapping, &mapped)),
+            plan: Some(columns::receipt_plan(table, facts, &mapping, &mapped)),
             is_only_evidence: AtomicBool::new(not_plain.is_some()),
             early_rows,
             ..without_receipts
@@ -107,7 +106,7 @@ impl ReceiptPolicy {
         let mut policies = Vec::new();
         for tables in tables.chunks(30) {
             let reads = Vec::from_iter(
-                tables.iter().map(|it| ReceiptPolicy::read(client, &it.config, &it.facts, it.row_filter())),
+                tables.iter().map(|it| ReceiptPolicy::read(client, &it.table, &it.facts, it.row_filter())),
             );
             policies.extend(try_join_all(reads).await?.into_iter().map(Arc::new));
         }
@@ -166,16 +165,16 @@ struct RelationReceiptPlan {
 }
 
 impl ReceiptIssuer {
-    pub fn new(config: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
+    pub fn new(outbox: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         policies.retain(|_| store.access == ReceiptAccess::Writable);
         let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
-        let has_one_table = !config.kind().separates_tables();
+        let has_one_table = !outbox.kind().separates_tables();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }
     }
 
-    /// Replaces the policies of the tables that have changed, and forgets the tables that `config` no longer lists.
-    pub(super) fn update(&mut self, config: &Outbox, changed: Vec<Arc<ReceiptPolicy>>) {
-        self.policies.retain(|oid, _| config.list.with_oid(*oid).is_some());
+    /// Replaces the policies of the tables that have changed, and forgets the tables that `outbox` no longer lists.
+    pub(super) fn update(&mut self, outbox: &Outbox, changed: Vec<Arc<ReceiptPolicy>>) {
+        self.policies.retain(|oid, _| outbox.list.with_oid(*oid).is_some());
         self.policies.extend(changed.into_iter().map(|policy| (policy.table_oid(), policy)));
         (self.current, self.others) = Default::default();
     }

@@ -14,23 +14,23 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{FailureKind, Fallible};
 use crate::status::{State, Telemetry};
 
-/// Recovers the slot of `config`, if `auto_recover` allows that. The future may be dropped at any time.
+/// Recovers the slot of `outbox`, if `auto_recover` allows that. The future may be dropped at any time.
 pub trait RecoveryHook: Send {
-    fn recover<'a>(&'a mut self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome>;
+    fn recover<'a>(&'a mut self, outbox: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, RecoveryOutcome>;
     /// Tries once to close the gap of each table. Returns whether one was closed, and otherwise fails if one is open.
-    fn close_gaps<'a>(&self, config: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, Fallible<bool>>;
+    fn close_gaps<'a>(&self, outbox: &'a Outbox, telemetry: &'a Telemetry) -> LocalBoxFuture<'a, Fallible<bool>>;
 }
 
 /// The pause after a failure to close a gap doubles from the first value to the second.
 const GAP_RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
 /// Works on the gaps beside a session, until none is left.
-pub(super) async fn close_gaps(hook: Option<&dyn RecoveryHook>, config: &Outbox, telemetry: &Telemetry) -> Infallible {
+pub(super) async fn close_gaps(hook: Option<&dyn RecoveryHook>, outbox: &Outbox, telemetry: &Telemetry) -> Infallible {
     let Some(hook) = hook else { return pending().await };
     let mut pause = GAP_RETRY_AFTER.0;
     loop {
         let began = Instant::now();
-        match hook.close_gaps(config, telemetry).await {
+        match hook.close_gaps(outbox, telemetry).await {
             Ok(false) => return pending().await,
             Ok(true) => {}
             Err(error) => {
@@ -63,22 +63,22 @@ impl Relay {
     pub(super) async fn close_gaps_once(&mut self) -> Fallible<bool> {
         let Some(hook) = self.recovery.as_ref().filter(|_| self.starter.has_gaps) else { return Ok(false) };
         self.starter.extend_goal();
-        let config = self.starter.config();
+        let outbox = self.starter.outbox();
         tokio::select! {
             biased;
             () = self.shutdown.asked() => Ok(true),
-            closed = alive(&self.telemetry, hook.close_gaps(&config, &self.telemetry)) => closed.map(|_| true),
+            closed = alive(&self.telemetry, hook.close_gaps(&outbox, &self.telemetry)) => closed.map(|_| true),
         }
     }
 
     /// Handles a slot that may have missed rows, and returns the pause before the next start.
     pub(super) async fn recover(&mut self, state: State, why: Diagnosis) -> Fallible<Duration> {
-        let config = self.starter.config();
+        let outbox = self.starter.outbox();
         let outcome = match self.recovery.as_mut().filter(|_| state != State::PublicationChanged) {
             Some(hook) => tokio::select! {
                 biased;
                 () = self.shutdown.asked() => return Ok(Duration::ZERO),
-                outcome = alive(&self.telemetry, hook.recover(&config, &self.telemetry)) => outcome,
+                outcome = alive(&self.telemetry, hook.recover(&outbox, &self.telemetry)) => outcome,
             },
             None => RecoveryOutcome::NotApplicable,
         };

@@ -148,9 +148,9 @@ impl ResumeState {
     }
 
     /// Returns the protocol for the next replication connection.
-    pub fn protocol(&self, config: &Settings) -> PgoutputMode {
+    pub fn protocol(&self, settings: &Settings) -> PgoutputMode {
         match self.fallback_until {
-            _ if !config.postgres.streaming => PgoutputMode::Plain,
+            _ if !settings.postgres.streaming => PgoutputMode::Plain,
             Some(until) => PgoutputMode::Fallback { until },
             None => PgoutputMode::Streaming,
         }

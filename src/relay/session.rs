@@ -99,13 +99,13 @@ pub struct Session<'a, S = Socket> {
 
 impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
-        let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
+        let SessionContext { outbox, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, goal, .. } = start;
         sink.begin(confirmed..start.unpublished_from, start.clock_ahead_ms);
         let source = RowSource::Stream { epoch };
-        let metrics = PublishMetricsRecorder::new(config, telemetry, topics);
+        let metrics = PublishMetricsRecorder::new(outbox, telemetry, topics);
         let mut publisher =
-            Publisher::new(config, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
+            Publisher::new(outbox, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
                 .with_topic_gate(start.topic_gate);
         if start.parked_first {
@@ -114,7 +114,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
         let mut read_state = ReadState { read_to: confirmed, remembered, quiet_until, goal, ..ReadState::default() };
-        read_state.visibility.configure(config.postgres.wait_until_visible, start.has_synchronous_standbys);
+        read_state.visibility.configure(outbox.postgres.wait_until_visible, start.has_synchronous_standbys);
         Session {
             telemetry,
             shutdown,
@@ -124,7 +124,7 @@ impl<'a, S: Transport> Session<'a, S> {
             control: start.control,
             read_state,
             history: start.history,
-            decoder: start.protocol.decoder(config),
+            decoder: start.protocol.decoder(outbox),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
             checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
@@ -194,7 +194,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
-        let mut feedback = interval(self.publisher.config().feedback.interval);
+        let mut feedback = interval(self.publisher.outbox().feedback.interval);
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut yielded_at = Instant::now();
         loop {
@@ -317,9 +317,9 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_until = None,
             ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
                 (self.read_state.checked_to, self.reporter.tables) = (checked_to, problem);
-                if let Some(ListChange { config, tables, policies }) = change {
-                    publisher.update_receipts(&config, policies);
-                    self.mapper.mappings.update(config, &tables);
+                if let Some(ListChange { outbox, tables, policies }) = change {
+                    publisher.update_receipts(&outbox, policies);
+                    self.mapper.mappings.update(outbox, &tables);
                 }
             }
             ControlConnectionEvent::Identified(oid, lineage) => {
@@ -371,7 +371,7 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
             ControlConnectionEvent::Synchronous(standbys) => {
-                let setting = publisher.config().postgres.wait_until_visible;
+                let setting = publisher.outbox().postgres.wait_until_visible;
                 self.read_state.visibility.configure(setting, standbys.are_configured());
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;

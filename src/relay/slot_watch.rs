@@ -20,10 +20,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the slot's status and metrics until the future is dropped.
-pub(super) async fn run(connector: &Connector, config: &Settings, telemetry: &Telemetry) -> Infallible {
+pub(super) async fn run(connector: &Connector, settings: &Settings, telemetry: &Telemetry) -> Infallible {
     loop {
         sleep(PAUSE).await;
-        let slot = timeout(QUERY_TIMEOUT, read(connector, config)).await.ok().flatten();
+        let slot = timeout(QUERY_TIMEOUT, read(connector, settings)).await.ok().flatten();
         if slot.is_some() {
             telemetry.connected(Target::Postgres, ConnectionStatus::connected());
         } else {
@@ -35,9 +35,9 @@ pub(super) async fn run(connector: &Connector, config: &Settings, telemetry: &Te
 
 /// Reads the slot. If the outbox is sharded, it returns an invalidated slot, or else the one that retains the most WAL.
 /// Errors are not reported here, because the relay reports them when it starts its first session.
-async fn read(connector: &Connector, config: &Settings) -> Option<SlotFacts> {
+async fn read(connector: &Connector, settings: &Settings) -> Option<SlotFacts> {
     let client = connector.sql(control::APPLICATION_NAME).await.ok()?;
-    let outbox = &config.postgres.slot;
+    let outbox = &settings.postgres.slot;
     let mut slots = Vec::from_iter(slot::facts(&client, outbox).await.ok()?);
     for shard in shard_layout::read(&client, outbox).await.into_iter().flat_map(|layout| layout.places) {
         slots.extend(slot::facts(&client, &shard.slot).await.ok()?);

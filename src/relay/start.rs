@@ -87,13 +87,13 @@ pub trait SetupHook: Send {
 /// Starts the sessions of one relay, and keeps the state that outlives each of them.
 pub(crate) struct SessionStarter {
     /// The settings, with the definitions that the last inspection found.
-    config: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     /// Receipts that a session has not written are written by the next one.
     receipts: ReceiptQueue,
     connector: Connector,
     until_caught_up: bool,
     /// The slot that the settings name, even if the outbox is sharded.
-    outbox: String,
+    outbox_name: String,
     resume_state: ResumeState,
     pub(super) prepare: Option<Box<dyn SetupHook>>,
     warned: HashSet<StartWarning>,
@@ -150,20 +150,20 @@ struct StartPlan {
 
 impl SessionStarter {
     pub(crate) fn new(
-        config: Arc<Outbox>,
+        outbox: Arc<Outbox>,
         connector: Connector,
         options: RunOptions,
         telemetry: Arc<Telemetry>,
     ) -> SessionStarter {
-        let RunOptions { prepare, until_caught_up, outbox, ends_before, .. } = options;
-        let outbox = outbox.unwrap_or_else(|| config.postgres.slot.clone());
+        let RunOptions { prepare, until_caught_up, outbox: outbox_name, ends_before, .. } = options;
+        let outbox_name = outbox_name.unwrap_or_else(|| outbox.postgres.slot.clone());
         SessionStarter {
-            config,
+            outbox,
             receipts: ReceiptQueue::default(),
             phantoms: PhantomWatch::new(connector.clone(), telemetry.clone()),
             connector,
             until_caught_up,
-            outbox,
+            outbox_name,
             resume_state: ResumeState::new(holder()),
             prepare,
             warned: HashSet::new(),
@@ -184,8 +184,8 @@ impl SessionStarter {
     }
 
     /// The settings for the session that was started last.
-    pub(crate) fn config(&self) -> Arc<Outbox> {
-        self.config.clone()
+    pub(crate) fn outbox(&self) -> Arc<Outbox> {
+        self.outbox.clone()
     }
 
     pub(crate) fn connector(&self) -> Connector {
@@ -210,7 +210,7 @@ impl SessionStarter {
     /// Stores the result of a session for the next one.
     pub(crate) fn keep(&mut self, mut left: SessionCarryover) {
         self.reservation = left.reservation.take();
-        self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
+        self.resume_state.keep(left, self.outbox.window.messages.saturating_mul(2));
     }
 
     /// Makes a run that has caught up determine its end again.
@@ -238,11 +238,11 @@ impl SessionStarter {
         self.remain_standby(&control).await?;
         self.prepare(&control, kafka_cluster).await?;
         if reservation.is_some() {
-            wait_until_released(&control, &self.config.postgres.slot).await?;
+            wait_until_released(&control, &self.outbox.postgres.slot).await?;
         }
         let StartPlan { inspection, from, tables, .. } =
             self.plan(&control, kafka_cluster, reservation.is_some()).await?;
-        let postgres = &self.config.clone().postgres;
+        let postgres = &self.outbox.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
             // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
@@ -258,9 +258,9 @@ impl SessionStarter {
         }
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
-            if let Some(why) = skipped_backfill(&control, &self.config, inspection.checkpoint.as_ref(), &tables).await {
+            if let Some(why) = skipped_backfill(&control, &self.outbox, inspection.checkpoint.as_ref(), &tables).await {
                 // A mark alone proves no duplicate. The application may set it, or the old relay may publish elsewhere.
-                if may_have_other_producer(&control, &self.config).await {
+                if may_have_other_producer(&control, &self.outbox).await {
                     return Err(StartBlocked::Misconfigured(why));
                 }
                 tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
@@ -268,12 +268,12 @@ impl SessionStarter {
             self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
             self.prepare_topic_gate(&control, &inspection).await?;
             self.join_before_catching_up(&control, &inspection).await?;
-            left_behind::inherit(&control, &self.config, &self.outbox).await?;
+            left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
         }
 
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
-        replication.ask_for_messages(self.config.messages.prefix.is_some());
-        let protocol = self.resume_state.protocol(&self.config);
+        replication.ask_for_messages(self.outbox.messages.prefix.is_some());
+        let protocol = self.resume_state.protocol(&self.outbox);
         replication.ask_for_streaming(protocol == PgoutputMode::Streaming);
         let streamed = replication.identify_system().await?;
         let judged = inspection.identity;
@@ -330,23 +330,23 @@ impl SessionStarter {
         kafka_cluster: Option<&str>,
         holds_slot: bool,
     ) -> Result<StartPlan, StartBlocked> {
-        self.config = Arc::new(definition::apply(client, &self.config).await?);
-        let config = &self.config.clone();
-        let layout = shard_layout::read(client, &self.outbox).await?;
-        let closes_at = shard::closes_at(client, config, &self.outbox, &layout).await?;
+        self.outbox = Arc::new(definition::apply(client, &self.outbox).await?);
+        let outbox = &self.outbox.clone();
+        let layout = shard_layout::read(client, &self.outbox_name).await?;
+        let closes_at = shard::closes_at(client, outbox, &self.outbox_name, &layout).await?;
         let mut inspection = self.inspect(client, holds_slot).await?;
-        let config = &self.config.clone();
+        let outbox = &self.outbox.clone();
         self.slot_facts = Some(inspection.slot.clone());
-        check_settings(&inspection, config)?;
-        if let Some(problem) = inspection.misnamed_publication(client, config).await? {
+        check_settings(&inspection, outbox)?;
+        if let Some(problem) = inspection.misnamed_publication(client, outbox).await? {
             return Err(StartBlocked::Misconfigured(problem));
         }
-        let take_over = take_over::read(client, &self.outbox, &inspection.identity.system_identifier).await?;
+        let take_over = take_over::read(client, &self.outbox_name, &inspection.identity.system_identifier).await?;
         if let Some(why) = take_over.unfinished() {
             return Err(StartBlocked::DecisionRequired(State::Recovering, why));
         }
         self.complete_checkpoint(client, &mut inspection).await?;
-        let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
+        let verdict = self.resume_state.judge(inspection.slot_history(outbox, kafka_cluster));
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
         {
@@ -358,9 +358,9 @@ impl SessionStarter {
         let from = start_position(&verdict)?;
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
         // be omitted.
-        let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
+        let tables = inspection.all_tables(client, outbox).await?.map_err(StartBlocked::Misconfigured)?;
         self.warn_about_tables(&tables);
-        let mut unconfigured = tables.iter().filter(|table| table.config.own.row_filter.is_empty());
+        let mut unconfigured = tables.iter().filter(|inspected| inspected.table.own.row_filter.is_empty());
         if let Some(filter) = unconfigured.find_map(InspectedTable::row_filter)
             && !layout.is_divided()
             && reopened(filter) == filter
@@ -368,7 +368,7 @@ impl SessionStarter {
         {
             tracing::warn!(
                 "the publication {} omits every row for which {filter} is not true: those rows are never published",
-                config.postgres.publication
+                outbox.postgres.publication
             );
         }
         Ok(StartPlan { inspection, verdict, from, tables, closes_at, take_over })
@@ -378,13 +378,13 @@ impl SessionStarter {
     async fn inspect(&mut self, client: &SqlSession, holds_slot: bool) -> Result<Inspection, StartBlocked> {
         let mut followed = None;
         loop {
-            let config = &self.config.clone();
-            let name = TablePattern::parse(&config.first().own.name).map(|name| name.literal());
+            let outbox = &self.outbox.clone();
+            let name = TablePattern::parse(&outbox.reference_table().own.name).map(|name| name.literal());
             let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
-            let inspection = Inspection::read(client, &config.first(), &name).await?;
+            let inspection = Inspection::read(client, &outbox.reference_table(), &name).await?;
             let is_waiting = |table: &Arc<ListedTable>| matches!(table.state, TableState::Waiting(_));
             // A table that is waiting may already be in the publication, and only the slot's holder accepts it.
-            let may_accept = holds_slot && config.list.tables().iter().any(is_waiting);
+            let may_accept = holds_slot && outbox.list.tables().iter().any(is_waiting);
             let is_current = |checkpoint: &Checkpoint| checkpoint.fingerprint == inspection.fingerprint && !may_accept;
             // A migration may change the publication again in the meantime.
             if inspection.checkpoint.as_ref().is_none_or(is_current)
@@ -393,14 +393,14 @@ impl SessionStarter {
                 return Ok(inspection);
             }
             let version = inspection.version;
-            owner::follow(client, config).await?;
+            owner::follow(client, outbox).await?;
             if holds_slot {
-                added_entries::accept(client, version, config).await?;
+                added_entries::accept(client, version, outbox).await?;
             } else {
-                added_entries::accept_unless_streaming(client, version, config, Acceptor::Relay).await?;
+                added_entries::accept_unless_streaming(client, version, outbox, Acceptor::Relay).await?;
             }
             followed = Some(inspection.fingerprint);
-            self.config = Arc::new(definition::apply(client, config).await?);
+            self.outbox = Arc::new(definition::apply(client, outbox).await?);
         }
     }
 
@@ -411,10 +411,10 @@ impl SessionStarter {
         client: &SqlSession,
         inspection: &mut Inspection,
     ) -> Result<(), QueryError> {
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         inspection.checkpoint_error.take_if(|error| !error.is_absent()).map_or(Ok(()), Err)?;
         match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
-            (None, None) => inspection.infer_checkpoint(client, &self.config, false).await?,
+            (None, None) => inspection.infer_checkpoint(client, &self.outbox, false).await?,
             (None, Some(checkpoint)) => {
                 if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
                     let newer = Some(ObjectNewerThanSlot::Publication);
@@ -436,7 +436,7 @@ impl SessionStarter {
                     error.text()
                 );
                 // There is nowhere to store a decision either, so the relay continues.
-                if publication_age::implied_checkpoint(client, &self.config, inspection, false).await?.is_some() {
+                if publication_age::implied_checkpoint(client, &self.outbox, inspection, false).await?.is_some() {
                     tracing::warn!(
                         "the slot {slot:?} may be older than its publication, or than the outbox's entry in it: rows \
                          that committed earlier are not sent; `walpost setup` reports their number"

@@ -147,7 +147,7 @@ impl<'a> TablePublisher<'a> {
         let load = async {
             let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
             let loaded = match settings {
-                Some(config) => store.load_rerouted(client, &mut parked::Rerouting::default(), config, name).await?,
+                Some(outbox) => store.load_rerouted(client, &mut parked::Rerouting::default(), outbox, name).await?,
                 None => store.load(client).await?,
             };
             self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
@@ -176,11 +176,11 @@ impl<'a> TablePublisher<'a> {
     pub(crate) async fn keep_receipts(
         &mut self,
         client: &'a Client,
-        config: &Settings,
+        settings: &Settings,
         policies: Vec<Arc<ReceiptPolicy>>,
     ) -> Result<(), QueryError> {
-        let outbox = config.postgres.outbox().to_owned();
-        let access = receipts::create_if_missing(client, config).await?;
+        let outbox = settings.postgres.outbox().to_owned();
+        let access = receipts::create_if_missing(client, settings).await?;
         self.receipts = Some((client, ReceiptStore { outbox, access, queue: ReceiptQueue::default() }, policies));
         Ok(())
     }
@@ -235,14 +235,14 @@ impl<'a> TablePublisher<'a> {
     ) -> Result<(), PublishError> {
         let mut tally = self.take_tally(source);
         let parking = take(&mut self.parking);
-        let ValidatedTable { config, router, layout, .. } = source;
+        let ValidatedTable { table, router, layout, .. } = source;
         let rows = RowSource::Table(self.origin);
-        let mut publisher = Publisher::new(&config.outbox, router, sink, rows, &mut tally, parking, Lsn::INVALID)
+        let mut publisher = Publisher::new(&table.outbox, router, sink, rows, &mut tally, parking, Lsn::INVALID)
             .with_topic_gate(self.topic_gate.clone())
             .deferring_topics(self.defers_topics);
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
-            publisher = publisher.with_receipts(ReceiptIssuer::new(&config.outbox, store, policies.clone()));
+            publisher = publisher.with_receipts(ReceiptIssuer::new(&table.outbox, store, policies.clone()));
             queue = store.queue.clone();
         }
         // All rows count as one transaction that never ends.

@@ -37,20 +37,20 @@ pub(crate) fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -
 }
 
 /// Returns how a polling relay marks the rows that it has published.
-pub(crate) fn mark(config: &Table, table: &TableFacts) -> Option<PublishedMark> {
-    Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset).ok()?.mark().cloned()
+pub(crate) fn mark(table: &Table, facts: &TableFacts) -> Option<PublishedMark> {
+    Mapping::resolve(&facts.relation(), &table.own.columns, table.own.preset).ok()?.mark().cloned()
 }
 
 /// Returns a warning about unpublished rows from before the slot, or `None` if there are none or they are unknown.
-pub(crate) async fn of_slot(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<String>, QueryError> {
-    let slot = &config.postgres.slot;
-    let mut backlog = read(client, slot, table.oid).await?;
+pub(crate) async fn of_slot(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<String>, QueryError> {
+    let slot = &table.postgres.slot;
+    let mut backlog = read(client, slot, facts.oid).await?;
     if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
         backlog = SlotCreationSnapshot::of_existing_slot(client, slot).await?;
     }
-    let Some((backlog, mark)) = backlog.zip(mark(config, table)) else { return Ok(None) };
-    let rows = backlog.count(client, config, table).await.filter(|rows| *rows > 0);
-    Ok(rows.map(|rows| description(table, &mark, rows)))
+    let Some((backlog, mark)) = backlog.zip(mark(table, facts)) else { return Ok(None) };
+    let rows = backlog.count(client, table, facts).await.filter(|rows| *rows > 0);
+    Ok(rows.map(|rows| description(facts, &mark, rows)))
 }
 
 /// Identifies the rows that had been committed when the slot was created.
@@ -98,11 +98,11 @@ impl SlotCreationSnapshot {
 
     /// Counts the rows that are not marked as published, or all rows if the table has no mark. Returns `None` if that
     /// takes more than a few seconds.
-    pub(crate) async fn count(&self, client: &Client, config: &Table, table: &TableFacts) -> Option<i64> {
+    pub(crate) async fn count(&self, client: &Client, table: &Table, facts: &TableFacts) -> Option<i64> {
         let mut conditions = vec![self.condition()];
-        conditions.extend(mark(config, table).map(|mark| format!("{} IS NULL", mark.value)));
-        conditions.extend(Some(config.own.row_filter.clone()).filter(|filter| !filter.is_empty()));
-        let statement = format!("SELECT count(*) FROM {} WHERE ({})", table.sql(), conditions.join(") AND ("));
+        conditions.extend(mark(table, facts).map(|mark| format!("{} IS NULL", mark.value)));
+        conditions.extend(Some(table.own.row_filter.clone()).filter(|filter| !filter.is_empty()));
+        let statement = format!("SELECT count(*) FROM {} WHERE ({})", facts.sql(), conditions.join(") AND ("));
         query::read(client, "the backlog").one_with("SET LOCAL statement_timeout = '4s'", &statement, &[]).await.ok()
     }
 }

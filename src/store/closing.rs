@@ -19,8 +19,8 @@ pub(crate) enum CloseOutcome {
 /// Closes a closing shard of `outbox` if all of its rows are published or parked.
 pub(crate) async fn close_if_drained(
     client: &Client,
-    config: &Outbox,
-    outbox: &str,
+    outbox: &Outbox,
+    outbox_name: &str,
     slot: &str,
 ) -> Result<CloseOutcome, QueryError> {
     // None means that another process has just closed the slot.
@@ -36,16 +36,16 @@ pub(crate) async fn close_if_drained(
     if let Some(holder) = facts.and_then(|facts| facts.held_by()) {
         return Ok(CloseOutcome::Held(holder));
     }
-    close(client, config, outbox, slot).await?;
+    close(client, outbox, outbox_name, slot).await?;
     tracing::info!("slot {slot:?}: all its rows are published or parked; it is dropped, and the new shards take over");
     Ok(CloseOutcome::Closed)
 }
 
 /// Hands the parked messages on to the new shards, and drops the slot and then its checkpoint. In this order, an
 /// interrupted attempt can be completed by the next one.
-pub(crate) async fn close(client: &Client, config: &Outbox, outbox: &str, slot: &str) -> Result<(), QueryError> {
-    left_behind::hand_on(client, config, outbox, slot).await?;
-    shard_layout::follow_epoch(client, outbox, slot).await?;
+pub(crate) async fn close(client: &Client, outbox: &Outbox, outbox_name: &str, slot: &str) -> Result<(), QueryError> {
+    left_behind::hand_on(client, outbox, outbox_name, slot).await?;
+    shard_layout::follow_epoch(client, outbox_name, slot).await?;
     if slot::facts(client, slot).await?.is_some() {
         slot::drop(client, slot).await?;
     }

@@ -82,15 +82,15 @@ struct StoredTableDefinition {
 
 impl StoredTableDefinition {
     fn new(
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         mapping: &Mapping,
         writer: DefinitionWriter,
         stored: Option<&(u32, StoredTableDefinition)>,
     ) -> StoredTableDefinition {
         let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
-        let key_converter = config.own.connect.key;
-        let key_column = config
+        let key_converter = table.own.connect.key;
+        let key_column = table
             .own
             .columns
             .described
@@ -99,14 +99,14 @@ impl StoredTableDefinition {
             .find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
         let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.found(field));
         let ids = ids.flat_map(FieldReader::alternatives).map(|id| id.name().to_string());
-        let message_ids: BTreeSet<String> = ids.chain(config.own.columns.stored.message_ids.clone()).collect();
-        let identity = columns::identity(config, table).columns;
-        let sweep = stored.filter(|(oid, _)| *oid == table.oid).and_then(|(_, stored)| stored.sweep.clone());
-        let mut inferred = mapping.inferred(&table.relation(), &config.own.columns);
+        let message_ids: BTreeSet<String> = ids.chain(table.own.columns.stored.message_ids.clone()).collect();
+        let identity = columns::identity(table, facts).columns;
+        let sweep = stored.filter(|(oid, _)| *oid == facts.oid).and_then(|(_, stored)| stored.sweep.clone());
+        let mut inferred = mapping.inferred(&facts.relation(), &table.own.columns);
         inferred.fields.retain(|_, column| column.is_some() || writer != DefinitionWriter::Join);
         StoredTableDefinition {
-            sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(config)),
-            identity_column: identity.first().map(|column| column.number).filter(|_| !table.has_primary_key),
+            sweep: sweep.filter(|sweep| writer == DefinitionWriter::Setup || sweep.is_for(table)),
+            identity_column: identity.first().map(|column| column.number).filter(|_| !facts.has_primary_key),
             message_ids: message_ids.into_iter().collect(),
             settings: None,
             refusals: stored.map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
@@ -117,7 +117,7 @@ impl StoredTableDefinition {
         }
     }
 
-    fn column_facts(&self, config: &Table, is_same_table: bool) -> StoredColumnFacts {
+    fn column_facts(&self, table: &Table, is_same_table: bool) -> StoredColumnFacts {
         let inferred = |field: Field| self.mapping.fields.get(field.name()).map(|it| it.as_ref().map(|it| &it.column));
         let mut message_ids = self.message_ids.clone();
         message_ids.extend([Field::MessageId, Field::Id].into_iter().filter_map(inferred).flatten().cloned());
@@ -125,7 +125,7 @@ impl StoredTableDefinition {
             identity_column: self.identity_column.filter(|_| is_same_table),
             message_ids,
             // The mapping has no entry for a field that a setting named.
-            id_setting_has_changed: match (inferred(Field::Id), config.own.columns.id.first()) {
+            id_setting_has_changed: match (inferred(Field::Id), table.own.columns.id.first()) {
                 (Some(Some(inferred)), Some(named)) => inferred != named,
                 (inferred, named) => inferred.is_none() && named.is_none(),
             },
@@ -154,31 +154,31 @@ pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox
 
 /// Returns one table, completed with its stored definition.
 pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
-    let mut config = table.clone();
-    let Ok(name) = TableName::parse(&config.own.name) else { return Ok(config) };
+    let mut table = table.clone();
+    let Ok(name) = TableName::parse(&table.own.name) else { return Ok(table) };
     let lookup = catalog::table(client, &name).await?;
-    let stored = read(client, &config, lookup.found()).await?;
-    let is_same_table = |oid: &u32| lookup.found().is_some_and(|table| table.oid == *oid);
-    let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&config, is_same_table(oid)));
+    let stored = read(client, &table, lookup.found()).await?;
+    let is_same_table = |oid: &u32| lookup.found().is_some_and(|table_facts| table_facts.oid == *oid);
+    let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&table, is_same_table(oid)));
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    config.own.columns.stored = StoredColumnFacts {
+    table.own.columns.stored = StoredColumnFacts {
         validates_json,
         table: lookup.found().map(TableFacts::table_name),
         ..facts.unwrap_or_default()
     };
-    if config.own.connect.is_used() {
+    if table.own.connect.is_used() {
         let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
-        config.own.columns.described = describe(client, lookup.found(), key_column).await?;
+        table.own.columns.described = describe(client, lookup.found(), key_column).await?;
     }
-    config.own.columns.inferred = match (lookup.found(), stored) {
+    table.own.columns.inferred = match (lookup.found(), stored) {
         // In development mode, the relay may see a table between two steps of its migration.
-        _ if config.is_development => None,
+        _ if table.is_development => None,
         (Some(_), Some((_, stored))) => Some(stored.mapping),
-        (Some(table), None) => streamed_so_far(client, &config, table).await?,
-        (None, Some((_, stored))) if config.outbox.kind().tables_can_change() => Some(stored.mapping),
+        (Some(table_facts), None) => streamed_so_far(client, &table, table_facts).await?,
+        (None, Some((_, stored))) if table.outbox.kind().tables_can_change() => Some(stored.mapping),
         (None, _) => None,
     };
-    Ok(config)
+    Ok(table)
 }
 
 /// Returns the table's current columns. The key column keeps its stored description as long as its type is unchanged.
@@ -205,48 +205,48 @@ async fn describe(
 /// that such a role can still use `tail` and `doctor`.
 async fn read(
     client: &Client,
-    config: &Table,
-    table: Option<&TableFacts>,
+    table: &Table,
+    facts: Option<&TableFacts>,
 ) -> Result<Option<(u32, StoredTableDefinition)>, QueryError> {
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(None);
     }
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &table.map_or(0, |table| table.oid)];
+    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &facts.map_or(0, |facts| facts.oid)];
     let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
         stored => stored?.map(|(oid, Json(stored)): (u32, Json<StoredTableDefinition>)| (oid, stored)),
     };
     // Another table of the same name is a restored copy only if it has the same columns.
-    let applies = |(oid, stored): &(u32, StoredTableDefinition), table: &TableFacts| {
-        *oid == table.oid || stored.mapping.fields.values().flatten().all(|field| table.has_column(&field.column))
+    let applies = |(oid, stored): &(u32, StoredTableDefinition), facts: &TableFacts| {
+        *oid == facts.oid || stored.mapping.fields.values().flatten().all(|field| facts.has_column(&field.column))
     };
-    Ok(stored.filter(|stored| table.is_none_or(|table| applies(stored, table))))
+    Ok(stored.filter(|stored| facts.is_none_or(|facts| applies(stored, facts))))
 }
 
 /// Reconstructs the mapping of an earlier release, which stored no definition but chose among the columns that the
 /// publication lists.
 async fn streamed_so_far(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
 ) -> Result<Option<InferredMapping>, QueryError> {
-    let layout = match shard_layout::read(client, config.postgres.outbox()).await {
+    let layout = match shard_layout::read(client, table.postgres.outbox()).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(None),
         layout => layout?,
     };
-    let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.config(&config.outbox));
-    let slot = shard.as_ref().unwrap_or(&config.outbox);
+    let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.outbox(&table.outbox));
+    let slot = shard.as_ref().unwrap_or(&table.outbox);
     if !matches!(checkpoint::read(client, &slot.postgres.slot).await, Ok(Some(_))) {
         return Ok(None);
     }
     let version = catalog::server_version(client).await?;
-    let Some(publication) = catalog::publication_of(client, version, slot, Some(table)).await? else {
+    let Some(publication) = catalog::publication_of(client, version, slot, Some(facts)).await? else {
         return Ok(None);
     };
-    let mut relation = table.relation();
+    let mut relation = facts.relation();
     relation.columns.retain(|column| publication.without(std::slice::from_ref(&column.name)).is_empty());
-    let columns = Columns { published_at: Vec::new(), inferred: None, ..config.own.columns.clone() };
-    let Ok(mapping) = Mapping::resolve(&relation, &columns, config.own.preset) else { return Ok(None) };
+    let columns = Columns { published_at: Vec::new(), inferred: None, ..table.own.columns.clone() };
+    let Ok(mapping) = Mapping::resolve(&relation, &columns, table.own.preset) else { return Ok(None) };
     let mut inferred = mapping.inferred(&relation, &columns);
     // Cleanup used these two fields even if the publication did not list them.
     let is_for_cleanup = |field: &str| matches!(Field::by_name(field), Some(Field::Id | Field::CreatedAt));
@@ -254,29 +254,28 @@ async fn streamed_so_far(
     Ok(Some(inferred))
 }
 
-/// Stores the definition that `config` gives the table, if the role is permitted to.
+/// Stores the definition that the settings give the table, if the role is permitted to.
 ///
 /// Returns a diagnosis instead if the key changes while messages are parked. Parked records keep their key, so rows
 /// with the new key would overtake them.
 pub(crate) async fn store(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     writer: DefinitionWriter,
 ) -> Result<Option<Diagnosis>, QueryError> {
-    let relation = table.relation();
-    let Ok(mapping) = Mapping::resolve(&relation, &config.own.columns, config.own.preset) else { return Ok(None) };
+    let relation = facts.relation();
+    let Ok(mapping) = Mapping::resolve(&relation, &table.own.columns, table.own.preset) else { return Ok(None) };
     if receipts::access(client).await? != ReceiptAccess::Writable {
         return Ok(None);
     }
-    let stored = read(client, config, Some(table)).await?;
-    let mut definition = StoredTableDefinition::new(config, table, &mapping, writer, stored.as_ref());
-    joined::follow_sibling(client, config, &mut definition.mapping).await?;
-    if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(config, table, &stored, &definition)) {
-        let name = table.sql();
+    let stored = read(client, table, Some(facts)).await?;
+    let mut definition = StoredTableDefinition::new(table, facts, &mapping, writer, stored.as_ref());
+    joined::follow_sibling(client, table, &mut definition.mapping).await?;
+    if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(table, facts, &stored, &definition)) {
+        let name = facts.sql();
         let parked = query::read(client, "walpost.parked_messages");
-        if let count @ 1.. = parked.one::<i64>(statement!(definition, parked_records), &[&config.postgres.slot]).await?
-        {
+        if let count @ 1.. = parked.one::<i64>(statement!(definition, parked_records), &[&table.postgres.slot]).await? {
             return Ok(Some(Diagnosis::new(
                 format!(
                     "the key of {name} cannot change from {old} to {new} while messages with the old key are parked \
@@ -289,59 +288,59 @@ pub(crate) async fn store(
             "the key of {name} changes from {old} to {new}; records with the new key are not ordered with earlier ones"
         );
     }
-    interval::adopt(client, config, table, &mapping).await?;
+    interval::adopt(client, table, facts, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &table.oid, &json];
+    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &facts.oid, &json];
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
 }
 
 /// Returns whether a topic check stopped the slot's last run.
 pub(crate) async fn topic_refusal(
     client: &Client,
-    config: &Table,
-    table: Option<&TableFacts>,
+    table: &Table,
+    facts: Option<&TableFacts>,
 ) -> Result<Option<ProgressWhenCheckFailed>, QueryError> {
-    Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
+    Ok(read(client, table, facts).await?.and_then(|(_, stored)| stored.refusals.get(&table.postgres.slot).copied()))
 }
 
 pub(crate) async fn set_topic_refusal(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     refusal: Option<ProgressWhenCheckFailed>,
 ) -> Result<(), QueryError> {
     let refusal = serde_json::json!(refusal).to_string();
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.slot, &refusal];
+    let params: Params<'_> = &[&settings.postgres.outbox(), &settings.postgres.slot, &refusal];
     query::write(client, WHAT).execute(statement!(definition, set_refusal), params).await.map(drop)
 }
 
 /// Marks the slot as unused if its only run was stopped before the first record. The slot must be idle.
 pub(crate) async fn forget_refused_run(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     checkpoint: &Checkpoint,
 ) -> Result<(), QueryError> {
     if checkpoint.was_refused {
         query::checkpoint(client, "write")
-            .execute(statement!(checkpoint, forget_use), &[&config.postgres.slot])
+            .execute(statement!(checkpoint, forget_use), &[&settings.postgres.slot])
             .await?;
-        set_topic_refusal(client, config, None).await?;
+        set_topic_refusal(client, settings, None).await?;
     }
     Ok(())
 }
 
 /// Returns the setting that changes the key of rows, with its old and its new value.
 fn key_change(
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     stored: &StoredTableDefinition,
     current: &StoredTableDefinition,
 ) -> Option<(&'static str, String, String)> {
     let old = stored.key.as_ref()?;
     let new = current.key.as_ref()?;
     // If the old column was dropped or is still listed, the values have only moved to another column.
-    let is_replaced = FieldReader::named(&table.relation(), old).is_ok_and(|reader| reader.is_some())
-        && !config.own.columns.aggregate_id.contains(old);
+    let is_replaced = FieldReader::named(&facts.relation(), old).is_ok_and(|reader| reader.is_some())
+        && !table.own.columns.aggregate_id.contains(old);
     if is_replaced && old != new {
         return Some(("columns.aggregate_id", old.clone(), new.clone()));
     }

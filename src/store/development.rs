@@ -8,8 +8,8 @@ use crate::postgres::{Client, QueryError, query};
 const PARKED: &str = "walpost.parked_messages";
 
 /// Records whether the checkpoint belongs to a relay in development mode.
-pub(crate) async fn note(client: &Client, config: &Settings) -> Result<bool, QueryError> {
-    notes::write(client, &config.postgres.slot, "development", &config.is_development).await
+pub(crate) async fn note(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
+    notes::write(client, &settings.postgres.slot, "development", &settings.is_development).await
 }
 
 /// Returns a slot of this database that an ordinary relay has served.

@@ -112,29 +112,29 @@ pub(crate) async fn are_available(client: &Client) -> Result<bool, QueryError> {
 /// before the checkpoint passes `ends_at`.
 pub(crate) async fn open(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     range: RowRange,
     ends_at: Lsn,
 ) -> Result<(), QueryError> {
-    insert(client, config, table, StoredRange::Existing(range), ends_at, None).await
+    insert(client, settings, table, StoredRange::Existing(range), ends_at, None).await
 }
 
 /// Does the same for the rows that a lost slot has missed.
 pub(crate) async fn open_after_loss(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     lost: LostSlot,
     ends_at: Lsn,
     obstacle: Diagnosis,
 ) -> Result<(), QueryError> {
-    insert(client, config, table, StoredRange::Since(lost), ends_at, Some(obstacle)).await
+    insert(client, settings, table, StoredRange::Since(lost), ends_at, Some(obstacle)).await
 }
 
 async fn insert(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     rows: StoredRange,
     ends_at: Lsn,
@@ -144,14 +144,14 @@ async fn insert(
         table_oid: table.oid,
         table_name: some_of(&[table.sql()]),
         rows,
-        interval: interval::suspend(client, config.postgres.outbox(), table.oid).await?,
+        interval: interval::suspend(client, settings.postgres.outbox(), table.oid).await?,
         obstacle: obstacle.map(|why| (why.reason, why.remedy)),
         stranger: None,
     };
     let OrderingScope { topic, key } = OrderingScope::table(details.table_oid);
     let position = Lsn(ends_at.0.saturating_sub(1));
     let params: Params<'_> =
-        &[&config.postgres.slot, &position, &&*topic, &&*key, &details.to_json(), &details.error()];
+        &[&settings.postgres.slot, &position, &&*topic, &&*key, &details.to_json(), &details.error()];
     query::write(client, WHAT).execute(statement!(gaps, open), params).await.map(drop)
 }
 

@@ -60,30 +60,30 @@ async fn stored(client: &Client, outbox: &str, table_oid: u32) -> Result<Option<
 /// Returns the table's interval, or `None` if the horizon covers none of its rows.
 pub(crate) async fn read(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
-    let outbox = config.postgres.outbox();
-    let Some((first, number)) = stored(client, outbox, table.oid).await? else { return Ok(None) };
+    let outbox = table.postgres.outbox();
+    let Some((first, number)) = stored(client, outbox, facts.oid).await? else { return Ok(None) };
     let column = match number {
-        Some(number) => table.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
-        None => id_column(table, mapping).filter(|_| !config.own.columns.stored.id_setting_has_changed),
+        Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
+        None => id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed),
     };
-    let read = of_table(statement!(interval, read), outbox, table.oid, &[]);
+    let read = of_table(statement!(interval, read), outbox, facts.oid, &[]);
     let without_id = |contains| Interval { contains, first_id: None };
     Ok(match (first, column) {
         (earlier_rows::UNLISTED, _) => None,
         (earlier_rows::LISTED, _) => {
-            let is_earlier = RowHashExpression::new(outbox, table, mapping).is_earlier(client).await?;
+            let is_earlier = RowHashExpression::new(outbox, facts, mapping).is_earlier(client).await?;
             is_earlier.map(|is_earlier| without_id(format!("NOT ({is_earlier})")))
         }
         (_, Some(column)) => {
             let id = quote_ident(&column.name);
             let words = [("row_id", &*id), ("id_name", &quote_literal(&column.name)), ("read", &read)];
-            let mut contains = of_table(statement!(interval, contains), outbox, table.oid, &words);
+            let mut contains = of_table(statement!(interval, contains), outbox, facts.oid, &words);
             if first > 0 {
-                contains = former::extend(client, outbox, table.oid, &id, contains).await?;
+                contains = former::extend(client, outbox, facts.oid, &id, contains).await?;
             }
             Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
         }
@@ -101,43 +101,43 @@ pub(crate) fn attached_partitions(outbox: &str, table_oid: u32) -> String {
 /// Begins an interval after the existing rows, unless the table has one. A table without an integer id gets none.
 pub(crate) async fn begin(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    let Some(column) = id_column(table, mapping) else { return Ok(()) };
-    if read(client, config, table, mapping).await?.is_some() {
+    let Some(column) = id_column(facts, mapping) else { return Ok(()) };
+    if read(client, table, facts, mapping).await?.is_some() {
         return Ok(());
     }
-    let name = table.sql();
-    let next = next_id(table, column);
+    let name = facts.sql();
+    let next = next_id(facts, column);
     // A row that a policy hides must not be mistaken for a later one.
     let first: i64 = query::read(client, &name).one_with("SET LOCAL row_security = off", &next, &[]).await?;
-    set(client, config, table, column, first).await
+    set(client, table, facts, column, first).await
 }
 
 /// Replaces the interval with one after the existing rows, in a transaction that has turned row security off.
 pub(crate) async fn restart(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    end(client, config.postgres.outbox(), Some(table.oid)).await?;
-    let Some(column) = id_column(table, mapping) else { return Ok(()) };
-    let first = query::read(client, &table.sql()).one(&next_id(table, column), &[]).await?;
-    set(client, config, table, column, first).await
+    end(client, table.postgres.outbox(), Some(facts.oid)).await?;
+    let Some(column) = id_column(facts, mapping) else { return Ok(()) };
+    let first = query::read(client, &facts.sql()).one(&next_id(facts, column), &[]).await?;
+    set(client, table, facts, column, first).await
 }
 
 /// Begins an interval for a table that has no row outside the stream. This does not read the table.
 pub(crate) async fn begin_with_all_rows(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    let Some(column) = id_column(table, mapping) else { return Ok(()) };
-    set(client, config, table, column, 0).await
+    let Some(column) = id_column(facts, mapping) else { return Ok(()) };
+    set(client, table, facts, column, 0).await
 }
 
 fn next_id(table: &TableFacts, column: &ColumnFacts) -> String {
@@ -146,12 +146,12 @@ fn next_id(table: &TableFacts, column: &ColumnFacts) -> String {
 
 async fn set(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     column: &ColumnFacts,
     first: i64,
 ) -> Result<(), QueryError> {
-    let outbox = config.postgres.outbox();
+    let outbox = settings.postgres.outbox();
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];
     let mut statements = vec![statement!(interval, set)];
@@ -166,22 +166,22 @@ async fn set(
 /// This must precede a change of the stored definition, which is the only record of that column.
 pub(super) async fn adopt(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    let outbox = config.postgres.outbox();
-    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox, table.oid).await? else { return Ok(()) };
-    let Some(column) = id_column(table, mapping).filter(|_| !config.own.columns.stored.id_setting_has_changed) else {
-        return end(client, outbox, Some(table.oid)).await;
+    let outbox = table.postgres.outbox();
+    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox, facts.oid).await? else { return Ok(()) };
+    let Some(column) = id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed) else {
+        return end(client, outbox, Some(facts.oid)).await;
     };
     if !catalog::has_identity_columns(client).await? {
         return Ok(());
     }
     // The update makes the interval look younger than the partitions that have been attached since it began.
     let update =
-        of_table(statement!(interval, set_column), outbox, table.oid, &[("id_number", &column.number.to_string())]);
-    let update = format!("{update} AND NOT EXISTS ({})", attached_partitions(outbox, table.oid));
+        of_table(statement!(interval, set_column), outbox, facts.oid, &[("id_number", &column.number.to_string())]);
+    let update = format!("{update} AND NOT EXISTS ({})", attached_partitions(outbox, facts.oid));
     query::write(client, WHAT).batch(&update).await
 }
 

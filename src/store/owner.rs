@@ -10,20 +10,20 @@ fn sql(statement: &str) -> String {
 }
 
 /// Stores the owner and the options, if the publication matches the checkpoint.
-pub(crate) async fn remember(client: &Client, config: &Settings) -> Result<(), QueryError> {
+pub(crate) async fn remember(client: &Client, settings: &Settings) -> Result<(), QueryError> {
     if notes::is_available(client).await? {
-        let params: query::Params<'_> = &[&config.postgres.slot, &config.postgres.publication];
+        let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
         checkpoint::execute(client, &sql(statement!(owner, remember)), params).await?;
     }
     Ok(())
 }
 
 /// Returns whether the publication has another owner than the stored one, and the same options.
-pub(crate) async fn has_changed(client: &Client, config: &Settings) -> Result<bool, QueryError> {
+pub(crate) async fn has_changed(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
     if !notes::is_available(client).await? {
         return Ok(false);
     }
-    let params: query::Params<'_> = &[&config.postgres.slot, &config.postgres.publication];
+    let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
     query::checkpoint(client, "read").one(&sql("SELECT EXISTS ({change})"), params).await
 }
 
@@ -34,16 +34,16 @@ pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, 
 }
 
 /// Accepts a new owner, if there is one. That takes a recovery, because no catalog shows what else has changed.
-pub(crate) async fn follow(client: &Client, config: &Settings) -> Result<(), QueryError> {
-    if !has_changed(client, config).await? {
+pub(crate) async fn follow(client: &Client, settings: &Settings) -> Result<(), QueryError> {
+    if !has_changed(client, settings).await? {
         return Ok(());
     }
-    let (table, postgres) = (query::checkpoint(client, "write"), &config.postgres);
+    let (table, postgres) = (query::checkpoint(client, "write"), &settings.postgres);
     let transaction = table.begin("").await?;
     // Another relay may have accepted the owner in the meantime.
     if table.execute(&sql(statement!(owner, follow)), &[&postgres.slot, &postgres.publication]).await? > 0 {
         let reason = format!("the publication {} has a new owner, which can hide other changes", postgres.publication);
-        checkpoint::request_recovery(client, config, &reason).await?;
+        checkpoint::request_recovery(client, settings, &reason).await?;
     }
     table.commit(transaction).await
 }

@@ -51,7 +51,7 @@ pub(crate) async fn access(client: &Client) -> Result<ReceiptAccess, QueryError>
 
 /// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
 /// replica would receive them.
-pub(crate) async fn create_if_missing(client: &Client, config: &Settings) -> Result<ReceiptAccess, QueryError> {
+pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing
         && (catalog::has_current_format(client).await?
@@ -59,7 +59,7 @@ pub(crate) async fn create_if_missing(client: &Client, config: &Settings) -> Res
     {
         return Ok(found);
     }
-    if LogicalReplicas::read(client, config).await?.may_exist() {
+    if LogicalReplicas::read(client, settings).await?.may_exist() {
         tracing::warn!(
             "the schema walpost is not upgraded, because new tables and columns would stop a subscriber of a publication \
              FOR ALL TABLES; run the output of `walpost setup --print-schema` on each subscriber, and then `walpost setup`"

@@ -48,9 +48,9 @@ pub struct ShardSlot {
 
 impl ShardSlot {
     /// Derives the settings for this shard's relay from those of the outbox.
-    pub fn config(&self, config: &Outbox) -> Outbox {
-        config.with_settings(|settings| {
-            settings.postgres.sharded_slot = Some(config.postgres.outbox().to_owned());
+    pub fn outbox(&self, outbox: &Outbox) -> Outbox {
+        outbox.with_settings(|settings| {
+            settings.postgres.sharded_slot = Some(outbox.postgres.outbox().to_owned());
             settings.postgres.slot.clone_from(&self.slot);
             settings.postgres.publication.clone_from(&self.publication);
         })
@@ -82,11 +82,11 @@ impl ShardLayout {
     }
 
     /// Returns the settings of the relay that serves the whole outbox, or `None` if several shards share it.
-    pub fn whole(&self, config: &Outbox) -> Option<Outbox> {
+    pub fn whole(&self, outbox: &Outbox) -> Option<Outbox> {
         let mut open = self.in_state(ShardState::Open);
         match (open.next(), open.next()) {
-            (None, _) => Some(config.clone()),
-            (Some(only), None) => Some(only.config(config)),
+            (None, _) => Some(outbox.clone()),
+            (Some(only), None) => Some(only.outbox(outbox)),
             _ => None,
         }
     }

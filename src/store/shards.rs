@@ -133,8 +133,8 @@ pub fn index_in_name(outbox: &str, slot: &str) -> Option<u32> {
 }
 
 /// Returns a diagnosis if a relay with these settings cannot serve one of `count` shards.
-pub fn conflict(config: &Settings, count: u32) -> Option<Diagnosis> {
-    config.messages.prefix.as_ref().filter(|_| count > 1)?;
+pub fn conflict(settings: &Settings, count: u32) -> Option<Diagnosis> {
+    settings.messages.prefix.as_ref().filter(|_| count > 1)?;
     Some(Diagnosis::new(
         "messages.prefix is set, but logical messages are sent to every slot, so each shard would publish them",
         "write the events to the table and unset messages.prefix. To use logical messages later, merge the shards with \

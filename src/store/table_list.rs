@@ -61,10 +61,10 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
-    pub(crate) async fn read(client: &Client, config: &Settings) -> Result<Watches, QueryError> {
+    pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<Watches, QueryError> {
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
-            table.one(statement!(table_list, now), &[&config.postgres.publication]).await?;
+            table.one(statement!(table_list, now), &[&settings.postgres.publication]).await?;
         let mut watches = Watches {
             stored: BTreeMap::new(),
             keys: Vec::new(),
@@ -74,14 +74,14 @@ impl Watches {
         };
         if has_current_format(client).await? {
             let stored: Option<_> =
-                table.json(statement!(table_list, read_watches), &[&config.postgres.outbox()]).await?;
+                table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox()]).await?;
             watches.stored = stored.unwrap_or_default();
             watches.keys = watches.stored.keys().cloned().collect();
             let is_current =
                 |it: &Moment| time - it.time < ANNOUNCEMENT_SECONDS && transaction - it.transaction < RECENT;
             watches.stored.retain(|key, moment| !key.starts_with(ANNOUNCED) || is_current(moment));
         }
-        let checkpoint = match checkpoint::read(client, &config.postgres.slot).await {
+        let checkpoint = match checkpoint::read(client, &settings.postgres.slot).await {
             Err(error) if error.is_absent() || matches!(error, QueryError::Unversioned | QueryError::TooNew { .. }) => {
                 None
             }
@@ -114,8 +114,8 @@ impl Watches {
     }
 
     /// Returns the transaction that has added a table to the publication, or the oldest comparable one.
-    pub(crate) async fn entry_of(&self, client: &Client, config: &Settings, oid: u32) -> Result<i64, QueryError> {
-        let params: Params<'_> = &[&config.postgres.publication, &oid];
+    pub(crate) async fn entry_of(&self, client: &Client, settings: &Settings, oid: u32) -> Result<i64, QueryError> {
+        let params: Params<'_> = &[&settings.postgres.publication, &oid];
         let id = query::read(client, "the publication").first(statement!(table_list, entered_by), params).await?;
         Ok(id.and_then(|id| self.widened(id)).unwrap_or((self.next_transaction - RECENT).max(0)))
     }
@@ -132,16 +132,16 @@ impl Watches {
 
     /// Stores the moment of each entry that the leader does not know. It would otherwise advance with the leader's
     /// horizon, past the rows that are written during a rolling update.
-    pub(crate) async fn announce(&self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
-        let names = watched_entries(config).map(|entry| &entry.settings.name);
+    pub(crate) async fn announce(&self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
+        let names = watched_entries(outbox).map(|entry| &entry.settings.name);
         let unknown = names.filter(|name| self.stored_for(name).is_none());
         let watches = BTreeMap::from_iter(unknown.map(|name| (format!("{ANNOUNCED}{name}"), self.of(name))));
-        if watches.is_empty() { Ok(()) } else { write_watches(client, config, &watches, &[]).await }
+        if watches.is_empty() { Ok(()) } else { write_watches(client, outbox, &watches, &[]).await }
     }
 
     /// Returns whether the relay that holds the slot, if there is one, expects the tables of these settings.
-    pub(crate) fn expect(&self, config: &Outbox) -> bool {
-        watched_entries(config).all(|entry| self.stored.contains_key(&entry.settings.name))
+    pub(crate) fn expect(&self, outbox: &Outbox) -> bool {
+        watched_entries(outbox).all(|entry| self.stored.contains_key(&entry.settings.name))
     }
 
     /// Returns the moment at which a relay that has not streamed yet found none of its tables.
@@ -152,16 +152,16 @@ impl Watches {
     pub(crate) async fn store_without_tables(
         &self,
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         moment: Moment,
     ) -> Result<(), QueryError> {
-        self.write(client, config, BTreeMap::from([(NO_TABLES.to_owned(), moment)])).await
+        self.write(client, settings, BTreeMap::from([(NO_TABLES.to_owned(), moment)])).await
     }
 
     /// Stores a watch for each entry of the settings, and removes the others unless they are only announced.
-    pub(crate) async fn store(&self, client: &Client, config: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
-        let has_waiting = config.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
-        let watches = watched_entries(config).map(|entry| {
+    pub(crate) async fn store(&self, client: &Client, outbox: &Outbox, is_streaming: bool) -> Result<(), QueryError> {
+        let has_waiting = outbox.list.tables().iter().any(|table| matches!(table.state, TableState::Waiting(_)));
+        let watches = watched_entries(outbox).map(|entry| {
             let moment = self.of(&entry.settings.name);
             (entry.settings.name.clone(), if has_waiting { moment } else { Moment { time: self.now.time, ..moment } })
         });
@@ -172,32 +172,32 @@ impl Watches {
                 watches.insert(key.clone(), *moment);
             }
         }
-        self.write(client, config, watches).await
+        self.write(client, outbox, watches).await
     }
 
     async fn write(
         &self,
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         watches: BTreeMap<String, Moment>,
     ) -> Result<(), QueryError> {
-        if watches == self.stored { Ok(()) } else { write_watches(client, config, &watches, &self.keys).await }
+        if watches == self.stored { Ok(()) } else { write_watches(client, settings, &watches, &self.keys).await }
     }
 }
 
 /// No release stores a watch for a single table.
-fn watched_entries(config: &Outbox) -> impl Iterator<Item = &TableEntry> {
-    config.list.entries().iter().filter(|_| config.kind().tables_can_change())
+fn watched_entries(outbox: &Outbox) -> impl Iterator<Item = &TableEntry> {
+    outbox.list.entries().iter().filter(|_| outbox.kind().tables_can_change())
 }
 
 async fn write_watches(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     watches: &BTreeMap<String, Moment>,
     replaced: &[String],
 ) -> Result<(), QueryError> {
     if has_current_format(client).await? {
-        let params: Params<'_> = &[&config.postgres.outbox(), &serde_json::json!(watches).to_string(), &replaced];
+        let params: Params<'_> = &[&settings.postgres.outbox(), &serde_json::json!(watches).to_string(), &replaced];
         query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
     }
     Ok(())
@@ -207,23 +207,23 @@ async fn write_watches(
 pub(crate) async fn follow(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    while let Some(change) = members::harmless_change(client, version, config, first, joining).await? {
+    while let Some(change) = members::harmless_change(client, version, outbox, first, joining).await? {
         // A single table has no stored members until its publication has others.
-        let needs_members = config.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
+        let needs_members = outbox.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
         let stores_members = change.stored.is_some() || needs_members && has_current_format(client).await?;
         if change.is_up_to_date() || change.recorded == change.current && !stores_members {
             return Ok(true);
         }
         let members = serde_json::json!(change.members).to_string();
         let params: Params<'_> =
-            &[&config.postgres.slot, &&*change.recorded, &change.current, &first.oid, &members, &change.dropped];
+            &[&outbox.postgres.slot, &&*change.recorded, &change.current, &first.oid, &members, &change.dropped];
         let statement = if stores_members { statement!(table_list, follow_with_members) } else { "{follow}" };
         if checkpoint::execute(client, &statement.replace("{follow}", statement!(table_list, follow)), params).await? {
-            for table in change.dropped.iter().filter_map(|oid| config.list.with_oid(*oid)) {
+            for table in change.dropped.iter().filter_map(|oid| outbox.list.with_oid(*oid)) {
                 tracing::info!("table {} was dropped, and the others continue", table.name);
             }
             return Ok(true);
@@ -235,34 +235,34 @@ pub(crate) async fn follow(
 /// Records that a table is served without some of its existing rows, and returns the warning.
 pub(crate) async fn leave_rows(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
 ) -> Result<Diagnosis, QueryError> {
-    backlog::note(client, &config.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
+    backlog::note(client, &settings.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
     query::write(client, WHAT)
-        .execute(statement!(table_list, add_undecided), &[&config.postgres.outbox(), &table.oid])
+        .execute(statement!(table_list, add_undecided), &[&settings.postgres.outbox(), &table.oid])
         .await?;
     Ok(left_rows(&table.sql()))
 }
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
-pub(crate) async fn undecided(client: &Client, config: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
+pub(crate) async fn undecided(client: &Client, settings: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
     if !has_current_format(client).await? {
         return Ok(Vec::new());
     }
-    query::read(client, WHAT).all(statement!(table_list, undecided), &[&config.postgres.outbox()]).await
+    query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox()]).await
 }
 
-pub(crate) async fn undecided_warning(client: &Client, config: &Settings) -> Result<Option<Diagnosis>, QueryError> {
-    let names = Vec::from_iter(undecided(client, config).await?.into_iter().map(|(_, name)| name));
+pub(crate) async fn undecided_warning(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
+    let names = Vec::from_iter(undecided(client, settings).await?.into_iter().map(|(_, name)| name));
     Ok((!names.is_empty()).then(|| left_rows(&some_of(&names))))
 }
 
 /// Ends the warning about the tables of [`undecided`], and returns their names.
-pub(crate) async fn decide(client: &Client, config: &Settings) -> Result<Vec<String>, QueryError> {
-    let tables = undecided(client, config).await?;
+pub(crate) async fn decide(client: &Client, settings: &Settings) -> Result<Vec<String>, QueryError> {
+    let tables = undecided(client, settings).await?;
     if !tables.is_empty() {
-        query::write(client, WHAT).execute(statement!(table_list, decide), &[&config.postgres.outbox()]).await?;
+        query::write(client, WHAT).execute(statement!(table_list, decide), &[&settings.postgres.outbox()]).await?;
     }
     Ok(tables.into_iter().map(|(_, name)| name).collect())
 }

@@ -34,21 +34,21 @@ pub(crate) enum Acceptor {
 pub(crate) async fn accept_unless_streaming(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     acceptor: Acceptor,
 ) -> Result<(), QueryError> {
-    let name = &config.postgres.slot;
+    let name = &outbox.postgres.slot;
     let is_in_use = async || -> Result<bool, QueryError> {
         Ok(slot::facts(client, name).await?.is_some_and(|slot| slot.active)
             || leader::is_slot_reserved(client, name).await.unwrap_or(false))
     };
     let (deadline, mut was_in_use) = (Instant::now() + RELAY_NOTICES_WITHIN, false);
-    while let Some((first, change)) = compare(client, version, config).await?.filter(|it| !it.1.added().is_empty()) {
+    while let Some((first, change)) = compare(client, version, outbox).await?.filter(|it| !it.1.added().is_empty()) {
         let (is_in_use, is_late) = (is_in_use().await?, Instant::now() >= deadline);
         was_in_use |= is_in_use;
         // A relay releases the slot to accept a table. Only another relay can continue in its place.
         if !is_in_use && (!was_in_use || is_late || acceptor == Acceptor::Relay) {
-            return accept_change(client, version, config, &first, &change, &[]).await.map(drop);
+            return accept_change(client, version, outbox, &first, &change, &[]).await.map(drop);
         }
         if is_late {
             break;
@@ -62,26 +62,26 @@ pub(crate) async fn accept_unless_streaming(
 async fn compare(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
 ) -> Result<Option<(TableFacts, MemberChange)>, QueryError> {
-    if config.is_development || !config.kind().tables_can_change() || !gaps::are_available(client).await? {
+    if outbox.is_development || !outbox.kind().tables_can_change() || !gaps::are_available(client).await? {
         return Ok(None);
     }
-    let first = catalog::recorded_table(client, config).await?;
-    Ok(members::compare(client, version, config, &first).await?.map(|change| (first, change)))
+    let first = catalog::recorded_table(client, outbox).await?;
+    Ok(members::compare(client, version, outbox, &first).await?.map(|change| (first, change)))
 }
 
 /// Updates the checkpoint for the added tables, and for those that the settings have named late. Returns false if there
 /// are none, or if the publication has also changed in a way that can have cost rows. The caller must hold the slot.
-pub(crate) async fn accept(client: &Client, version: u32, config: &Outbox) -> Result<bool, QueryError> {
-    let Some((first, change)) = compare(client, version, config).await? else { return Ok(false) };
-    accept_change(client, version, config, &first, &change, &change.named_late()).await
+pub(crate) async fn accept(client: &Client, version: u32, outbox: &Outbox) -> Result<bool, QueryError> {
+    let Some((first, change)) = compare(client, version, outbox).await? else { return Ok(false) };
+    accept_change(client, version, outbox, &first, &change, &change.named_late()).await
 }
 
 async fn accept_change(
     client: &Client,
     version: u32,
-    config: &Outbox,
+    outbox: &Outbox,
     first: &TableFacts,
     change: &MemberChange,
     named_late: &[u32],
@@ -90,16 +90,16 @@ async fn accept_change(
     if added.is_empty() {
         return Ok(false);
     }
-    let config = &definition::refresh(client, config).await?.unwrap_or_else(|| config.clone());
-    let tables = catalog::inspect_tables(client, version, config.tables_where(|it| added.contains(&it.oid))).await?;
+    let outbox = &definition::refresh(client, outbox).await?.unwrap_or_else(|| outbox.clone());
+    let tables = catalog::inspect_tables(client, version, outbox.tables_where(|it| added.contains(&it.oid))).await?;
     let mut suits = tables.len() == added.len();
     let mut missed = Vec::new();
-    for table in &tables {
-        let was_skipped = named_late.contains(&table.facts.oid);
-        suits &= was_skipped || is_suitable(client, table).await?;
-        missed.push(missed_rows(client, table, was_skipped).await?);
+    for inspected in &tables {
+        let was_skipped = named_late.contains(&inspected.facts.oid);
+        suits &= was_skipped || is_suitable(client, inspected).await?;
+        missed.push(missed_rows(client, inspected, was_skipped).await?);
     }
-    let slot = &config.postgres.slot;
+    let slot = &outbox.postgres.slot;
     // A held table already has a gap.
     let open_gaps = gaps::list(client, slot).await?;
 
@@ -108,69 +108,71 @@ async fn accept_change(
     let Some(confirmed) = checkpoint.first(statement!(joining, lock_checkpoint), &[slot, &&*change.recorded]).await?
     else {
         // Another process may have accepted the tables.
-        return Ok(members::harmless_change(client, version, config, first, &[]).await?.is_some());
+        return Ok(members::harmless_change(client, version, outbox, first, &[]).await?.is_some());
     };
     if !suits {
         return Ok(false);
     }
-    if !table_list::follow(client, version, config, first, &added).await? {
+    if !table_list::follow(client, version, outbox, first, &added).await? {
         drop(transaction);
-        let now = members::compare(client, version, config, first).await?;
+        let now = members::compare(client, version, outbox, first).await?;
         let Some(now) = now.filter(|now| now.current != change.current) else { return Ok(false) };
-        return Box::pin(accept_change(client, version, config, first, &now, named_late)).await;
+        return Box::pin(accept_change(client, version, outbox, first, &now, named_late)).await;
     }
     let mut may_have_had_writers = false;
-    for (InspectedTable { config, facts, .. }, rows) in tables.iter().zip(missed) {
-        may_have_had_writers |= !was_created_with_entry(client, config, facts).await?;
-        definition::store(client, config, facts, DefinitionWriter::Join).await?;
+    for (InspectedTable { table, facts, .. }, rows) in tables.iter().zip(missed) {
+        may_have_had_writers |= !was_created_with_entry(client, table, facts).await?;
+        definition::store(client, table, facts, DefinitionWriter::Join).await?;
         if open_gaps.iter().any(|gap| gap.details.table_oid == facts.oid) {
             continue;
         }
         if let Some(rows) = rows {
-            gaps::open(client, config, facts, rows, confirmed).await?;
-        } else if let Ok(mapping) = columns::mapping(config, facts) {
-            interval::begin_with_all_rows(client, config, facts, &mapping).await?;
+            gaps::open(client, table, facts, rows, confirmed).await?;
+        } else if let Ok(mapping) = columns::mapping(table, facts) {
+            interval::begin_with_all_rows(client, table, facts, &mapping).await?;
         }
     }
-    let names = some_of(&Vec::from_iter(tables.iter().map(|table| table.facts.sql())));
+    let names = some_of(&Vec::from_iter(tables.iter().map(|inspected| inspected.facts.sql())));
     if may_have_had_writers && catalog::keeps_outdated_publications(version) {
         let reason =
             format!("this version of Postgres can omit the rows of {names} after it was added to the publication");
-        checkpoint::request_recovery(client, config, &reason).await?;
+        checkpoint::request_recovery(client, outbox, &reason).await?;
     }
     checkpoint.commit(transaction).await?;
     tracing::info!("walpost now serves {names}, which another session has added to the publication");
     Ok(true)
 }
 
-async fn was_created_with_entry(client: &Client, config: &Settings, table: &TableFacts) -> Result<bool, QueryError> {
-    let params: query::Params<'_> = &[&config.postgres.publication, &table.oid];
+async fn was_created_with_entry(client: &Client, settings: &Settings, table: &TableFacts) -> Result<bool, QueryError> {
+    let params: query::Params<'_> = &[&settings.postgres.publication, &table.oid];
     query::read(client, "the publication").one(statement!(joining, was_created_with_entry), params).await
 }
 
 /// A table that was served before may hold a restored history, so it needs an operator.
-async fn is_suitable(client: &Client, table: &InspectedTable) -> Result<bool, QueryError> {
-    let Some(publication) = table.publication.as_ref().filter(|_| table.problem().is_none()) else { return Ok(false) };
-    Ok(!definition::was_served(client, &table.config).await?
-        && row_filter::mismatch(client, &table.config, &table.facts, publication).await?.is_none())
+async fn is_suitable(client: &Client, inspected: &InspectedTable) -> Result<bool, QueryError> {
+    let Some(publication) = inspected.publication.as_ref().filter(|_| inspected.problem().is_none()) else {
+        return Ok(false);
+    };
+    Ok(!definition::was_served(client, &inspected.table).await?
+        && row_filter::mismatch(client, &inspected.table, &inspected.facts, publication).await?.is_none())
 }
 
 /// Returns `None` if the stream has every row that the table will ever hold.
 async fn missed_rows(
     client: &Client,
-    table: &InspectedTable,
+    inspected: &InspectedTable,
     was_skipped: bool,
 ) -> Result<Option<RowRange>, QueryError> {
-    let InspectedTable { config, facts, .. } = table;
-    let watches = Watches::read(client, config).await?;
-    let since = watches.of(config.entry_name());
+    let InspectedTable { table, facts, .. } = inspected;
+    let watches = Watches::read(client, table).await?;
+    let since = watches.of(table.entry_name());
     if was_skipped {
-        let entered = watches.entry_of(client, config, facts.oid).await?;
+        let entered = watches.entry_of(client, table, facts.oid).await?;
         return Ok(Some(RowRange::WrittenSince(entered.min(since.transaction))));
     }
     let name = facts.sql();
     let is_empty = format!("SELECT NOT EXISTS (SELECT FROM {name})");
-    if was_created_with_entry(client, config, facts).await?
+    if was_created_with_entry(client, table, facts).await?
         && query::read(client, &name).one_with(QUICK, &is_empty, &[]).await.unwrap_or(false)
     {
         return Ok(None);
@@ -178,7 +180,7 @@ async fn missed_rows(
     let is_new = watches.is_new(client, facts, since).await?;
     Ok(Some(match is_new {
         true => RowRange::Since(since.time),
-        false if config.is_pattern_match() => RowRange::None,
+        false if table.is_pattern_match() => RowRange::None,
         false => RowRange::WrittenSince(since.transaction),
     }))
 }

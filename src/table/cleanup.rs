@@ -58,8 +58,8 @@ impl CleanupMode {
     }
 
     /// Returns the modes that the settings enable.
-    pub(crate) fn asked_for(config: &Table) -> Vec<CleanupMode> {
-        let after = match config.own.after_publish {
+    pub(crate) fn asked_for(table: &Table) -> Vec<CleanupMode> {
+        let after = match table.own.after_publish {
             AfterPublish::Keep => None,
             AfterPublish::Mark => Some(CleanupMode::Mark),
             // Nothing is left to prune.
@@ -67,7 +67,7 @@ impl CleanupMode {
         };
         after
             .into_iter()
-            .chain(config.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }))
+            .chain(table.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }))
             .collect()
     }
 }

@@ -160,7 +160,7 @@ mod tests {
 
     fn sql(criteria: &RowCriteria, preset: Preset) -> Result<String, CriteriaError> {
         let table = setup_plan::preset_table(preset);
-        let mapping = columns::mapping(&Outbox::declared(&Settings::default()).first(), &table).unwrap();
+        let mapping = columns::mapping(&Outbox::declared(&Settings::default()).reference_table(), &table).unwrap();
         criteria.sql(&table, &mapping, Readings::Either)
     }
 

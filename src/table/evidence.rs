@@ -44,25 +44,25 @@ impl HorizonScope {
     /// shard.
     pub(crate) async fn read(
         client: &Client,
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         mapping: &Mapping,
         filter: Option<&str>,
     ) -> Result<HorizonScope, QueryError> {
-        let outbox = config.postgres.outbox();
-        let oid = table.oid;
+        let outbox = table.postgres.outbox();
+        let oid = facts.oid;
         let none = |why| Ok(HorizonScope { condition: None, not_plain: Some(why), first_id: None });
         if RowFilter::parse(filter.map(reopened)).own.is_some_and(|own| own != "true") {
             return none("the publication has a row filter");
         }
-        if !row_moves::moving_columns_of(&table.moving_columns, config, mapping).is_empty() {
+        if !row_moves::moving_columns_of(&facts.moving_columns, table, mapping).is_empty() {
             return none("rows can move between partitions");
         }
-        let no_integer_id = interval::integer_id(table, mapping).is_none().then_some("the table has no integer id");
-        let Some(Interval { contains, first_id }) = interval::read(client, config, table, mapping).await? else {
+        let no_integer_id = interval::integer_id(facts, mapping).is_none().then_some("the table has no integer id");
+        let Some(Interval { contains, first_id }) = interval::read(client, table, facts, mapping).await? else {
             return none(no_integer_id.unwrap_or("`walpost setup` has not recorded where walpost's rows begin"));
         };
-        let (place, other_rows) = if table.kind == RelationKind::Partitioned {
+        let (place, other_rows) = if facts.kind == RelationKind::Partitioned {
             let attached = interval::attached_partitions(outbox, oid);
             let attaching =
                 fill(statement!(interval, attaching_transactions), &[("outbox_oid", &format!("{oid}::oid"))]);
@@ -70,13 +70,13 @@ impl HorizonScope {
             let place = format!("tableoid <> ALL (ARRAY({attached})) AND xmin <> ALL (ARRAY({attaching}))");
             (place, has_attached.then_some("a partition existed before it was attached"))
         } else {
-            (format!("tableoid = {oid}::oid"), (!table.children.is_empty()).then_some("other tables inherit from it"))
+            (format!("tableoid = {oid}::oid"), (!facts.children.is_empty()).then_some("other tables inherit from it"))
         };
         let is_replaced =
-            |(column, _): &(String, i64)| interval::integer_id(table, mapping) != Some(quote_ident(column));
+            |(column, _): &(String, i64)| interval::integer_id(facts, mapping) != Some(quote_ident(column));
         let other_id = first_id.as_ref().is_some_and(is_replaced).then_some("another column has become its id");
-        let mut condition = format!("{} AND {place} AND {contains}", is_same_table(table));
-        if let Some(is_doubtful) = super::inserted_by::is_doubtful(client, config, table, mapping).await? {
+        let mut condition = format!("{} AND {place} AND {contains}", is_same_table(facts));
+        if let Some(is_doubtful) = super::inserted_by::is_doubtful(client, table, facts, mapping).await? {
             condition += &format!(" AND NOT ({is_doubtful})");
         }
         Ok(HorizonScope { condition: Some(condition), not_plain: no_integer_id.or(other_rows).or(other_id), first_id })

@@ -60,10 +60,10 @@ impl InsertedBy {
     async fn has_false_values(
         &self,
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         table: &TableFacts,
     ) -> Result<bool, QueryError> {
-        let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &self.number];
+        let params: Params<'_> = &[&settings.postgres.outbox(), &table.oid, &self.number];
         query::read(client, WHAT).one(statement!(inserted_by, has_false_values), params).await
     }
 }
@@ -98,7 +98,7 @@ pub(crate) struct TrustedColumn {
 impl TrustedColumn {
     pub(crate) async fn read(
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         mapping: &Mapping,
         columns: &[StreamedColumn],
         ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered }: ColumnHistory<'_>,
@@ -106,7 +106,7 @@ impl TrustedColumn {
         let table = &watch.table;
         let Some(column) = InsertedBy::read(client, table).await? else { return Ok(None) };
         if receipts::access(client).await? != ReceiptAccess::Writable
-            || column.has_false_values(client, config, table).await?
+            || column.has_false_values(client, settings, table).await?
         {
             return Ok(None);
         }
@@ -125,7 +125,7 @@ impl TrustedColumn {
             has_value
         } else {
             let statement = fill(statement!(inserted_by, is_older), &[("is_new", &written_since(horizon))]);
-            let params: Params<'_> = &[&table.oid, &column.number, &config.postgres.publication];
+            let params: Params<'_> = &[&table.oid, &column.number, &settings.postgres.publication];
             query::read(client, "the table's columns").one(&statement, params).await?
         };
         if is_false || !is_older_than_gap {
@@ -169,7 +169,7 @@ impl TrustedColumn {
     pub(crate) async fn note_shortcut(
         &self,
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         table: &TableFacts,
     ) -> Result<(), QueryError> {
         if self.is_protected.is_some() {
@@ -183,7 +183,7 @@ impl TrustedColumn {
         });
         let (horizon, comparable) = (self.horizon.cast_signed(), COMPARABLE.cast_signed());
         let params: Params<'_> =
-            &[&config.postgres.outbox(), &table.oid, &horizon, &comparable, &exceptions.to_string()];
+            &[&settings.postgres.outbox(), &table.oid, &horizon, &comparable, &exceptions.to_string()];
         query::write(client, WHAT).execute(statement!(inserted_by, note_shortcut), params).await.map(drop)
     }
 }
@@ -191,7 +191,7 @@ impl TrustedColumn {
 /// Returns an SQL condition for the unmarked rows that a shortcut may have missed because of a false value.
 pub(super) async fn is_doubtful(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     mapping: &Mapping,
 ) -> Result<Option<String>, QueryError> {
@@ -201,7 +201,7 @@ pub(super) async fn is_doubtful(
     }
     let id = integer_id(table, mapping).unwrap_or_else(|| "NULL".to_owned());
     let words = [
-        ("outbox_name", &*quote_literal(config.postgres.outbox())),
+        ("outbox_name", &*quote_literal(settings.postgres.outbox())),
         ("outbox_oid", &table.oid.to_string()),
         ("id_name", &quote_literal(&id)),
     ];
@@ -214,7 +214,7 @@ pub(super) async fn is_doubtful(
 /// If a recovery would read the whole table, this returns its size, and a diagnosis with the missing statements.
 pub(crate) async fn full_scan(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     table: &TableFacts,
     mapping: &Mapping,
 ) -> Result<Option<(u64, Diagnosis)>, QueryError> {
@@ -222,7 +222,7 @@ pub(crate) async fn full_scan(
     let mut distrusted = None;
     if let Some(column) = &column {
         if receipts::access(client).await? == ReceiptAccess::Writable
-            && column.has_false_values(client, config, table).await?
+            && column.has_false_values(client, settings, table).await?
         {
             distrusted = Some(column.sql());
         } else if column.is_indexed {

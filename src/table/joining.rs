@@ -40,9 +40,9 @@ fn as_owner() -> String {
 
 impl RowRange {
     /// Returns `None` if an operator must decide.
-    pub(crate) fn of(origin: TableOrigin, config: &Settings) -> Option<RowRange> {
+    pub(crate) fn of(origin: TableOrigin, settings: &Settings) -> Option<RowRange> {
         match origin {
-            _ if config.is_development => Some(RowRange::Unmarked),
+            _ if settings.is_development => Some(RowRange::Unmarked),
             TableOrigin::New { absent_at } => Some(RowRange::Since(absent_at)),
             TableOrigin::Named { since } => Some(RowRange::WrittenSince(since)),
             TableOrigin::Older => Some(RowRange::None),
@@ -55,29 +55,29 @@ impl RowRange {
     pub(crate) async fn widened(
         self,
         client: &Client,
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         mapping: &Mapping,
     ) -> Result<RowRange, QueryError> {
-        let params: query::Params<'_> = &[&config.postgres.publication, &table.oid];
+        let params: query::Params<'_> = &[&table.postgres.publication, &facts.oid];
         let has_schemas = catalog::server_version(client).await? >= catalog::COLUMN_LISTS;
         let in_schema = if has_schemas { statement!(joining, in_schema) } else { "false" };
         let is_unclaimed = statement!(joining, is_unclaimed).replace("{in_schema}", in_schema);
         let is_own = matches!(self, RowRange::WrittenSince(_))
-            && created_at(table, mapping).is_some()
+            && created_at(facts, mapping).is_some()
             && query::read(client, "the table").one(&is_unclaimed, params).await?
-            && !has_history(client, table, mapping).await?;
+            && !has_history(client, facts, mapping).await?;
         Ok(if is_own { RowRange::Unmarked } else { self })
     }
 
-    pub(crate) fn conditions(self, config: &Table, table: &TableFacts, mapping: &Mapping) -> RowConditions {
+    pub(crate) fn conditions(self, table: &Table, facts: &TableFacts, mapping: &Mapping) -> RowConditions {
         // A column that every new row has set is no mark.
-        let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(table));
-        let mark = mark.filter(|_| self != RowRange::All || config.skip_marked_rows);
-        let filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
+        let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(facts));
+        let mark = mark.filter(|_| self != RowRange::All || table.skip_marked_rows);
+        let filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
         RowConditions {
             is_unpublished: format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value)),
-            is_wanted: match (self, created_at(table, mapping)) {
+            is_wanted: match (self, created_at(facts, mapping)) {
                 (RowRange::Since(time), Some(created_at)) => {
                     format!("(({created_at} < to_timestamp({})) IS NOT TRUE)", time - LOADED_AFTER_SECONDS)
                 }
@@ -114,8 +114,8 @@ impl RowConditions {
 }
 
 /// Returns an SQL condition for the rows that a table did not bring when it joined.
-pub(crate) fn was_left(joined: &JoinRecord, config: &Table, table: &TableFacts, mapping: &Mapping) -> String {
-    let RowConditions { is_unpublished, is_wanted } = joined.rows.conditions(config, table, mapping);
+pub(crate) fn was_left(joined: &JoinRecord, table: &Table, facts: &TableFacts, mapping: &Mapping) -> String {
+    let RowConditions { is_unpublished, is_wanted } = joined.rows.conditions(table, facts, mapping);
     let recent = Vec::from_iter(joined.recent.iter().map(u32::to_string)).join(",");
     let is_recent = recovery::written_since(joined.oldest_open);
     format!(
@@ -173,27 +173,27 @@ pub(crate) struct Joined {
     pub left: Option<Diagnosis>,
 }
 
-/// Lets the table of `config` join. Returns `None` if it has already joined or was dropped. The client must not be in a
+/// Lets a table join. Returns `None` if it has already joined or was dropped. The client must not be in a
 /// transaction.
-pub(crate) async fn join(client: &Client, config: &Table, rows: RowRange) -> Result<Option<Joined>, JoinError> {
+pub(crate) async fn join(client: &Client, table: &Table, rows: RowRange) -> Result<Option<Joined>, JoinError> {
     let version = catalog::server_version(client).await?;
-    let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
-    check(client, version, &table).await?;
-    wait_for_writers(client, &table.facts).await?;
-    let first = catalog::recorded_table(client, config).await?;
-    table_list::follow(client, version, &config.outbox, &first, &[]).await?;
-    let (session, name) = (query::to(client, "change", "the publication"), table.facts.sql());
+    let Some(inspected) = still_waiting(client, version, table).await? else { return Ok(None) };
+    check(client, version, &inspected).await?;
+    wait_for_writers(client, &inspected.facts).await?;
+    let first = catalog::recorded_table(client, table).await?;
+    table_list::follow(client, version, &table.outbox, &first, &[]).await?;
+    let (session, name) = (query::to(client, "change", "the publication"), inspected.facts.sql());
     let lock = format!("LOCK TABLE {name} IN SHARE UPDATE EXCLUSIVE MODE");
     let transaction = session.begin(&format!("SET LOCAL row_security = off; {WAIT_FOR_VACUUM}; {lock}")).await?;
     // The lock keeps migrations and other relays away from here on.
-    let Some(table) = still_waiting(client, version, config).await? else { return Ok(None) };
-    if table.facts.sql() != name {
+    let Some(inspected) = still_waiting(client, version, table).await? else { return Ok(None) };
+    if inspected.facts.sql() != name {
         return Err(JoinError::temporary("it was renamed"));
     }
-    let mapping = check(client, version, &table).await?;
-    let rows = rows.widened(client, config, &table.facts, &mapping).await?;
+    let mapping = check(client, version, &inspected).await?;
+    let rows = rows.widened(client, table, &inspected.facts, &mapping).await?;
     let joined =
-        Joining { client, version, config, table: &table.facts, mapping, copied: None }.run(rows, &first).await?;
+        Joining { client, version, table, facts: &inspected.facts, mapping, copied: None }.run(rows, &first).await?;
     session.commit(transaction).await?;
     if joined.rows > 0 {
         // If this fails, the next table deletes the copies.
@@ -202,31 +202,31 @@ pub(crate) async fn join(client: &Client, config: &Table, rows: RowRange) -> Res
     Ok(Some(joined))
 }
 
-async fn still_waiting(client: &Client, version: u32, config: &Table) -> Result<Option<InspectedTable>, QueryError> {
-    let table = catalog::inspect_tables(client, version, vec![config.clone()]).await?.pop();
-    Ok(table.filter(|table| table.publication.as_ref().is_some_and(|publication| !publication.in_itself)))
+async fn still_waiting(client: &Client, version: u32, table: &Table) -> Result<Option<InspectedTable>, QueryError> {
+    let inspected = catalog::inspect_tables(client, version, vec![table.clone()]).await?.pop();
+    Ok(inspected.filter(|inspected| inspected.publication.as_ref().is_some_and(|publication| !publication.in_itself)))
 }
 
 /// Checks that a table is suitable and that this role can add it, without changing anything.
-pub(crate) async fn check(client: &Client, version: u32, table: &InspectedTable) -> Result<Mapping, JoinError> {
-    let InspectedTable { config, facts, publication } = table;
+pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTable) -> Result<Mapping, JoinError> {
+    let InspectedTable { table, facts, publication } = inspected;
     let unsuitable =
         |reason: String| JoinError::Unsuitable(Diagnosis::new(reason, "correct the table or the settings"));
     let is_ahead = |it: &&Arc<ListedTable>| {
         it.state == TableState::Served || matches!(it.state, TableState::Waiting(_)) && it.oid < facts.oid
     };
-    if config.outbox.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
+    if table.outbox.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
         return Err(unsuitable(QueryError::TooManyTables.to_string()));
     }
-    let mapped = columns::mapped_columns(config, facts).map_err(|error| unsuitable(error.text()))?;
+    let mapped = columns::mapped_columns(table, facts).map_err(|error| unsuitable(error.text()))?;
     if let Some(column) = columns::not_sent(facts, &mapped, version).first() {
         return Err(unsuitable(format!("Postgres does not replicate the generated column {column}")));
     }
     let joined = InspectedTable {
         publication: publication.clone().map(|it| PublicationFacts { in_itself: true, ..it }),
-        ..table.clone()
+        ..inspected.clone()
     };
-    columns::without_own_ids(config, facts)
+    columns::without_own_ids(table, facts)
         .or(joined.problem())
         .map_or(Ok(()), |why| Err(JoinError::Unsuitable(why)))?;
     let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
@@ -236,7 +236,7 @@ pub(crate) async fn check(client: &Client, version: u32, table: &InspectedTable)
             as_owner(),
         )));
     }
-    columns::mapping(config, facts).map_err(|error| unsuitable(error.text()))
+    columns::mapping(table, facts).map_err(|error| unsuitable(error.text()))
 }
 
 /// Waits without a lock for the current writers, so that the application does not queue behind a futile attempt.
@@ -262,8 +262,8 @@ pub(crate) async fn wait_for_writers(client: &Client, table: &TableFacts) -> Res
 struct Joining<'a> {
     client: &'a Client,
     version: u32,
-    config: &'a Table,
-    table: &'a TableFacts,
+    table: &'a Table,
+    facts: &'a TableFacts,
     mapping: Mapping,
     /// The number of copied rows, once [`CARRIER`] is in the publication.
     copied: Option<u64>,
@@ -271,25 +271,25 @@ struct Joining<'a> {
 
 impl Joining<'_> {
     async fn run(mut self, rows: RowRange, first: &TableFacts) -> Result<Joined, JoinError> {
-        let Joining { client, version, config, table, .. } = self;
-        let (name, slot) = (table.sql(), &config.postgres.slot);
+        let Joining { client, version, table, facts, .. } = self;
+        let (name, slot) = (facts.sql(), &table.postgres.slot);
         self.remove_predecessor().await?;
-        if let Some(refusal) = definition::store(client, config, table, DefinitionWriter::Join).await? {
+        if let Some(refusal) = definition::store(client, table, facts, DefinitionWriter::Join).await? {
             return Err(JoinError::Unsuitable(refusal));
         }
-        let watches = Watches::read(client, config).await?;
-        let mut conditions = rows.conditions(config, table, &self.mapping);
+        let watches = Watches::read(client, table).await?;
+        let mut conditions = rows.conditions(table, facts, &self.mapping);
         let oldest_open = watches.now.transaction.unsigned_abs();
         let is_recent = recovery::written_since(oldest_open);
-        let writers = conditions.fill(statement!(joining, oldest_writer), table, &[("is_recent", &is_recent)]);
+        let writers = conditions.fill(statement!(joining, oldest_writer), facts, &[("is_recent", &is_recent)]);
         let (oldest, recent): (Option<i64>, Vec<u32>) = query::read(client, &name).one(&writers, &[]).await?;
         if oldest.is_some() {
             let position = catalog::identity(client).await?.flush_lsn;
-            JoinRecord { rows, position, oldest_open, recent }.store(client, config).await?;
+            JoinRecord { rows, position, oldest_open, recent }.store(client, table).await?;
         }
-        let described = recovery::columns(client, table.oid).await?;
-        let ordering = order::of_old_rows(client, table, &self.mapping, &described, "true").await?;
-        let mapped = columns::mapped_columns(config, table).unwrap_or_default();
+        let described = recovery::columns(client, facts.oid).await?;
+        let ordering = order::of_old_rows(client, facts, &self.mapping, &described, "true").await?;
+        let mapped = columns::mapped_columns(table, facts).unwrap_or_default();
         let sent = Vec::from_iter(
             described.iter().filter(|it| it.generated == catalog::GeneratedKind::No || mapped.contains(&it.name)),
         );
@@ -301,7 +301,7 @@ impl Joining<'_> {
             ];
             fill(statement!(joining, value), &words)
         });
-        let source = conditions.fill(statement!(joining, source), table, &[]);
+        let source = conditions.fill(statement!(joining, source), facts, &[]);
         let words = [
             ("row_values", &*Vec::from_iter(values).join(", ")),
             ("row_source", &source),
@@ -325,36 +325,36 @@ impl Joining<'_> {
         }
         // A column list would make Postgres refuse the later steps of the table's migration.
         let listed =
-            columns::has_generated(table, &mapped).then(|| Vec::from_iter(sent.iter().map(|it| it.name.clone())));
-        let filter = Some(config.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
+            columns::has_generated(facts, &mapped).then(|| Vec::from_iter(sent.iter().map(|it| it.name.clone())));
+        let filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
         self.alter(&format!(
             "ADD TABLE {}{}",
             table_entry(&name, listed.as_deref(), version),
             filter.unwrap_or_default()
         ))
         .await?;
-        interval::restart(client, config, table, &self.mapping).await?;
+        interval::restart(client, table, facts, &self.mapping).await?;
         let horizon = self.copied.map(|_| oldest.unwrap_or(i64::MAX).min(watches.now.transaction));
         if !checkpoint::execute(client, statement!(joining, hold_horizon), &[slot, &horizon]).await?
-            || !table_list::follow(client, version, &config.outbox, first, &[table.oid]).await?
+            || !table_list::follow(client, version, &table.outbox, first, &[facts.oid]).await?
         {
             return Err(JoinError::temporary(format!("slot {slot} needs a recovery first")));
         }
-        if !Watches::read(client, config).await?.expect(&config.outbox) {
+        if !Watches::read(client, table).await?.expect(&table.outbox) {
             return Err(JoinError::temporary("the relay has other settings, and does not know the table"));
         }
-        let left = if has_left { Some(table_list::leave_rows(client, config, table).await?) } else { None };
+        let left = if has_left { Some(table_list::leave_rows(client, table, facts).await?) } else { None };
         Ok(Joined { rows: self.copied.unwrap_or(0), left })
     }
 
     async fn alter(&self, action: &str) -> Result<(), QueryError> {
-        let statement = format!("ALTER PUBLICATION {} {action}", quote_ident(&self.config.postgres.publication));
+        let statement = format!("ALTER PUBLICATION {} {action}", quote_ident(&self.table.postgres.publication));
         query::to(self.client, "change", "the publication").batch(&statement).await
     }
 
     /// Copies the wanted rows, and returns whether there are others that need a decision.
     async fn copy(&mut self, conditions: &RowConditions, words: &[(&str, &str)]) -> Result<bool, QueryError> {
-        let (has_wanted, has_left) = conditions.has_rows(self.client, self.table).await?;
+        let (has_wanted, has_left) = conditions.has_rows(self.client, self.facts).await?;
         if has_wanted {
             let carrier = query::write(self.client, "walpost.joining_rows");
             if self.copied.is_none() {
@@ -363,9 +363,9 @@ impl Joining<'_> {
                     .await?;
                 self.alter("ADD TABLE walpost.joining_rows").await?;
             }
-            let TableFacts { oid, schema, name, .. } = self.table;
+            let TableFacts { oid, schema, name, .. } = self.facts;
             let rows = carrier
-                .execute(&conditions.fill(statement!(joining, copy), self.table, words), &[oid, schema, name])
+                .execute(&conditions.fill(statement!(joining, copy), self.facts, words), &[oid, schema, name])
                 .await?;
             *self.copied.get_or_insert(0) += rows;
         }
@@ -374,9 +374,9 @@ impl Joining<'_> {
 
     /// Handles the table that had this name before, which is still published if it was renamed.
     async fn remove_predecessor(&self) -> Result<(), QueryError> {
-        let Settings { postgres, is_development, .. } = &**self.config;
-        let list = &self.config.outbox.list;
-        let TableState::Waiting(TableOrigin::Replaces(oid)) = self.config.listed.state else {
+        let Settings { postgres, is_development, .. } = &**self.table;
+        let list = &self.table.outbox.list;
+        let TableState::Waiting(TableOrigin::Replaces(oid)) = self.table.listed.state else {
             return Ok(());
         };
         if list.with_oid(oid).is_some_and(|earlier| earlier.state != TableState::Gone) {
@@ -384,8 +384,8 @@ impl Joining<'_> {
         }
         if *is_development {
             development::discard_parked(self.client, &postgres.slot, oid).await?;
-        } else if self.config.is_pattern_match() {
-            definition::retire(self.client, self.config, oid).await?;
+        } else if self.table.is_pattern_match() {
+            definition::retire(self.client, self.table, oid).await?;
         }
         let name: Option<String> = query::read(self.client, "the publication")
             .first(statement!(joining, published_name), &[&postgres.publication, &oid])

@@ -60,18 +60,18 @@ pub(crate) struct LastRowWatch {
 }
 
 impl LastRowWatch {
-    pub(crate) fn new(config: &Table, table: &TableFacts) -> LastRowWatch {
+    pub(crate) fn new(table: &Table, facts: &TableFacts) -> LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
-        let marks = config.own.after_publish == AfterPublish::Mark && !new_rows_are_marked(table);
-        let mark = backlog::mark(config, table).filter(|_| marks);
+        let marks = table.own.after_publish == AfterPublish::Mark && !new_rows_are_marked(facts);
+        let mark = backlog::mark(table, facts).filter(|_| marks);
         LastRowWatch {
             has_own_mark: mark.map(|mark| format!("{} IS NOT NULL", mark.value)),
-            slot: config.postgres.slot.clone(),
-            outbox: config.postgres.outbox().to_owned(),
-            table: table.clone(),
-            identity: columns::identity(config, table),
-            created_at: columns::mapping(config, table).ok().and_then(|mapping| created_at(table, &mapping)),
-            deletes_after: CleanupMode::asked_for(config).into_iter().find_map(age),
+            slot: table.postgres.slot.clone(),
+            outbox: table.postgres.outbox().to_owned(),
+            table: facts.clone(),
+            identity: columns::identity(table, facts),
+            created_at: columns::mapping(table, facts).ok().and_then(|mapping| created_at(facts, &mapping)),
+            deletes_after: CleanupMode::asked_for(table).into_iter().find_map(age),
             previous_due_at: None,
         }
     }

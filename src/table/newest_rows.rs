@@ -35,15 +35,15 @@ pub(super) fn query(table: &TableFacts, mapping: &Mapping, columns: &str) -> Str
 /// Reads all columns of those rows that pass the row filter, in the form in which the stream has them.
 pub(crate) async fn read(
     connector: &Connector,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
     relation: Arc<Relation>,
 ) -> Result<Vec<Row>, ConnectError> {
     let columns = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
-    let filter = if config.own.row_filter.is_empty() { "true" } else { &config.own.row_filter };
-    let newest = query(table, mapping, &columns);
-    let select = format!("SELECT * FROM ({newest}) {} WHERE ({filter})", quote_ident(&table.name));
+    let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
+    let newest = query(facts, mapping, &columns);
+    let select = format!("SELECT * FROM ({newest}) {} WHERE ({filter})", quote_ident(&facts.name));
     let mut reader = TableReader::connect(connector, "walpost doctor").await?;
     reader.begin().await?;
     reader.limit_lock_waits().await?;

@@ -38,8 +38,8 @@ pub(crate) struct OrderColumn {
 /// Chooses the best fact that the table has about the order of its rows since `horizon`, or else of its future rows.
 pub(crate) async fn of_new_rows(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     mapping: &Mapping,
     columns: &[StreamedColumn],
     horizon: Option<u64>,
@@ -59,7 +59,7 @@ pub(crate) async fn of_new_rows(
         .one(statement!(recovery, has_commit_timestamps), &[&horizon.map(u64::cast_signed)])
         .await?;
     // Marking a row gives it the commit timestamp of the UPDATE.
-    let is_marked = config.own.after_publish == AfterPublish::Mark;
+    let is_marked = table.own.after_publish == AfterPublish::Mark;
     let trusts_commits = tracks_commits && !is_marked;
     match columns.iter().find(|column| column.clock) {
         Some(clock) if trusts_commits => recorded(clock, format!("{BY_COMMIT}, {}", by_column(clock))),
@@ -67,7 +67,7 @@ pub(crate) async fn of_new_rows(
         None => Ok(RecentOrder {
             order_by: tracks_commits.then(|| format!("{BY_COMMIT}, {BY_AGE}")),
             column: None,
-            warning: (!trusts_commits).then(|| unknown_order(table, is_marked)),
+            warning: (!trusts_commits).then(|| unknown_order(facts, is_marked)),
         }),
     }
 }

@@ -22,27 +22,27 @@ const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeou
 /// Returns a diagnosis if the switch from a polling relay lacks its backfill.
 pub(crate) async fn skipped_backfill(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     checkpoint: Option<&Checkpoint>,
     tables: &[InspectedTable],
 ) -> Option<Diagnosis> {
     let checkpoint = checkpoint.filter(|it| it.is_unused() && !it.is_held_by(HoldingCommand::Backfill))?;
     // A backfill needs a mark in every table, and would give up the slot's logical messages.
     let can_backfill =
-        config.messages.prefix.is_none() && tables.iter().all(|it| backlog::mark(&it.config, &it.facts).is_some());
-    if !can_backfill || config.skip_marked_rows || config.is_development {
+        outbox.messages.prefix.is_none() && tables.iter().all(|it| backlog::mark(&it.table, &it.facts).is_some());
+    if !can_backfill || outbox.skip_marked_rows || outbox.is_development {
         return None;
     }
-    let is_sharded = shard_layout::read(client, config.postgres.outbox()).await.ok()?.is_divided();
-    for table in tables {
+    let is_sharded = shard_layout::read(client, outbox.postgres.outbox()).await.ok()?.is_divided();
+    for inspected in tables {
         // The relay of another shard may have marked these rows.
-        let may_be_own = is_sharded && table.config.own.after_publish == AfterPublish::Mark;
-        if !may_be_own && has_marked_rows(client, table, checkpoint).await == Some(true) {
+        let may_be_own = is_sharded && inspected.table.own.after_publish == AfterPublish::Mark;
+        if !may_be_own && has_marked_rows(client, inspected, checkpoint).await == Some(true) {
             return Some(Diagnosis::new(
                 format!(
                     "rows of {} have been marked as published since `walpost setup`, probably by a polling relay. \
                      walpost would publish them again",
-                    table.facts.sql()
+                    inspected.facts.sql()
                 ),
                 "stop the polling relay, and run `walpost backfill --where-unpublished`, even if no unmarked row is left",
             ));
@@ -51,12 +51,12 @@ pub(crate) async fn skipped_backfill(
     None
 }
 
-async fn has_marked_rows(client: &Client, table: &InspectedTable, checkpoint: &Checkpoint) -> Option<bool> {
-    let InspectedTable { config, facts, .. } = table;
-    let mapping = columns::mapping(config, facts).ok()?;
+async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint: &Checkpoint) -> Option<bool> {
+    let InspectedTable { table, facts, .. } = inspected;
+    let mapping = columns::mapping(table, facts).ok()?;
     let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
     let mut terms = vec![format!("{} IS NOT NULL", mark.value), super::recovery::written_since(checkpoint.horizon?)];
-    let first_id = interval::read(client, config, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
+    let first_id = interval::read(client, table, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
     let order = first_id.as_ref().map(|(id, _)| format!("ORDER BY {}", quote_ident(id))).unwrap_or_default();
     terms.extend(first_id.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))));
     let backlog = backlog::read(client, &checkpoint.slot_name, facts.oid).await.ok()?;
@@ -81,11 +81,11 @@ pub(crate) struct MarkProbe {
 
 impl MarkProbe {
     /// Returns `None` if the table has no mark, or if its rows are marked from the start.
-    pub(crate) fn of(config: &Table, table: &TableFacts) -> Option<MarkProbe> {
-        let mapping = columns::mapping(config, table).ok()?;
-        let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(table))?;
-        let newest_rows = newest_rows::query(table, &mapping, &format!("xmin, {} IS NOT NULL AS marked", mark.value));
-        Some(MarkProbe { table: table.sql(), newest_rows, since: None })
+    pub(crate) fn of(table: &Table, facts: &TableFacts) -> Option<MarkProbe> {
+        let mapping = columns::mapping(table, facts).ok()?;
+        let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
+        let newest_rows = newest_rows::query(facts, &mapping, &format!("xmin, {} IS NOT NULL AS marked", mark.value));
+        Some(MarkProbe { table: facts.sql(), newest_rows, since: None })
     }
 
     /// Returns whether a row was marked since the previous look, or at any time if this is the first.
@@ -120,21 +120,21 @@ pub(crate) fn still_running(table: &str) -> Diagnosis {
 }
 
 /// Proposes `after_publish = "mark"` if a polling relay has marked recent rows, and that setting was not given.
-pub(crate) async fn unmarked_rows(client: &Client, config: &Outbox) -> Option<Diagnosis> {
-    if config.record_settings.own.is_given("after_publish") {
+pub(crate) async fn unmarked_rows(client: &Client, outbox: &Outbox) -> Option<Diagnosis> {
+    if outbox.record_settings.own.is_given("after_publish") {
         return None;
     }
-    for config in config.sample_tables().iter().filter(|table| table.own.after_publish == AfterPublish::Keep) {
-        let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
-        let Some(table) = lookup.found() else { continue };
-        let Some(mut probe) = MarkProbe::of(config, table) else { continue };
+    for table in outbox.sample_tables().iter().filter(|table| table.own.after_publish == AfterPublish::Keep) {
+        let lookup = catalog::table(client, &TableName::parse(&table.own.name).ok()?).await.ok()?;
+        let Some(facts) = lookup.found() else { continue };
+        let Some(mut probe) = MarkProbe::of(table, facts) else { continue };
         if probe.look(client).await == Some(true) {
-            let column = quote_ident(&backlog::mark(config, table)?.column);
+            let column = quote_ident(&backlog::mark(table, facts)?.column);
             return Some(Diagnosis::new(
                 format!(
                     "earlier rows of {} are marked in {column}, but walpost will not mark new ones, so an alert or a \
                      cleanup job that reads this column stops working",
-                    table.sql()
+                    facts.sql()
                 ),
                 "set after_publish = \"mark\", or set it to \"keep\" if nothing reads the column",
             ));
@@ -181,28 +181,30 @@ pub(crate) struct HeldRows {
 }
 
 impl HeldRows {
-    pub(crate) async fn count(client: &Client, config: &Table, table: &TableFacts) -> Option<HeldRows> {
-        let mapping = columns::mapping(config, table).ok()?;
+    pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<HeldRows> {
+        let mapping = columns::mapping(table, facts).ok()?;
         let mark = mapping.mark()?;
-        let RetryColumns { due, attempts, failed_at } = RetryColumns::of(table, &mapping);
-        let name = |index: usize| quote_ident(&table.columns[index].name);
+        let RetryColumns { due, attempts, failed_at } = RetryColumns::of(facts, &mapping);
+        let name = |index: usize| quote_ident(&facts.columns[index].name);
         let failures = [attempts.map(|it| name(it) + " > 0"), failed_at.map(|it| name(it) + " IS NOT NULL")];
         let has_failed = Vec::from_iter(failures.into_iter().flatten().chain(["false".to_owned()])).join(" OR ");
         let due_column = due.map_or("NULL".to_owned(), name);
         let status = if mark.is_status() { quote_ident(&mark.column) } else { "NULL".to_owned() };
-        let filter = if config.own.row_filter.is_empty() { "true" } else { &config.own.row_filter };
+        let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
         let is_unmarked = format!("{} IS NULL AND ({filter})", mark.value);
-        let table = table.sql();
+        let table_name = facts.sql();
         let words = [
             ("row_due", &*due_column),
             ("has_failed", &has_failed),
             ("row_status", &status),
-            ("outbox_messages", &table),
+            ("outbox_messages", &table_name),
             ("is_unmarked", &is_unmarked),
         ];
         let statement = fill(statement!(polling_relay, unmarked), &words);
-        let groups: Vec<(Option<String>, bool, Option<String>, i64)> =
-            query::read(client, &table).all_with("SET LOCAL statement_timeout = '10s'", &statement, &[]).await.ok()?;
+        let groups: Vec<(Option<String>, bool, Option<String>, i64)> = query::read(client, &table_name)
+            .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
+            .await
+            .ok()?;
         let mut held = HeldRows { due_column, ..HeldRows::default() };
         for (due, has_failed, status, rows) in groups {
             let rows = rows.unsigned_abs();

@@ -101,20 +101,20 @@ pub fn new(world: &SharedWorld, kill_switch: &Arc<KillSwitch>) -> (u32, watch::R
 
 /// Runs the process until it is asked to stop. Returns the result of the drain if a session was running then.
 pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool>) -> Option<DrainResult> {
-    let (config, telemetry) = {
+    let (outbox, telemetry) = {
         let state = world.lock();
-        let mut config = settings(&state.plan, state.ledger.policy);
-        config.postgres.streaming = state.streaming.is_some();
-        config.messages.prefix = state.streaming.as_ref().map(|_| streaming::PREFIX.to_owned());
+        let mut settings = settings(&state.plan, state.ledger.policy);
+        settings.postgres.streaming = state.streaming.is_some();
+        settings.messages.prefix = state.streaming.as_ref().map(|_| streaming::PREFIX.to_owned());
         if !state.names_topics {
             // This exceeds the maximum length of a topic name.
-            config.main.topic = "{event_type}".repeat(32);
+            settings.main.topic = "{event_type}".repeat(32);
         }
-        (Outbox::declared(&config), state.relays[number as usize].telemetry.clone())
+        (Outbox::declared(&settings), state.relays[number as usize].telemetry.clone())
     };
     let mailbox = Arc::default();
     let sink =
-        KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &config, &mailbox)), &config, mailbox);
+        KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &outbox, &mailbox)), &outbox, mailbox);
     let mut sink = sink.expect("a sink for the simulated client");
     let sizes = world.lock().plan.pool_sizes.clone();
     let started = Instant::now();
@@ -127,13 +127,13 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
     }
     let process = RelayProcess {
         sink,
-        router: Router::new(&config).expect("the template is valid"),
+        router: Router::new(&outbox).expect("the template is valid"),
         resume_state: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
         world,
         number,
-        config,
+        outbox,
         telemetry,
     };
     process.run().await
@@ -142,20 +142,20 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
 fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Settings {
-    let mut config = Settings { name: NAME.to_owned(), ..Settings::default() };
-    config.window.messages = plan.window_messages;
-    config.window.bytes = plan.window_bytes;
-    config.shutdown.timeout = plan.shutdown_timeout;
-    config.on_poison = on_poison;
-    config.on_route_error = if plan.parks_routes { OnRouteError::Park } else { OnRouteError::Wait };
-    config.parked.max_rows = plan.parked_most;
-    config.auto_recover = plan.failover.auto_recover;
-    config.postgres.wait_until_visible = plan.failover.wait_until_visible;
-    config.read_back = plan.read_back;
-    config.kafka.producer = plan.producer;
-    config.main.on_null_payload = OnNullPayload::Skip;
-    config.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
-    config
+    let mut settings = Settings { name: NAME.to_owned(), ..Settings::default() };
+    settings.window.messages = plan.window_messages;
+    settings.window.bytes = plan.window_bytes;
+    settings.shutdown.timeout = plan.shutdown_timeout;
+    settings.on_poison = on_poison;
+    settings.on_route_error = if plan.parks_routes { OnRouteError::Park } else { OnRouteError::Wait };
+    settings.parked.max_rows = plan.parked_most;
+    settings.auto_recover = plan.failover.auto_recover;
+    settings.postgres.wait_until_visible = plan.failover.wait_until_visible;
+    settings.read_back = plan.read_back;
+    settings.kafka.producer = plan.producer;
+    settings.main.on_null_payload = OnNullPayload::Skip;
+    settings.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
+    settings
 }
 
 /// A running relay process in the simulation. It owns the real sink, router and resume state, and runs one session
@@ -163,7 +163,7 @@ fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Settings {
 struct RelayProcess {
     world: SharedWorld,
     number: u32,
-    config: Outbox,
+    outbox: Outbox,
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
     router: Router,
@@ -200,7 +200,7 @@ impl RelayProcess {
                     let epoch = start.epoch;
                     self.telemetry.metrics.leader.set(1);
                     let context = SessionContext {
-                        config: &self.config,
+                        outbox: &self.outbox,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
                         router: &mut self.router,
@@ -233,7 +233,7 @@ impl RelayProcess {
     }
 
     fn after(&mut self, end: SessionEnd, left: SessionCarryover, epoch: u64) -> Result<Duration, DrainResult> {
-        let most = self.config.window.messages * 2;
+        let most = self.outbox.window.messages * 2;
         {
             let number = self.number;
             let mut state = self.world.lock();
@@ -351,7 +351,7 @@ impl RelayProcess {
         if self.world.lock().postgres.holder.is_some() {
             return Err(StartBlocked::Standby);
         }
-        let protocol = self.resume_state.protocol(&self.config);
+        let protocol = self.resume_state.protocol(&self.outbox);
         let socket = walsender::start(&self.world, self.number, from, protocol == PgoutputMode::Streaming);
         timeout(TAKE_OVER_WITHIN, self.take_over(sql, socket, from, protocol))
             .await
@@ -404,8 +404,8 @@ impl RelayProcess {
         let signing = holder.clone();
         sql.run(move |state| state.sign(epoch, &signing, true)).await.flatten().ok_or(StartBlocked::Transient)?;
         self.maybe_fail()?;
-        let config = self.config.clone();
-        let queues = sql.run(move |state| state.parked.queues(&config)).await.ok_or(StartBlocked::Transient)?;
+        let outbox = self.outbox.clone();
+        let queues = sql.run(move |state| state.parked.queues(&outbox)).await.ok_or(StartBlocked::Transient)?;
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
@@ -434,7 +434,7 @@ impl RelayProcess {
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             goal: Default::default(),
-            tables: KnownTables::of(&self.config, [&walsender::outbox_table()]),
+            tables: KnownTables::of(&self.outbox, [&walsender::outbox_table()]),
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),
             receipts: Default::default(),

@@ -17,8 +17,10 @@ async fn a_path_is_null_in_exactly_the_documents_that_are_not_json() {
         key: false,
     });
     let relation = Relation { oid: 1, schema: "public".to_owned(), name: "outbox".to_owned(), columns: columns.into() };
-    let key =
-        Mapping::of_stream(&relation, &Outbox::declared(&config).first()).unwrap().sql(Field::AggregateId).unwrap();
+    let key = Mapping::of_stream(&relation, &Outbox::declared(&config).reference_table())
+        .unwrap()
+        .sql(Field::AggregateId)
+        .unwrap();
 
     let valid = r#"{"k": "a", "v":[-1.5e+3,{"}":[[],{ }]},true,null,"\"\\\u00e9é€😀", 0]}"#.as_bytes();
     let mut documents = Vec::new();

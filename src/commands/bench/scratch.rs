@@ -23,17 +23,21 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The temporary table, publication, slot and topic of a benchmark, which all have the same name.
 pub(crate) struct ScratchOutbox {
     /// The settings of the measured relay.
-    pub config: Settings,
+    pub settings: Settings,
     /// Whether the schema `walpost` existed before the benchmark.
     schema_existed: bool,
 }
 
 impl ScratchOutbox {
     /// Chooses a name and reports the leftovers of killed measurements. Creates nothing.
-    pub(crate) async fn prepare(config: &Settings, connector: &Connector, partitions: u16) -> Fallible<ScratchOutbox> {
-        properties::check(config)?;
-        let settings = config.clone();
-        let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&settings)).await;
+    pub(crate) async fn prepare(
+        settings: &Settings,
+        connector: &Connector,
+        partitions: u16,
+    ) -> Fallible<ScratchOutbox> {
+        properties::check(settings)?;
+        let for_kafka = settings.clone();
+        let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&for_kafka)).await;
         let brokers = cluster.expect("a panic ends the process").map_err(Failure::no_broker)?.identity.brokers;
 
         let session = connector.sql("walpost bench").await?;
@@ -49,29 +53,29 @@ impl ScratchOutbox {
 
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let name = format!("walpost_bench_{:08x}", clock.subsec_nanos() ^ std::process::id().rotate_left(16));
-        let mut config = config.clone();
-        config.name.clone_from(&name);
-        config.main.name.clone_from(&name);
-        config.sections = [].into();
-        config.postgres.slot.clone_from(&name);
-        config.postgres.publication.clone_from(&name);
-        config.main.topic = name;
-        config.main.preset = Some(Preset::Walpost);
-        config.main.columns = Settings::default().main.columns;
+        let mut settings = settings.clone();
+        settings.name.clone_from(&name);
+        settings.main.name.clone_from(&name);
+        settings.sections = [].into();
+        settings.postgres.slot.clone_from(&name);
+        settings.postgres.publication.clone_from(&name);
+        settings.main.topic = name;
+        settings.main.preset = Some(Preset::Walpost);
+        settings.main.columns = Settings::default().main.columns;
         // These columns belong to the user's own table.
-        config.main.header_columns.clear();
-        config.main.connect = Settings::default().main.connect;
-        config.http.listen = None;
-        config.on_poison = OnPoison::Stop;
-        if !matches!(config.topics.create, TopicsCreate::Create { .. }) {
+        settings.main.header_columns.clear();
+        settings.main.connect = Settings::default().main.connect;
+        settings.http.listen = None;
+        settings.on_poison = OnPoison::Stop;
+        if !matches!(settings.topics.create, TopicsCreate::Create { .. }) {
             let replication = i16::try_from(brokers.clamp(1, REPLICATION)).unwrap_or(1);
-            config.topics.create = TopicsCreate::Create { partitions: partitions.max(1), replication };
+            settings.topics.create = TopicsCreate::Create { partitions: partitions.max(1), replication };
         }
-        Ok(ScratchOutbox { config, schema_existed })
+        Ok(ScratchOutbox { settings, schema_existed })
     }
 
     pub(crate) fn name(&self) -> &str {
-        &self.config.postgres.slot
+        &self.settings.postgres.slot
     }
 
     /// Creates the table, the publication and the slot. It prints only that the slot is waiting for other
@@ -82,7 +86,7 @@ impl ScratchOutbox {
         let waiting = format!("slot {}: waiting", self.name());
         let only_waiting = |line: &str| if line.starts_with(&waiting) { line.to_owned() } else { String::new() };
         let created = Setup { client: &session, args, out: &mut LineEditor::new(std::io::stderr(), only_waiting) }
-            .one_slot(&Outbox::declared(&self.config), None)
+            .one_slot(&Outbox::declared(&self.settings), None)
             .await;
         created.map_err(|error| error.context("the temporary table, slot and publication could not be created"))
     }
@@ -104,10 +108,10 @@ impl ScratchOutbox {
                 tracing::debug!(%error, "the schema walpost was not dropped");
             }
         }
-        let config = self.config.clone();
+        let settings = self.settings.clone();
         let topic = self.name().to_owned();
         let deleted =
-            tokio::task::spawn_blocking(move || AdminClient::alone(&config).map(|admin| admin.delete(&topic))).await;
+            tokio::task::spawn_blocking(move || AdminClient::alone(&settings).map(|admin| admin.delete(&topic))).await;
         if let Ok(Ok(Err(error))) = deleted {
             tracing::error!("the temporary topic {} could not be deleted: {error}; delete it manually", self.name());
         }
@@ -122,12 +126,12 @@ impl ScratchOutbox {
     }
 
     async fn tear_down(&self, client: &Client) -> Fallible {
-        let until = Instant::now() + self.config.shutdown.timeout + FREE_WITHIN;
+        let until = Instant::now() + self.settings.shutdown.timeout + FREE_WITHIN;
         loop {
             let args = TeardownArgs { yes: true, ..TeardownArgs::default() };
             let mut out = std::io::sink();
             match args
-                .one_slot(client, &Outbox::declared(&self.config), &mut Console { out: &mut out, answers: None })
+                .one_slot(client, &Outbox::declared(&self.settings), &mut Console { out: &mut out, answers: None })
                 .await
             {
                 Err(error) if error.cause::<SlotInUseError>().is_some() && Instant::now() < until => {

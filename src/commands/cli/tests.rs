@@ -105,7 +105,7 @@ fn every_flag_of_a_setting_reaches_the_configuration() {
     }
     let cli = parse("setup --print --preset laravel").unwrap();
     let loaded = load(&cli, &Environment::default()).unwrap();
-    assert_eq!(loaded.config.main.preset, Some(config::Preset::Laravel));
+    assert_eq!(loaded.settings.main.preset, Some(config::Preset::Laravel));
 }
 
 #[test]

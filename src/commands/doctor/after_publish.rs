@@ -11,13 +11,15 @@ use crate::table::cleanup::CleanupMode;
 const NAME: &str = "after_publish";
 
 /// Returns the check, or `None` if no cleanup is configured.
-pub(super) async fn check(session: &SqlSession, config: &Table) -> Option<CheckResult> {
-    let modes = CleanupMode::asked_for(config);
+pub(super) async fn check(session: &SqlSession, table: &Table) -> Option<CheckResult> {
+    let modes = CleanupMode::asked_for(table);
     if modes.is_empty() {
         return None;
     }
-    Some(match check_modes(session, config, &modes).await {
-        Ok(table) => CheckResult::ok(NAME, format!("published rows of {table} can be marked or deleted as configured")),
+    Some(match check_modes(session, table, &modes).await {
+        Ok(table_name) => {
+            CheckResult::ok(NAME, format!("published rows of {table_name} can be marked or deleted as configured"))
+        }
         Err(saw) => CheckResult::fail(
             NAME,
             saw,
@@ -31,17 +33,19 @@ pub(super) async fn check(session: &SqlSession, config: &Table) -> Option<CheckR
 }
 
 /// Returns the name of the table, or the problem that prevents cleanup.
-async fn check_modes(session: &SqlSession, config: &Table, modes: &[CleanupMode]) -> Result<String, String> {
-    let mut table = String::new();
+async fn check_modes(session: &SqlSession, table: &Table, modes: &[CleanupMode]) -> Result<String, String> {
+    let mut table_name = String::new();
     for mode in modes {
-        let cleaner = outbox::usable_cleaner(session, config, *mode).await.map_err(|error| error.to_string())?;
-        table = cleaner.outbox.table.sql();
+        let cleaner = outbox::usable_cleaner(session, table, *mode).await.map_err(|error| error.to_string())?;
+        table_name = cleaner.outbox.table.sql();
         if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
-            return Err(format!("the role lacks the privilege to {} {table}", mode.verb()));
+            return Err(format!("the role lacks the privilege to {} {table_name}", mode.verb()));
         }
     }
     // Constraints and triggers fail only when rows are written, so the running relay is asked for its last error.
-    let status = request_status(&config.http, TIMEOUT).await.ok().map(|answer| answer.status);
-    let status = status.filter(|status| status.slot.name.as_ref().is_none_or(|slot| *slot == config.postgres.slot));
-    status.and_then(|status| status.cleanup_error).map_or(Ok(table), |error| Err(format!("the relay reports: {error}")))
+    let status = request_status(&table.http, TIMEOUT).await.ok().map(|answer| answer.status);
+    let status = status.filter(|status| status.slot.name.as_ref().is_none_or(|slot| *slot == table.postgres.slot));
+    status
+        .and_then(|status| status.cleanup_error)
+        .map_or(Ok(table_name), |error| Err(format!("the relay reports: {error}")))
 }

@@ -9,15 +9,15 @@ use crate::units::human_estimate;
 
 /// Returns one check for each certificate that expires soon. If there is none, it returns one passing check, or no
 /// check if no certificate is configured.
-pub(super) fn checks(config: &Settings) -> Vec<CheckResult> {
+pub(super) fn checks(settings: &Settings) -> Vec<CheckResult> {
     // Another check reports an invalid connection string.
-    let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
+    let Ok(connector) = Connector::new(&settings.postgres) else { return Vec::new() };
     let name = "certificates";
-    let configured = configured(config, &connector);
+    let configured = configured(settings, &connector);
     let known: Vec<_> =
         configured.iter().filter_map(|certificate| Some((certificate, certificate.validity()?.ends_soon()))).collect();
     let late: Vec<CheckResult> =
-        known.iter().filter_map(|(certificate, left)| Some(late(name, config, certificate, (*left)?))).collect();
+        known.iter().filter_map(|(certificate, left)| Some(late(name, settings, certificate, (*left)?))).collect();
     if late.is_empty() && !known.is_empty() {
         return vec![CheckResult::ok(name, format!("{} configured, and none expires soon", known.len()))];
     }
@@ -26,16 +26,16 @@ pub(super) fn checks(config: &Settings) -> Vec<CheckResult> {
 
 /// Returns the file of the Kafka certificate, or `None` if the certificate is given as text. As in librdkafka, a key
 /// store takes precedence over the text, and the text over a PEM file.
-fn kafka_file(config: &Settings) -> Option<String> {
-    let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().to_owned());
+fn kafka_file(settings: &Settings) -> Option<String> {
+    let property = |name: &str| settings.kafka.properties.get(name).map(|value| value.expose().to_owned());
     let pem_file = property("ssl.certificate.location").filter(|_| property("ssl.certificate.pem").is_none());
     property("ssl.keystore.location").or(pem_file)
 }
 
-fn late(name: &'static str, config: &Settings, certificate: &Certificate, left: f64) -> CheckResult {
+fn late(name: &'static str, settings: &Settings, certificate: &Certificate, left: f64) -> CheckResult {
     let file = match &certificate.pem {
         PemSource::File(path) => Some(path.display().to_string()),
-        PemSource::Text(_) | PemSource::InUse(_) => kafka_file(config),
+        PemSource::Text(_) | PemSource::InUse(_) => kafka_file(settings),
     };
     let place = file.as_deref().unwrap_or("ssl.certificate.pem");
     let in_place = "replace the certificate; the next connection uses the new one";

@@ -21,7 +21,7 @@ use crate::units::Lsn;
 pub(crate) struct FailoverInput<'a> {
     pub session: &'a SqlSession,
     pub connector: &'a Connector,
-    pub config: &'a Outbox,
+    pub outbox: &'a Outbox,
     pub server: &'a ServerFacts,
     pub inspection: &'a Inspection,
     pub followers: &'a [PhysicalReplica],
@@ -30,11 +30,11 @@ pub(crate) struct FailoverInput<'a> {
 }
 
 pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
-    let FailoverInput { session, connector, config, server, inspection, followers, can_stream } = *input;
-    let mut others = hosts::inspect(session, connector, &config.postgres.slot).await?;
+    let FailoverInput { session, connector, outbox, server, inspection, followers, can_stream } = *input;
+    let mut others = hosts::inspect(session, connector, &outbox.postgres.slot).await?;
     let mut checks = std::mem::take(&mut others.checks);
     let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) else {
-        checks.extend(patroni(config, server).filter(|_| server.version < FAILOVER_SLOTS));
+        checks.extend(patroni(outbox, server).filter(|_| server.version < FAILOVER_SLOTS));
         return Ok(checks);
     };
     let recovery = if can_stream { Some(recovery(input).await) } else { None };
@@ -57,10 +57,10 @@ pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>
     checks.extend(unlisted.iter().filter(|follower| follower.is_standby()).map(not_inspected));
     checks.extend(standby::checks(&standby::StandbyInput { server, slot, followers: &unlisted }));
     if !others.standbys.is_empty() || followers.iter().any(PhysicalReplica::is_standby) {
-        checks.extend(standby::phantoms(server, config.postgres.wait_until_visible));
+        checks.extend(standby::phantoms(server, outbox.postgres.wait_until_visible));
     }
     if !slot.failover && !others.standbys.iter().any(|host| SlotCopy::of(&primary, host) == SlotCopy::Current) {
-        checks.extend(patroni(config, server));
+        checks.extend(patroni(outbox, server));
     }
     Ok(checks)
 }
@@ -68,7 +68,7 @@ pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>
 /// Checks whether the relay would recover a lost slot by itself, with the same logic as `run`.
 async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
     let name = "slot.recovery";
-    match automatic::obstacle(input.session, input.config).await {
+    match automatic::obstacle(input.session, input.outbox).await {
         Ok(None) => CheckResult::ok(
             name,
             "a relay that has streamed from this slot recovers by itself if the slot is invalidated or lost in a failover",
@@ -89,12 +89,12 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
     let session = input.session;
     let mut unknown_order = None;
     let mut scans = Vec::new();
-    for table in catalog::inspect_tables(session, input.inspection.version, input.config.sample_tables()).await? {
-        let Ok(mapping) = catalog::columns::mapping(&table.config, &table.facts) else { continue };
-        let columns = crate::table::recovery::columns(session, table.facts.oid).await?;
-        let order = order::of_new_rows(session, &table.config, &table.facts, &mapping, &columns, None).await?;
+    for inspected in catalog::inspect_tables(session, input.inspection.version, input.outbox.sample_tables()).await? {
+        let Ok(mapping) = catalog::columns::mapping(&inspected.table, &inspected.facts) else { continue };
+        let columns = crate::table::recovery::columns(session, inspected.facts.oid).await?;
+        let order = order::of_new_rows(session, &inspected.table, &inspected.facts, &mapping, &columns, None).await?;
         unknown_order = unknown_order.or(order.warning);
-        scans.extend(inserted_by::full_scan(session, &table.config, &table.facts, &mapping).await?);
+        scans.extend(inserted_by::full_scan(session, &inspected.table, &inspected.facts, &mapping).await?);
     }
     let mut checks = Vec::new();
     if let Some(warning) = unknown_order {
@@ -110,7 +110,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
         });
     }
     if gaps::are_available(session).await?
-        && let Some(problem) = gaps::problem(&gaps::list(session, &input.config.postgres.slot).await?)
+        && let Some(problem) = gaps::problem(&gaps::list(session, &input.outbox.postgres.slot).await?)
     {
         let why = "the table's new rows are parked, and all tables stop when parking is full";
         checks.push(CheckResult::warn("slot.gaps", problem.reason, why, problem.remedy));
@@ -120,13 +120,13 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
 
 /// Rewords the failed check of the slot's position if a relay would attempt a recovery by itself.
 pub(crate) async fn note_recovery(input: &FailoverInput<'_>, position: &mut CheckResult) {
-    let FailoverInput { session, connector, config, inspection, .. } = *input;
-    let history = inspection.slot_history(config, None);
+    let FailoverInput { session, connector, outbox, inspection, .. } = *input;
+    let history = inspection.slot_history(outbox, None);
     if position.outcome == CheckSeverity::Fail
-        && let Ok(note) = notes::read::<RecoveryNote>(session, &config.postgres.slot, RecoveryNote::KEY).await
+        && let Ok(note) = notes::read::<RecoveryNote>(session, &outbox.postgres.slot, RecoveryNote::KEY).await
         && let Ok(address) = connector.address_digest()
-        && let Ok(Some(_)) = auto_recovery::cause(&history, config.auto_recover, note.as_ref(), &address)
-        && let Ok(None) = automatic::obstacle(session, config).await
+        && let Ok(Some(_)) = auto_recovery::cause(&history, outbox.auto_recover, note.as_ref(), &address)
+        && let Ok(None) = automatic::obstacle(session, outbox).await
     {
         position.remedy.insert_str(0, "a running relay recovers by itself, or its status says why not; otherwise, ");
     }
@@ -195,9 +195,9 @@ fn not_inspected(follower: &PhysicalReplica) -> CheckResult {
 
 /// Warns about a slot that Patroni may drop. SQL cannot read Patroni's configuration, so only a copy on a standby shows
 /// that Patroni knows the slot.
-fn patroni(config: &Settings, server: &ServerFacts) -> Option<CheckResult> {
-    let slot = &config.postgres.slot;
-    let then = match config.auto_recover {
+fn patroni(settings: &Settings, server: &ServerFacts) -> Option<CheckResult> {
+    let slot = &settings.postgres.slot;
+    let then = match settings.auto_recover {
         AutoRecover::Always => "every restart of the relay or of Postgres can then cause a recovery",
         _ => "the relay then waits for `walpost recover`, unless auto_recover is \"always\"",
     };

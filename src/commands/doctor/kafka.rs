@@ -24,18 +24,18 @@ const TOPICS_MAX: usize = 20;
 const READ_MAX: usize = 3;
 
 /// Runs the Kafka checks on a separate thread, because each request blocks. `in_use` has the topics of recent rows.
-pub(crate) async fn look(config: &Settings, in_use: BTreeSet<Arc<str>>) -> ServerCheckResults {
-    let config = config.clone();
-    let looked = tokio::task::spawn_blocking(move || check_cluster(&config, &in_use)).await;
+pub(crate) async fn look(settings: &Settings, in_use: BTreeSet<Arc<str>>) -> ServerCheckResults {
+    let settings = settings.clone();
+    let looked = tokio::task::spawn_blocking(move || check_cluster(&settings, &in_use)).await;
     looked.unwrap_or_else(|error| {
         vec![CheckResult::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
     })
 }
 
-fn check_cluster(config: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerCheckResults {
-    let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
+fn check_cluster(settings: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerCheckResults {
+    let brokers = settings.kafka.brokers.as_deref().unwrap_or_default();
     // A check must not create a topic.
-    let mut asked = config.clone();
+    let mut asked = settings.clone();
     asked.topics.create = TopicsCreate::Never;
     let admin = match AdminClient::alone(&asked) {
         Ok(admin) => admin,
@@ -79,7 +79,7 @@ fn check_cluster(config: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerCheckR
         ));
     }
     if cluster.unreachable.len() < cluster.identity.brokers {
-        checks.extend(topics(config, &cluster.topics, in_use, &admin));
+        checks.extend(topics(settings, &cluster.topics, in_use, &admin));
     } else {
         // Each request would time out, and librdkafka would reconnect without a pause until then.
         checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
@@ -114,7 +114,7 @@ pub(crate) fn same_cluster(
 trait TopicCheckKafkaCalls {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
     /// Returns recent records, or an empty sample if the topic cannot be read.
-    fn sample(&self, config: &Settings, topic: &str) -> TopicSample;
+    fn sample(&self, settings: &Settings, topic: &str) -> TopicSample;
     fn access(&self, topic: &str) -> TopicAccess;
     fn defaults_to_unclean_election(&self) -> bool;
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
@@ -125,8 +125,8 @@ impl TopicCheckKafkaCalls for AdminClient {
         AdminClient::describe(self, topic)
     }
 
-    fn sample(&self, config: &Settings, topic: &str) -> TopicSample {
-        TopicSampler::default().read(config, topic, SampleSize::SMALL).unwrap_or_default()
+    fn sample(&self, settings: &Settings, topic: &str) -> TopicSample {
+        TopicSampler::default().read(settings, topic, SampleSize::SMALL).unwrap_or_default()
     }
 
     fn access(&self, topic: &str) -> TopicAccess {
@@ -143,12 +143,12 @@ impl TopicCheckKafkaCalls for AdminClient {
 }
 
 fn topics(
-    config: &Settings,
+    settings: &Settings,
     existing: &[Arc<str>],
     in_use: &BTreeSet<Arc<str>>,
     brokers: &impl TopicCheckKafkaCalls,
 ) -> Vec<CheckResult> {
-    let mut template = config.main.topic.as_str();
+    let mut template = settings.main.topic.as_str();
     let mut prefix = template.split_once('{').map_or(template, |(before, _)| before);
     if !in_use.is_empty() && !in_use.iter().any(|topic| topic.starts_with(prefix)) {
         // The rows name their topics, so those of the template are somebody else's.
@@ -161,14 +161,15 @@ fn topics(
     let mut ours: Vec<&Arc<str>> = existing.iter().filter(|topic| fits(topic) || in_use.contains(*topic)).collect();
     ours.sort_by_key(|topic| !in_use.contains(*topic));
     let future = if names.is_literal { prefix.to_owned() } else { format!("{prefix}{}", access::SAMPLE) };
-    let may_be_created = config.topics.create != TopicsCreate::Never && (!names.is_literal || ours.is_empty());
-    let obstacle = || brokers.validate_creation(&future, config.topics.create).err();
-    let uncreated = || access::to_create(config, &names, &obstacle()?).filter(|_| may_be_created);
+    let may_be_created = settings.topics.create != TopicsCreate::Never && (!names.is_literal || ours.is_empty());
+    let obstacle = || brokers.validate_creation(&future, settings.topics.create).err();
+    let uncreated = || access::to_create(settings, &names, &obstacle()?).filter(|_| may_be_created);
     let has_future_topics = !names.is_literal || ours.is_empty();
-    let future_election =
-        || has_future_topics.then(|| election::of_future_topics(config, || brokers.defaults_to_unclean_election()))?;
+    let future_election = || {
+        has_future_topics.then(|| election::of_future_topics(settings, || brokers.defaults_to_unclean_election()))?
+    };
     if ours.is_empty() {
-        if let Some(check) = access::of_none(config, &names, brokers.access(&future)).or_else(uncreated) {
+        if let Some(check) = access::of_none(settings, &names, brokers.access(&future)).or_else(uncreated) {
             return vec![check];
         }
         let saw = match prefix {
@@ -178,7 +179,7 @@ fn topics(
             "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
             _ => format!("no topic that walpost's principal can see matches {template} yet"),
         };
-        let check = match config.topics.create {
+        let check = match settings.topics.create {
             TopicsCreate::Create { partitions, replication } => CheckResult::ok(
                 "kafka.topics",
                 format!(
@@ -206,10 +207,10 @@ fn topics(
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
         match brokers.describe(topic) {
             Ok(info) => {
-                checks.push(topic_check(topic, &info, &AdminCommands::new(config)));
-                checks.extend(election::of_topic(config, topic, &info));
+                checks.push(topic_check(topic, &info, &AdminCommands::new(settings)));
+                checks.extend(election::of_topic(settings, topic, &info));
                 if index < READ_MAX {
-                    checks.extend(super::placement::check(config, topic, &brokers.sample(config, topic)));
+                    checks.extend(super::placement::check(settings, topic, &brokers.sample(settings, topic)));
                 }
             }
             Err(problem) => checks.push(CheckResult::fail(
@@ -225,7 +226,7 @@ fn topics(
     }
     let seen: Vec<(Arc<str>, TopicAccess)> =
         ours.iter().take(TOPICS_MAX).map(|topic| ((*topic).clone(), brokers.access(topic))).collect();
-    checks.extend(access::of_topics(config, &names, &seen));
+    checks.extend(access::of_topics(settings, &names, &seen));
     checks.extend(uncreated());
     checks.extend(future_election());
     if ours.len() > TOPICS_MAX {
@@ -342,23 +343,23 @@ mod tests {
     fn unclean_leader_election_causes_a_warning_for_existing_and_future_topics() {
         let unclean = TopicInfo { unclean_election: true, ..info(3, Some(2)) };
         let brokers = ScriptedTopicRequests { info: unclean, ..brokers(TopicAccess::Unknown) };
-        let warnings = |config: &Settings, existing: &[&str]| {
-            let checks = topics(config, &cluster(existing), &[].into(), &brokers).into_iter();
+        let warnings = |settings: &Settings, existing: &[&str]| {
+            let checks = topics(settings, &cluster(existing), &[].into(), &brokers).into_iter();
             checks.filter(|check| check.outcome == CheckSeverity::Warn && check.saw.contains("unclean")).count()
         };
-        let mut config = Settings::default();
-        assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [1, 2]);
-        config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
-        assert_eq!([warnings(&config, &[]), warnings(&config, &["outbox.event.order"])], [0, 1]);
-        config.topics.config.insert("unclean.leader.election.enable".to_owned(), "true".to_owned());
-        assert_eq!(warnings(&config, &[]), 1);
+        let mut settings = Settings::default();
+        assert_eq!([warnings(&settings, &[]), warnings(&settings, &["outbox.event.order"])], [1, 2]);
+        settings.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
+        assert_eq!([warnings(&settings, &[]), warnings(&settings, &["outbox.event.order"])], [0, 1]);
+        settings.topics.config.insert("unclean.leader.election.enable".to_owned(), "true".to_owned());
+        assert_eq!(warnings(&settings, &[]), 1);
     }
 
     #[test]
     fn only_topics_that_match_the_template_are_checked() {
-        let config = Settings::default();
+        let settings = Settings::default();
         let there = cluster(&["outbox.event.order", "payments", "__consumer_offsets"]);
-        let checks = topics(&config, &there, &[].into(), &brokers(TopicAccess::Unknown));
+        let checks = topics(&settings, &there, &[].into(), &brokers(TopicAccess::Unknown));
         assert_eq!(checks.len(), 1);
         assert!(checks.iter().all(|check| check.saw.starts_with("outbox.event.order")), "{checks:?}");
     }
@@ -372,10 +373,10 @@ mod tests {
 
     #[test]
     fn an_unauthorized_topic_is_not_reported_as_missing() {
-        let mut config = Settings::default();
+        let mut settings = Settings::default();
         for template in ["orders", "orders.{aggregate_type}"] {
-            config.main.topic = template.into();
-            let checks = topics(&config, &cluster(&[]), &[].into(), &brokers(TopicAccess::Hidden));
+            settings.main.topic = template.into();
+            let checks = topics(&settings, &cluster(&[]), &[].into(), &brokers(TopicAccess::Hidden));
             assert_eq!(checks.len(), 1, "{checks:?}");
             assert_eq!(checks[0].outcome, CheckSeverity::Fail);
             assert!(checks[0].remedy.contains("--operation Write"), "{checks:?}");
@@ -399,12 +400,12 @@ mod tests {
 
     #[test]
     fn the_check_of_a_missing_topic_reports_how_it_would_be_created() {
-        let mut config = Settings::default();
-        let outcome = |config: &Settings| {
-            topics(config, &cluster(&[]), &[].into(), &brokers(TopicAccess::Missing)).remove(0).outcome
+        let mut settings = Settings::default();
+        let outcome = |settings: &Settings| {
+            topics(settings, &cluster(&[]), &[].into(), &brokers(TopicAccess::Missing)).remove(0).outcome
         };
-        assert_eq!(outcome(&config), CheckSeverity::Warn);
-        config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
-        assert_eq!(outcome(&config), CheckSeverity::Ok);
+        assert_eq!(outcome(&settings), CheckSeverity::Warn);
+        settings.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
+        assert_eq!(outcome(&settings), CheckSeverity::Ok);
     }
 }

@@ -11,23 +11,23 @@ use crate::table::joining;
 use crate::units::counted;
 
 /// Returns one table of each entry, apart from the table that is checked together with the slot.
-pub(super) async fn further_tables(config: &Settings) -> Vec<Table> {
-    if config.sections.is_empty() {
+pub(super) async fn further_tables(settings: &Settings) -> Vec<Table> {
+    if settings.sections.is_empty() {
         return Vec::new();
     }
     let listed = async {
-        let (_, session) = connect::postgres(config, "walpost doctor").await.ok()?;
-        definition::apply(&session, config).await.ok()
+        let (_, session) = connect::postgres(settings, "walpost doctor").await.ok()?;
+        definition::apply(&session, settings).await.ok()
     };
     listed.await.iter().flat_map(Outbox::sample_tables).skip(1).collect()
 }
 
-pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<CheckResult>, QueryError> {
+pub(super) async fn checks(session: &SqlSession, outbox: &Outbox) -> Result<Vec<CheckResult>, QueryError> {
     const WHY: &str = "these rows do not reach Kafka";
-    let left = table_list::undecided_warning(session, config).await?;
+    let left = table_list::undecided_warning(session, outbox).await?;
     let mut checks =
         Vec::from_iter(left.map(|warning| CheckResult::of(CheckSeverity::Warn, "table.backlog", WHY, warning)));
-    let list = &config.list;
+    let list = &outbox.list;
     for (index, entry) in list.entries().iter().enumerate() {
         let name = &entry.settings.name;
         let count = list.tables().iter().filter(|it| it.entry == index && it.state != TableState::Gone).count();
@@ -50,7 +50,7 @@ pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<
             (false, _) => None,
         });
     }
-    if let Some((_, problem)) = JoinAttempts::default().problem(config, true) {
+    if let Some((_, problem)) = JoinAttempts::default().problem(outbox, true) {
         checks.push(CheckResult::of(CheckSeverity::Fail, "table.exists", WHY, problem));
     }
     let waiting = list.tables().iter().filter(|it| {
@@ -60,7 +60,7 @@ pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<
         )
     });
     let version = session.server_version();
-    let first = waiting.clone().take(1).map(|table| config.for_table(table)).collect();
+    let first = waiting.clone().take(1).map(|table| outbox.for_table(table)).collect();
     for table in catalog::inspect_tables(session, version, first).await? {
         let names = table_list::some_of(&Vec::from_iter(waiting.clone().map(|table| table.name.to_string())));
         let saw = format!("waiting to join the publication: {names}");
@@ -81,7 +81,7 @@ pub(super) async fn checks(session: &SqlSession, config: &Outbox) -> Result<Vec<
 
 /// Reports the first of several tables whose message ids are not unique across tables.
 pub(super) fn message_ids(tables: &[InspectedTable]) -> Option<CheckResult> {
-    let mut tables = tables.iter().filter(|table| table.config.outbox.kind().separates_tables());
-    let problem = tables.find_map(|table| columns::without_own_ids(&table.config, &table.facts))?;
+    let mut tables = tables.iter().filter(|inspected| inspected.table.outbox.kind().separates_tables());
+    let problem = tables.find_map(|inspected| columns::without_own_ids(&inspected.table, &inspected.facts))?;
     Some(CheckResult::of(CheckSeverity::Fail, "table.message_id", "a row without a message id is parked", problem))
 }

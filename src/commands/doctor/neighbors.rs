@@ -10,26 +10,26 @@ use crate::table::days;
 
 pub(super) async fn checks(
     session: &SqlSession,
-    config: &Outbox,
+    outbox: &Outbox,
     database: &Inspection,
 ) -> Result<Vec<CheckResult>, QueryError> {
-    let effects = neighbors::side_effects(session, config, database, None).await?.into_iter();
+    let effects = neighbors::side_effects(session, outbox, database, None).await?.into_iter();
     let mut checks =
         Vec::from_iter(effects.map(|it| CheckResult::of(CheckSeverity::Warn, it.check, it.consequence, it.diagnosis)));
-    for table in &config.sample_tables() {
+    for table in &outbox.sample_tables() {
         checks.extend(index(session, table, database).await?);
     }
     Ok(checks)
 }
 
-async fn index(session: &SqlSession, config: &Table, database: &Inspection) -> Result<Option<CheckResult>, QueryError> {
+async fn index(session: &SqlSession, table: &Table, database: &Inspection) -> Result<Option<CheckResult>, QueryError> {
     // Other checks report why an outbox cannot be inspected.
-    let Ok(outbox) = outbox::find(session, config).await else { return Ok(None) };
+    let Ok(outbox) = outbox::find(session, table).await else { return Ok(None) };
     let has_receipts = outbox.scope.not_plain.is_some() && database.checkpoint.is_some();
-    if !has_receipts && CleanupMode::asked_for(config).is_empty() {
+    if !has_receipts && CleanupMode::asked_for(table).is_empty() {
         return Ok(None);
     }
-    let is_swept = config.own.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
+    let is_swept = table.own.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
     Ok(outbox.missing_index(session, is_swept).await?.map(|index| {
         CheckResult::warn(
             "table.index",

@@ -10,15 +10,15 @@ use crate::store::definition;
 const WHY: &str = "consumers may notice that the producer has changed";
 
 /// Checks the partitioning of a topic whose name matches the template. Returns `None` if the sample is too small.
-pub(super) fn check(config: &Settings, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
-    compare::placement(config, topic, sample).map(|finding| result(config, finding))
+pub(super) fn check(settings: &Settings, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
+    compare::placement(settings, topic, sample).map(|finding| result(settings, finding))
 }
 
 /// Checks the topics of the rows that are in the tables. Other checks report an unreachable database.
-pub(super) async fn of_rows(config: &Settings) -> Vec<CheckResult> {
-    let Ok((_, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
-    let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
-    continuity::check_tables(&session, &config).await.into_iter().map(|finding| result(&config, finding)).collect()
+pub(super) async fn of_rows(settings: &Settings) -> Vec<CheckResult> {
+    let Ok((_, session)) = connect::postgres(settings, "walpost doctor").await else { return Vec::new() };
+    let Ok(outbox) = definition::apply(&session, settings).await else { return Vec::new() };
+    continuity::check_tables(&session, &outbox).await.into_iter().map(|finding| result(&outbox, finding)).collect()
 }
 
 /// Returns whether `check` is based only on a topic's name, and `of_rows` has a result for the same topic.
@@ -29,11 +29,11 @@ pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> boo
 }
 
 /// A check fails only if the finding would also stop the relay.
-fn result(config: &Settings, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
+fn result(settings: &Settings, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
     match severity {
         MismatchSeverity::Match => CheckResult::ok(check, diagnosis.reason),
         MismatchSeverity::Unchecked => CheckResult::skip(check, diagnosis.reason),
-        MismatchSeverity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+        MismatchSeverity::KeysMove if settings.route.on_moved_keys == OnMovedKeys::Stop => {
             CheckResult::fail(check, diagnosis.reason, WHY, diagnosis.remedy)
         }
         MismatchSeverity::Differs | MismatchSeverity::KeysMove => {

@@ -17,18 +17,14 @@ const COST: &str = "random ids spread the inserts over the whole index, and Post
                     as much WAL";
 
 /// Checks the columns of the message id and of the row's id.
-pub(super) async fn checks(
-    client: &Client,
-    config: &Table,
-    table: &TableFacts,
-) -> Result<Vec<CheckResult>, QueryError> {
-    let Ok(mapping) = columns::mapping(config, table) else { return Ok(Vec::new()) };
+pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
+    let Ok(mapping) = columns::mapping(table, facts) else { return Ok(Vec::new()) };
     let mut names = Vec::from_iter([Field::MessageId, Field::Id].into_iter().filter_map(|it| mapping.column_name(it)));
     names.dedup();
     let mut checks = Vec::new();
     for name in names {
-        let indexed = IndexedUuid::read(client, table.oid, name).await?;
-        checks.extend(indexed.and_then(|indexed| check(&table.sql(), &quote_ident(name), &indexed)));
+        let indexed = IndexedUuid::read(client, facts.oid, name).await?;
+        checks.extend(indexed.and_then(|indexed| check(&facts.sql(), &quote_ident(name), &indexed)));
     }
     Ok(checks)
 }

@@ -30,8 +30,8 @@ pub(super) const SCHEDULE: &str = "table.schedule";
 
 /// The newest rows of one table.
 pub(super) struct TableSample {
-    pub config: Table,
-    pub table: TableFacts,
+    pub table: Table,
+    pub facts: TableFacts,
     pub mapping: Mapping,
     pub rows: Vec<SampledRow>,
     /// Whether walpost has yet to publish from this outbox.
@@ -59,19 +59,19 @@ impl SampledRow {
 }
 
 /// Reads one table of each entry. Other checks report why a table cannot be read.
-pub(super) async fn read(config: &Settings) -> Vec<TableSample> {
-    let Ok((connector, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
-    let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
-    let is_before_switch = is_before_switch(&session, &config).await;
+pub(super) async fn read(settings: &Settings) -> Vec<TableSample> {
+    let Ok((connector, session)) = connect::postgres(settings, "walpost doctor").await else { return Vec::new() };
+    let Ok(outbox) = definition::apply(&session, settings).await else { return Vec::new() };
+    let is_before_switch = is_before_switch(&session, &outbox).await;
     let mut samples = Vec::new();
-    for table in config.sample_tables() {
+    for table in outbox.sample_tables() {
         samples.extend(read_table(&connector, &session, table, is_before_switch).await);
     }
     samples
 }
 
-async fn is_before_switch(session: &SqlSession, config: &Settings) -> bool {
-    let outbox = config.postgres.outbox();
+async fn is_before_switch(session: &SqlSession, settings: &Settings) -> bool {
+    let outbox = settings.postgres.outbox();
     let layout = shard_layout::read(session, outbox).await.unwrap_or_default();
     let shard = layout.in_state(shard_layout::ShardState::Open).next();
     match checkpoint::read(session, shard.map_or(outbox, |shard| &shard.slot)).await {
@@ -83,20 +83,20 @@ async fn is_before_switch(session: &SqlSession, config: &Settings) -> bool {
 async fn read_table(
     connector: &Connector,
     session: &SqlSession,
-    mut config: Table,
+    mut table: Table,
     is_before_switch: bool,
 ) -> Option<TableSample> {
-    let table = outbox::find_table(session, &config).await.ok()?;
-    let has_mark = columns::mapping(&config, &table).ok()?.mark().is_some();
-    let guessed_mark = likely_mark(&table).filter(|_| !has_mark);
-    config.own.columns.published_at.extend(guessed_mark.clone());
-    let mapping = columns::mapping(&config, &table).ok()?;
-    let relation = Arc::new(table.relation());
-    let mut router = Router::of_table(&config).ok()?;
+    let facts = outbox::find_table(session, &table).await.ok()?;
+    let has_mark = columns::mapping(&table, &facts).ok()?.mark().is_some();
+    let guessed_mark = likely_mark(&facts).filter(|_| !has_mark);
+    table.own.columns.published_at.extend(guessed_mark.clone());
+    let mapping = columns::mapping(&table, &facts).ok()?;
+    let relation = Arc::new(facts.relation());
+    let mut router = Router::of_table(&table).ok()?;
     router.bind(&relation, &mapping).ok()?;
     let mark =
-        mapping.mark().and_then(|mark| Some((mark, table.columns.iter().position(|it| it.name == mark.column)?)));
-    let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, &config, &table, &mapping, relation)).await;
+        mapping.mark().and_then(|mark| Some((mark, facts.columns.iter().position(|it| it.name == mark.column)?)));
+    let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, &table, &facts, &mapping, relation)).await;
     let sampled = |row: Row| {
         let message = mapping.message(&row);
         let routed = message.clone().and_then(|it| router.route_from_table(&it, &row, TableReadingCommand::Backfill));
@@ -108,8 +108,8 @@ async fn read_table(
         SampledRow { row, is_marked, message: message.ok(), record }
     };
     let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
-    let held = if is_before_switch { HeldRows::count(session, &config, &table).await } else { None };
-    Some(TableSample { config, table, mapping, rows, is_before_switch, guessed_mark, held: held.unwrap_or_default() })
+    let held = if is_before_switch { HeldRows::count(session, &table, &facts).await } else { None };
+    Some(TableSample { table, facts, mapping, rows, is_before_switch, guessed_mark, held: held.unwrap_or_default() })
 }
 
 fn likely_mark(table: &TableFacts) -> Option<String> {
@@ -132,7 +132,7 @@ pub(super) fn topics(samples: &[TableSample]) -> BTreeSet<Arc<str>> {
 impl TableSample {
     pub(super) fn checks(&self) -> Vec<CheckResult> {
         let unsendable = self.unsendable();
-        let why = match self.config.on_poison {
+        let why = match self.table.on_poison {
             OnPoison::Park => "such a row is parked, and blocks the later rows with its key",
             OnPoison::DeadLetter => "such a row goes to the dead-letter topic",
             OnPoison::Stop => "such a row stops the relay",
@@ -142,7 +142,7 @@ impl TableSample {
             Vec::from_iter(unsendable.iter().map(|it| CheckResult::warn("table.rows", &it.reason, why, &it.remedy)));
         if self.rows.iter().all(|row| row.record.is_ok()) && !self.rows.is_empty() {
             let rows = counted(self.rows.len() as u64, "recent row");
-            checks.push(CheckResult::ok("table.rows", format!("{rows} of {} can be sent", self.table.sql())));
+            checks.push(CheckResult::ok("table.rows", format!("{rows} of {} can be sent", self.facts.sql())));
         }
         let why = "walpost publishes a row when it commits, which would be too early";
         checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
@@ -159,7 +159,7 @@ impl TableSample {
         by_reason.retain(|_, (_, rows)| self.is_before_switch || *rows * 2 > self.rows.len());
         let describe = |(poison, rows): (&PoisonError, usize)| {
             let sample = counted(self.rows.len() as u64, "recent row");
-            let reason = format!("{rows} of {sample} of {} cannot be sent ({})", self.table.sql(), poison.reason);
+            let reason = format!("{rows} of {sample} of {} cannot be sent ({})", self.facts.sql(), poison.reason);
             Diagnosis::new(reason, EscapedText(&poison.sentence).to_string())
         };
         by_reason.into_values().map(describe).collect()
@@ -170,9 +170,9 @@ impl TableSample {
         if let Some(waiting) = self.held.schedule() {
             return Some(waiting);
         }
-        let RetryColumns { due, attempts, .. } = RetryColumns::of(&self.table, &self.mapping);
+        let RetryColumns { due, attempts, .. } = RetryColumns::of(&self.facts, &self.mapping);
         let due = due?;
-        let type_of = |index: usize| self.table.columns[index].value_type_oid;
+        let type_of = |index: usize| self.facts.columns[index].value_type_oid;
         let created = self.mapping.column(Field::CreatedAt).filter(|created| type_of(*created) == type_of(due));
         let is_scheduled = |row: &Row| {
             let text = |index: Option<usize>| -> Option<Bytes> { row.text(index?) };
@@ -181,7 +181,7 @@ impl TableSample {
             !has_failed && text(Some(due)).is_some_and(|due| is_ahead(&due, SystemTime::now()) || was_delayed(&due))
         };
         let rows = self.rows.iter().filter(|it| is_scheduled(&it.row)).count() as u64;
-        let column = quote_ident(&self.table.columns[due].name);
+        let column = quote_ident(&self.facts.columns[due].name);
         let reason = format!("{column} has scheduled {} for a later time", counted(rows, "recent row"));
         (rows > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
     }

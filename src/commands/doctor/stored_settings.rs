@@ -8,16 +8,16 @@ use crate::store::definition;
 const NAME: &str = "settings.stored";
 
 /// Returns the settings unchanged if the database is unavailable, which the other checks report.
-pub(super) async fn complete(config: &Settings) -> Settings {
+pub(super) async fn complete(settings: &Settings) -> Settings {
     let completed = async {
-        let (_, session) = connect::postgres(config, "walpost doctor").await.ok()?;
-        definition::complete(&session, config).await.ok()
+        let (_, session) = connect::postgres(settings, "walpost doctor").await.ok()?;
+        definition::complete(&session, settings).await.ok()
     };
-    completed.await.unwrap_or_else(|| config.clone())
+    completed.await.unwrap_or_else(|| settings.clone())
 }
 
-pub(super) fn checks(config: &Settings) -> Vec<CheckResult> {
-    let Some(comparison) = &config.record_settings.comparison else { return Vec::new() };
+pub(super) fn checks(settings: &Settings) -> Vec<CheckResult> {
+    let Some(comparison) = &settings.record_settings.comparison else { return Vec::new() };
     let taken = comparison.taken.join(", ");
     let taken = (!taken.is_empty()).then(|| CheckResult::ok(NAME, format!("using the relay's settings for {taken}")));
     let differences = comparison.differences.iter().map(|difference| {

@@ -43,8 +43,8 @@ pub(super) fn verdict(samples: &[TableSample]) -> Option<CheckResult> {
     if let Some(mark) = &sample.guessed_mark {
         findings.propose("columns.published_at", &**mark, format!("it would not know that {column} marks sent rows"));
     }
-    let is_chosen = sample.config.record_settings.own.is_given("after_publish");
-    if sample.config.own.after_publish == AfterPublish::Keep && !is_chosen {
+    let is_chosen = sample.table.record_settings.own.is_given("after_publish");
+    if sample.table.own.after_publish == AfterPublish::Keep && !is_chosen {
         let difference = format!("it would not set {column}, which your alert or your cleanup job may read");
         findings.propose("after_publish", "mark", difference);
     }
@@ -63,7 +63,7 @@ pub(super) fn verdict(samples: &[TableSample]) -> Option<CheckResult> {
 }
 
 fn result(sample: &TableSample, compared: usize, Findings { corrected, settings, open }: Findings) -> CheckResult {
-    let table = sample.table.sql();
+    let table = sample.facts.sql();
     let records = counted(compared as u64, "record");
     if corrected.is_empty() && open.is_empty() {
         let saw = format!("walpost can replace the polling relay of {table} with these settings ({records} compared)");
@@ -76,17 +76,17 @@ fn result(sample: &TableSample, compared: usize, Findings { corrected, settings,
         true => "decide about each difference before you stop the polling relay".to_owned(),
         false => format!(
             "use these settings in addition to those of the connections, and run this command again:\n{}",
-            settings_file(&sample.config, &sample.config.own.name, &sample.config.own.row_filter, settings)
+            settings_file(&sample.table, &sample.table.own.name, &sample.table.own.row_filter, settings)
         ),
     };
     CheckResult::warn(NAME, saw, "", remedy)
 }
 
 /// Writes the given settings for records and the `proposed` ones as TOML.
-fn settings_file(config: &Settings, table: &str, row_filter: &str, proposed: BTreeMap<&str, Value>) -> String {
-    let mut values = config.record_settings.own.values().clone();
-    values.insert("postgres.table".to_owned(), json!(config.main.name));
-    if !row_filter.is_empty() && table == config.main.name {
+fn settings_file(settings: &Settings, table: &str, row_filter: &str, proposed: BTreeMap<&str, Value>) -> String {
+    let mut values = settings.record_settings.own.values().clone();
+    values.insert("postgres.table".to_owned(), json!(settings.main.name));
+    if !row_filter.is_empty() && table == settings.main.name {
         values.insert("route.row_filter".to_owned(), json!(row_filter));
     }
     let mut file = toml::Table::new();
@@ -94,7 +94,7 @@ fn settings_file(config: &Settings, table: &str, row_filter: &str, proposed: BTr
         insert(&mut file, key.split('.'), value);
     }
     for (key, value) in &proposed {
-        let is_of_other_table = table != config.main.name && settings::find(key).is_some_and(is_per_table);
+        let is_of_other_table = table != settings.main.name && settings::find(key).is_some_and(is_per_table);
         let section = ["tables", table].into_iter().filter(|_| is_of_other_table);
         insert(&mut file, section.chain(key.split('.')), value);
     }

@@ -70,12 +70,12 @@ pub(crate) fn checks(
 
 /// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
 /// for each row.
-pub(crate) fn updates(config: &Table, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
-    let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
+pub(crate) fn updates(table: &Table, facts: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
+    let has_mark = columns::mapping(table, facts).is_ok_and(|mapping| mapping.mark().is_some());
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
         CheckResult::warn(
             "table.updates",
-            format!("the statistics of {} show {updated} updates for {inserted} inserts", table.sql()),
+            format!("the statistics of {} show {updated} updates for {inserted} inserts", facts.sql()),
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
             "make the application insert each event in its final form; no action is needed if the updates do not \
              change the event's columns",
@@ -84,22 +84,22 @@ pub(crate) fn updates(config: &Table, table: &TableFacts, (inserted, updated): (
 }
 
 /// Says how a column that schedules rows is treated.
-pub(crate) fn schedule(config: &Table, table: &TableFacts) -> Option<CheckResult> {
+pub(crate) fn schedule(table: &Table, facts: &TableFacts) -> Option<CheckResult> {
     let name = "table.schedule";
-    if let Some(warning) = columns::unchecked_schedule(config, table) {
+    if let Some(warning) = columns::unchecked_schedule(table, facts) {
         return Some(CheckResult::of(CheckSeverity::Warn, name, "a scheduled row would be published early", warning));
     }
-    let mapping = columns::mapping(config, table).ok()?;
+    let mapping = columns::mapping(table, facts).ok()?;
     let column = mapping.found(Field::AvailableAt)?.name();
     Some(CheckResult::ok(name, format!("walpost never delays a row, and warns if its {column} lies in the future")))
 }
 
 /// Warns about message ids that a promoted standby can assign again.
-pub(crate) fn reusable_ids(config: &Table, table: &TableFacts) -> Option<CheckResult> {
-    let mapping = columns::mapping(config, table).ok()?;
+pub(crate) fn reusable_ids(table: &Table, facts: &TableFacts) -> Option<CheckResult> {
+    let mapping = columns::mapping(table, facts).ok()?;
     let name =
         mapping.column_name(if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id })?;
-    let column = table.columns.iter().find(|column| *column.name == **name)?;
+    let column = facts.columns.iter().find(|column| *column.name == **name)?;
     INTEGERS.contains(&column.value_type_oid).then(|| {
         CheckResult::warn(
             "table.message_id",

@@ -62,11 +62,11 @@ pub(super) enum Wanted {
 
 pub(super) async fn read(
     session: &SqlSession,
-    config: &Outbox,
+    outbox: &Outbox,
     selection: &SelectionArgs,
     criteria: RowCriteria,
 ) -> Fallible<Findings> {
-    let relay = relay_facts(session, config).await?;
+    let relay = relay_facts(session, outbox).await?;
     let mut found = Findings {
         criteria,
         zone_warning: ZoneWarning::default(),
@@ -79,31 +79,31 @@ pub(super) async fn read(
         id_is_message_id: false,
     };
     if selection.in_table.is_none() {
-        found.templates.extend(config.list.entries().iter().map(|entry| entry.settings.topic.clone()));
-        found.templates.extend(config.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
+        found.templates.extend(outbox.list.entries().iter().map(|entry| entry.settings.topic.clone()));
+        found.templates.extend(outbox.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
     }
-    let tables = selection.tables(config, config.existing_tables())?;
+    let tables = selection.tables(outbox, outbox.existing_tables())?;
     for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
         let Err(error) = found.add_rows(session, table).await else { continue };
         // A privilege is missing, or a time limit was reached.
         let is_limit = matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03"));
-        if !is_limit && error.cause::<CriteriaError>().is_none() && !config.kind().separates_tables() {
+        if !is_limit && error.cause::<CriteriaError>().is_none() && !outbox.kind().separates_tables() {
             return Err(error);
         }
         found.doubts.insert(format!("{} was not searched: {error}", table.facts.sql()));
     }
-    if let Err(error) = found.add_messages(session, config).await {
+    if let Err(error) = found.add_messages(session, outbox).await {
         found.doubts.insert(error.text());
     }
     Ok(found)
 }
 
-async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFacts> {
+async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
     let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new() };
-    for shard in &shards::of(session, config).await? {
+    for shard in &shards::of(session, outbox).await? {
         let database = inspect(session, shard).await?.permitted()?;
-        database.require_table(config)?;
+        database.require_table(outbox)?;
         let slot = &shard.postgres.slot;
         match database.verdict(shard, None) {
             ResumeVerdict::NotSetUp(why) => {
@@ -138,16 +138,16 @@ async fn relay_facts(session: &SqlSession, config: &Outbox) -> Fallible<RelayFac
 }
 
 impl Findings {
-    async fn add_rows(&mut self, session: &SqlSession, table: &InspectedTable) -> Fallible {
-        let InspectedTable { config, facts, .. } = table;
-        let (name, mapping) = (facts.sql(), columns::mapping(config, facts)?);
-        let mut router = Router::of_table(config)?;
+    async fn add_rows(&mut self, session: &SqlSession, inspected: &InspectedTable) -> Fallible {
+        let InspectedTable { table, facts, .. } = inspected;
+        let (name, mapping) = (facts.sql(), columns::mapping(table, facts)?);
+        let mut router = Router::of_table(table)?;
         self.templates.extend(router.topic_templates(&facts.relation(), &mapping));
         self.rows_name_topics |= mapping
             .column(Field::Topic)
             .and_then(|index| facts.columns.get(index))
             .is_some_and(|column| column.not_null);
-        self.key_selects_partition &= config.own.connect.key.is_none() && mapping.found(Field::Partition).is_none();
+        self.key_selects_partition &= table.own.connect.key.is_none() && mapping.found(Field::Partition).is_none();
         self.id_is_message_id |=
             mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
         self.id_is_message_id |= mapping.found(Field::Id).is_none();
@@ -166,7 +166,7 @@ impl Findings {
         if scan == ScanKind::Cheap && query::read(session, &name).one::<bool>(&has_none, &[]).await? {
             return Ok(());
         }
-        let outbox = outbox::find(session, config).await?;
+        let outbox = outbox::find(session, table).await?;
         let has_zone = mapping
             .column(Field::CreatedAt)
             .and_then(|index| facts.columns.get(index))
@@ -175,21 +175,20 @@ impl Findings {
             find::rows(session, session.server_version(), &outbox, &condition, scan, EVENTS_MAX as i64 + 1).await?
         {
             let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
-            let not_before_ms =
-                known.created_ms.filter(|_| config.own.connect.timestamp.is_none()).map(|ms| ms - error);
+            let not_before_ms = known.created_ms.filter(|_| table.own.connect.timestamp.is_none()).map(|ms| ms - error);
             let past = 0..jiff::Timestamp::now().as_millisecond();
             let not_before_ms = not_before_ms.filter(|ms| past.contains(ms)).unwrap_or(0);
             self.events.push(Event {
                 table: Some(name.clone()),
                 not_before_ms,
-                ..describe(config, &mut router, &row, known)?
+                ..describe(table, &mut router, &row, known)?
             });
         }
         Ok(())
     }
 
     /// Adds what `walpost.parked_messages` and `walpost.unsent_messages` say.
-    async fn add_messages(&mut self, session: &SqlSession, config: &Outbox) -> Result<(), QueryError> {
+    async fn add_messages(&mut self, session: &SqlSession, outbox: &Outbox) -> Result<(), QueryError> {
         let id_of =
             |event: &Event| String::from_utf8_lossy(event.message_id.as_deref().unwrap_or_default()).into_owned();
         let wanted = self.wanted();
@@ -202,7 +201,7 @@ impl Findings {
         }
         let ids = Vec::from_iter(self.events.iter().map(id_of).chain(wanted_ids.clone()));
         let params: Params<'_> =
-            &[&shards::with_parked_messages(session, config).await?, &keys, &ids, &(10 * EVENTS_MAX as i64)];
+            &[&shards::with_parked_messages(session, outbox).await?, &keys, &ids, &(10 * EVENTS_MAX as i64)];
         let parked = query::read(session, "walpost.parked_messages")
             .all::<(i64, String, String, String, Option<Vec<u8>>, _)>(statement!(find, parked), params);
         for (id, state, error, message_id, key, Json((topic, time_ms))) in parked.await? {
@@ -242,11 +241,11 @@ impl Findings {
             self.events.iter_mut().filter(|it| it.row.as_ref().is_some_and(|row| row.is_discarded || row.is_withheld))
         {
             event.stated =
-                unsent(session, config, &id_of(event)).await?.and_then(|it| it.stated).or(event.stated.take());
+                unsent(session, outbox, &id_of(event)).await?.and_then(|it| it.stated).or(event.stated.take());
         }
         for id in &wanted_ids {
             if !self.has_message(id) {
-                self.events.extend(unsent(session, config, id).await?);
+                self.events.extend(unsent(session, outbox, id).await?);
             }
         }
         Ok(())
@@ -273,9 +272,9 @@ impl Findings {
     }
 }
 
-async fn unsent(session: &SqlSession, config: &Settings, message_id: &str) -> Result<Option<Event>, QueryError> {
+async fn unsent(session: &SqlSession, settings: &Settings, message_id: &str) -> Result<Option<Event>, QueryError> {
     let found = query::read(session, "walpost.unsent_messages")
-        .first(statement!(find, unsent), &[&config.postgres.outbox(), &message_id])
+        .first(statement!(find, unsent), &[&settings.postgres.outbox(), &message_id])
         .await?;
     Ok(found.map(|(outcome, time_ms): (String, _)| {
         let (fate, reason) = match outcome.as_str() {
@@ -289,8 +288,8 @@ async fn unsent(session: &SqlSession, config: &Settings, message_id: &str) -> Re
 }
 
 /// Describes the record that the relay's settings give a row.
-fn describe(config: &Table, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
-    let mapping = Mapping::of_stream(&row.relation, config)?;
+fn describe(table: &Table, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
+    let mapping = Mapping::of_stream(&row.relation, table)?;
     router.bind(&row.relation, &mapping)?;
     let readable = mapping.readable(row);
     // A copy does not keep the whole row in memory.
@@ -308,17 +307,17 @@ fn describe(config: &Table, router: &mut Router, row: &Row, known: TableRowFacts
         |reason| Some((Fate::Skipped, Diagnosis::new(reason, "no action is needed if that setting is intended")));
     match mapping.message(row).and_then(|message| router.route_from_table(&message, row, TableReadingCommand::Replay)) {
         Ok(PublishOrSkip::Publish(record)) => {
-            event.content = Some(Content::of_row(&record, config));
+            event.content = Some(Content::of_row(&record, table));
             event.partition_hash = Some(record.partition_hash);
         }
         Ok(PublishOrSkip::Skip(_)) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
         // The relay parks or skips the row when it reads it.
         Err(_) => {}
     }
-    if known.is_marked && config.skip_marked_rows && config.own.after_publish != AfterPublish::Mark {
+    if known.is_marked && table.skip_marked_rows && table.own.after_publish != AfterPublish::Mark {
         event.stated = skipped("the row is marked as published, and skip_marked_rows is on");
     }
-    if config.listed.state != TableState::Served {
+    if table.listed.state != TableState::Served {
         event.stated =
             Some((Fate::Pending, Diagnosis::new("its table has not joined the publication", "see `walpost doctor`")));
     }

@@ -23,17 +23,17 @@ pub(super) struct Content {
 }
 
 impl Content {
-    pub(super) fn of_row(record: &Record, config: &Settings) -> Content {
+    pub(super) fn of_row(record: &Record, settings: &Settings) -> Content {
         let headers = record.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
-        Content::new(record.value.as_deref(), headers, config)
+        Content::new(record.value.as_deref(), headers, settings)
     }
 
     fn new<'a>(
         value: Option<&[u8]>,
         headers: impl Iterator<Item = (&'a str, Option<&'a [u8]>)>,
-        config: &Settings,
+        settings: &Settings,
     ) -> Content {
-        let varying = [&*config.headers.token, &config.headers.origin];
+        let varying = [&*settings.headers.token, &settings.headers.origin];
         let headers = headers.filter(|(name, _)| !varying.contains(name));
         Content {
             value: value.map(sha256),
@@ -75,39 +75,39 @@ enum Likeness {
 /// A record that may belong to a wanted event.
 pub(super) struct Candidate<'a> {
     record: &'a ConsumedRecord,
-    config: &'a Settings,
+    settings: &'a Settings,
     id: Option<Bytes>,
     content: Content,
     place: Place,
 }
 
 /// Returns the value of a header without its Kafka Connect encoding.
-pub(super) fn plain_header(record: &ConsumedRecord, name: &str, config: &Settings) -> Option<Bytes> {
-    Some(plain_id(config.main.connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())))
+pub(super) fn plain_header(record: &ConsumedRecord, name: &str, settings: &Settings) -> Option<Bytes> {
+    Some(plain_id(settings.main.connect.headers, &Bytes::copy_from_slice(record.header(name)?.as_bytes())))
 }
 
 impl<'a> Candidate<'a> {
-    pub(super) fn new(record: &'a ConsumedRecord, config: &'a Settings) -> Candidate<'a> {
+    pub(super) fn new(record: &'a ConsumedRecord, settings: &'a Settings) -> Candidate<'a> {
         let headers = record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
         Candidate {
             record,
-            config,
-            id: plain_header(record, &config.headers.id, config),
-            content: Content::new(record.value.as_deref(), headers, config),
+            settings,
+            id: plain_header(record, &settings.headers.id, settings),
+            content: Content::new(record.value.as_deref(), headers, settings),
             place: Place { partition: record.partition, offset: record.offset, time_ms: record.timestamp },
         }
     }
 
     /// Returns whether the record has the headers that walpost writes with these settings.
     pub(super) fn has_own_headers(&self) -> bool {
-        let headers = &self.config.headers;
+        let headers = &self.settings.headers;
         let has_provenance =
             headers.token.is_empty() || self.epoch().is_some() || self.record.header(&headers.origin).is_some();
         has_provenance && (self.id.is_some() || headers.id.is_empty())
     }
 
     fn epoch(&self) -> Option<u64> {
-        Some(self.record.header(&self.config.headers.token)?.parse::<PositionToken>().ok()?.epoch)
+        Some(self.record.header(&self.settings.headers.token)?.parse::<PositionToken>().ok()?.epoch)
     }
 
     /// Notes the record in the event to which it belongs, or else in those that it resembles. Returns false if it should
@@ -137,7 +137,9 @@ impl<'a> Candidate<'a> {
     /// `is_own_topic` says that the outbox has published to the record's topic, perhaps under earlier settings.
     fn likeness(&self, event: &Event, is_own_topic: bool) -> Likeness {
         let is_replay = || {
-            self.record.header(&self.config.headers.origin).is_some_and(|it| it == TableReadingCommand::Replay.as_str())
+            self.record
+                .header(&self.settings.headers.origin)
+                .is_some_and(|it| it == TableReadingCommand::Replay.as_str())
         };
         let may_have_moved = event.places.is_empty() && event.row.as_ref().is_some_and(|row| row.is_before_settings);
         let is_in_topic =
@@ -158,7 +160,7 @@ impl<'a> Candidate<'a> {
             }
             Some(_) => Likeness::Own,
             None if !is_equal || is_older => Likeness::Unrelated,
-            None if !self.config.headers.id.is_empty() => {
+            None if !self.settings.headers.id.is_empty() => {
                 Likeness::Similar("has the row's key and value, but no message id. Another relay may have sent it")
             }
             None if event.places.is_empty() || event.places.contains(&self.place) => Likeness::Own,
@@ -170,7 +172,7 @@ impl<'a> Candidate<'a> {
     pub(super) fn into_event(self, is_of_outbox: bool) -> Event {
         Event {
             message_id: self.id,
-            event_type: plain_header(self.record, &self.config.headers.event_type, self.config),
+            event_type: plain_header(self.record, &self.settings.headers.event_type, self.settings),
             key: self.record.key.as_deref().map(Bytes::copy_from_slice),
             topic: Some(self.record.topic.clone()),
             content: Some(self.content),

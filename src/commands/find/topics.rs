@@ -32,8 +32,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// A row that the relay may not have reached is sought among only this many recent records of other partitions.
 const RECENT_RECORDS: u64 = 1_000;
 
-pub(super) fn search(config: &Settings, args: &FindArgs, found: &mut Findings) {
-    let kafka = TopicSearch::connect(config).map_err(|error| {
+pub(super) fn search(settings: &Settings, args: &FindArgs, found: &mut Findings) {
+    let kafka = TopicSearch::connect(settings).map_err(|error| {
         Diagnosis::new(format!("Kafka could not be read: {error}"), "check the connection with `walpost doctor`")
     });
     let kafka = kafka.and_then(|kafka| match found.relay.kafka_cluster_id.as_ref().zip(kafka.cluster_id()) {
@@ -52,7 +52,7 @@ pub(super) fn search(config: &Settings, args: &FindArgs, found: &mut Findings) {
         }
     };
     let mut search = Search {
-        config,
+        settings,
         args,
         found,
         kafka,
@@ -68,7 +68,7 @@ pub(super) fn search(config: &Settings, args: &FindArgs, found: &mut Findings) {
 }
 
 struct Search<'a> {
-    config: &'a Settings,
+    settings: &'a Settings,
     args: &'a FindArgs,
     found: &'a mut Findings,
     kafka: &'a TopicSearch,
@@ -129,7 +129,7 @@ impl Search<'_> {
 
     fn find_deleted_rows(&mut self) {
         let mut wanted = self.found.wanted();
-        wanted.retain(|it| matches!(it, Wanted::Key(_)) || !self.config.headers.id.is_empty());
+        wanted.retain(|it| matches!(it, Wanted::Key(_)) || !self.settings.headers.id.is_empty());
         let has_the_row = matches!(self.found.criteria.ids, Some(RowIds::One(_))) && !self.found.events.is_empty();
         if wanted.is_empty() && !has_the_row {
             let doubt =
@@ -158,8 +158,8 @@ impl Search<'_> {
         let of_row =
             self.found.events.iter().find(|it| has_one_key || it.aggregate_id.as_deref() == Some(text.as_bytes()));
         let key = of_row.and_then(|event| event.key.clone()).unwrap_or_else(|| text.clone().into());
-        let hash =
-            (by_key && self.found.key_selects_partition).then(|| partition::hash(self.config.route.partitioner, &key));
+        let hash = (by_key && self.found.key_selects_partition)
+            .then(|| partition::hash(self.settings.route.partitioner, &key));
         let is_distinctive = !by_key && text.len() >= UNIQUE_ID_BYTES;
         let (topics, mut doubts) = (self.topics(), Vec::new());
         if topics.is_empty() {
@@ -338,14 +338,14 @@ impl Search<'_> {
                 (is_same || !self.found.key_selects_partition && key.is_some_and(is_converted), topic_use)
             }
             Sought::Records(Wanted::MessageId(text), _, topic_use) => {
-                let id = plain_header(record, &self.config.headers.id, self.config);
+                let id = plain_header(record, &self.settings.headers.id, self.settings);
                 (id.is_some_and(|id| id.eq_ignore_ascii_case(text.as_bytes())), topic_use)
             }
         };
         if !is_wanted || record.headers.iter().any(|(name, _)| name.starts_with("dead_letter.")) {
             return false;
         }
-        let candidate = Candidate::new(record, self.config);
+        let candidate = Candidate::new(record, self.settings);
         if candidate.assign(&mut self.found.events, topic_use == TopicUse::Own) || matches!(sought, Sought::Rows(_)) {
             return true;
         }

@@ -17,18 +17,18 @@ impl RecoveryCommand {
         slot_state: &str,
         console: &mut Console<'_>,
     ) -> Fallible {
-        let config = recovery.config;
+        let outbox = recovery.outbox;
         let names = Vec::from_iter(recovery.gaps().await?.into_iter().map(|gap| gap.details.table_name));
         if names.is_empty() {
-            return self.print_nothing_to_do(config, slot_state, console);
+            return self.print_nothing_to_do(outbox, slot_state, console);
         }
         let reason = format!("the stream has missed rows of {}", some_of(&names));
-        let mut report = self.report(config, &reason, None, None);
+        let mut report = self.report(outbox, &reason, None, None);
         report["tables"] = names.iter().map(|table| serde_json::json!({ "table": table })).collect();
         if self.dry_run || !self.yes {
             console.dialog(self.json, |console| {
                 writeln!(console, "{reason}; they would be read from there, and the other tables are not affected")?;
-                if self.dry_run { Ok(()) } else { console.confirm(&config.postgres.slot, "publish the rows") }
+                if self.dry_run { Ok(()) } else { console.confirm(&outbox.postgres.slot, "publish the rows") }
             })?;
         }
         let closed = if self.dry_run { None } else { Some(recovery.close_gaps().await?) };

@@ -16,10 +16,10 @@ impl RecoveryCommand {
     pub(super) async fn join_replacements(
         &self,
         client: &Client,
-        config: &Outbox,
+        outbox: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible<bool> {
-        let Some(tables) = ReplacedTables::find(client, config, self.kind).await? else { return Ok(false) };
+        let Some(tables) = ReplacedTables::find(client, outbox, self.kind).await? else { return Ok(false) };
         let names = tables.names();
         let reason = format!("recreated: {}", some_of(&names));
         let mut rows = 0;
@@ -31,14 +31,14 @@ impl RecoveryCommand {
                     "{reason}; {} would be published, and the other tables are not affected",
                     counted(rows, "row")
                 )?;
-                if self.dry_run { Ok(()) } else { console.confirm(&config.postgres.slot, "publish the rows") }
+                if self.dry_run { Ok(()) } else { console.confirm(&outbox.postgres.slot, "publish the rows") }
             })?;
         }
         if !self.dry_run {
-            rows = tables.join(client, config).await?;
+            rows = tables.join(client, outbox).await?;
         }
         if self.json {
-            let mut report = self.report(config, &reason, None, None);
+            let mut report = self.report(outbox, &reason, None, None);
             (report["healed"], report["all_rows"], report["rows"]) = ((!self.dry_run).into(), true.into(), rows.into());
             report["tables"] = names.iter().map(|table| serde_json::json!({ "table": table })).collect();
             writeln!(console, "{report:#}")?;

@@ -19,7 +19,7 @@ impl RecoveryCommand {
     /// Returns the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
     pub(super) fn report(
         &self,
-        config: &Settings,
+        settings: &Settings,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
@@ -28,14 +28,14 @@ impl RecoveryCommand {
         let first = plan.and_then(|plan| plan.tables().next());
         let has_mark = plan.is_some_and(|plan| plan.tables().any(|rows| rows.mapping.mark().is_some()));
         let tables = plan.into_iter().flat_map(RecoveryPlan::tables).map(
-            |rows| serde_json::json!({"table": rows.table.sql(), "select": rows.select, "row_filter": rows.row_filter}),
+            |rows| serde_json::json!({"table": rows.facts.sql(), "select": rows.select, "row_filter": rows.row_filter}),
         );
         serde_json::json!({
-            "slot": config.postgres.slot,
+            "slot": settings.postgres.slot,
             "dry_run": self.dry_run,
             "healed": plan.is_some() && !self.dry_run,
             "reason": reason,
-            "table": first.map(|rows| rows.table.sql()),
+            "table": first.map(|rows| rows.facts.sql()),
             "all_rows": plan.map(|plan| plan.horizon.is_none()),
             "horizon": plan.and_then(|plan| plan.horizon),
             "rows": tally.map(|tally| tally.rows),
@@ -60,25 +60,25 @@ impl RecoveryCommand {
 
     pub(super) fn print_json(
         &self,
-        config: &Settings,
+        settings: &Settings,
         reason: &str,
         rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> Fallible {
-        Ok(writeln!(out, "{:#}", self.report(config, reason, rows, new_epoch))?)
+        Ok(writeln!(out, "{:#}", self.report(settings, reason, rows, new_epoch))?)
     }
 
-    pub(super) fn print_nothing_to_do(&self, config: &Settings, reason: &str, out: &mut dyn Write) -> Fallible {
+    pub(super) fn print_nothing_to_do(&self, settings: &Settings, reason: &str, out: &mut dyn Write) -> Fallible {
         if self.json {
-            return self.print_json(config, reason, None, None, out);
+            return self.print_json(settings, reason, None, None, out);
         }
         Ok(writeln!(out, "nothing to {}: {reason}", if self.kind.is_backfill() { "publish" } else { "recover" })?)
     }
 
     pub(super) fn print_preview(
         &self,
-        config: &Settings,
+        settings: &Settings,
         plan: &RecoveryPlan,
         tally: &RowCounts,
         out: &mut dyn Write,
@@ -89,7 +89,7 @@ impl RecoveryCommand {
             writeln!(out, "  {}", rows.select)?;
         }
         if let Some(first) = &tally.first_unsendable {
-            let effect = match config.on_poison {
+            let effect = match settings.on_poison {
                 OnPoison::Park => {
                     "be parked, together with later rows that have the same topic and key (on_poison = \"park\")"
                 }
@@ -105,22 +105,22 @@ impl RecoveryCommand {
 
     pub(super) fn print_result(
         &self,
-        config: &Settings,
+        settings: &Settings,
         plan: &RecoveryPlan,
         tally: &RowCounts,
         new_epoch: Option<NewEpochValues>,
         out: &mut dyn Write,
     ) -> Fallible {
         if self.json {
-            return self.print_json(config, &plan.reason, Some((plan, tally)), new_epoch, out);
+            return self.print_json(settings, &plan.reason, Some((plan, tally)), new_epoch, out);
         }
         let (verb, done) =
             if self.kind.is_backfill() { ("published", "done") } else { ("published again", "recovered") };
         write!(out, "{verb}: ")?;
         self.print_rows(plan, tally, out)?;
         self.print_notes(plan, tally, out)?;
-        let slot = &config.postgres.slot;
-        let relay = &config.name;
+        let slot = &settings.postgres.slot;
+        let relay = &settings.name;
         if let Some(NewEpochValues { confirmed_lsn, .. }) = new_epoch {
             let outcome = if plan.drains_slot() { "its own events were published first" } else { "recreated" };
             writeln!(out, "slot {slot}: {outcome}; it streams the rows that commit after {confirmed_lsn}")?;
@@ -140,7 +140,7 @@ impl RecoveryCommand {
             None if self.kind.is_backfill() => "not marked as published",
             None => "all of them",
         };
-        let tables = Vec::from_iter(plan.tables().map(|rows| rows.table.sql()));
+        let tables = Vec::from_iter(plan.tables().map(|rows| rows.facts.sql()));
         // The ids of different tables do not form a range.
         let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref()).filter(|_| tables.len() == 1);
         let ids = ids.map_or(String::new(), |(first, last)| format!(", from id {first} to {last}"));
@@ -182,7 +182,7 @@ impl RecoveryCommand {
                 counted(tally.early, "row")
             )?;
         }
-        let mut cleanup = plan.tables().flat_map(|rows| CleanupMode::asked_for(&rows.config));
+        let mut cleanup = plan.tables().flat_map(|rows| CleanupMode::asked_for(&rows.table));
         if self.kind.is_backfill() && cleanup.any(|mode| mode != CleanupMode::Mark) {
             writeln!(
                 out,
@@ -192,7 +192,7 @@ impl RecoveryCommand {
         }
         for rows in plan.tables().filter(|_| self.kind.filtered_rows() != Some(FilteredRowsPolicy::Publish)) {
             if let Some(filter) = &rows.row_filter {
-                let table = rows.table.sql();
+                let table = rows.facts.sql();
                 writeln!(
                     out,
                     "note: like the publication, this command skips every row of {table} for which {filter} is not true"

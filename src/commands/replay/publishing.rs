@@ -37,11 +37,11 @@ pub(super) struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    pub(super) async fn run(mut self, config: &Outbox, chosen: &ChosenRows) -> Fallible<RowCounts> {
+    pub(super) async fn run(mut self, outbox: &Outbox, chosen: &ChosenRows) -> Fallible<RowCounts> {
         let Replay { args, session, .. } = self;
-        let shards = shards::of(session, &config.with_all_shards()).await?;
-        let first_shard = shards.first().unwrap_or(config);
-        let replaying = config.with_settings(|settings| {
+        let shards = shards::of(session, &outbox.with_all_shards()).await?;
+        let first_shard = shards.first().unwrap_or(outbox);
+        let replaying = outbox.with_settings(|settings| {
             settings.read_back = false;
             // A row that was unsendable before is not in Kafka, and should not stop the replay.
             if matches!(settings.on_poison, OnPoison::Park | OnPoison::Stop) {
@@ -59,19 +59,19 @@ impl Replay<'_> {
         let progress = bar("replayed", chosen.count());
         let step = args.rate.map_or(BATCH_ROWS, |rate| BATCH_ROWS.min(rate as usize));
         for part in chosen.tables.iter().filter(|part| !part.rows.ids.is_empty()) {
-            let (config, table) = (replaying.for_table(&part.config.listed), &part.outbox.table);
+            let (table, facts) = (replaying.for_table(&part.table.listed), &part.outbox.table);
             // The publications of all shards include the same columns.
             let Some(publication) = part.outbox.publications.first().and_then(|it| it.facts.as_ref()) else {
                 let reason = format!("there is no publication {}", first_shard.postgres.publication);
                 return Err(Failure::new(FailureKind::Configuration, reason, "run `walpost setup`"));
             };
-            let columns = recovery::columns(session, table.oid).await?;
+            let columns = recovery::columns(session, facts.oid).await?;
             let relation =
-                Arc::new(recovery::streamed_relation(table, &columns, publication, session.server_version()));
-            let mut source = ValidatedTable::new(&config, table, &relation)?;
+                Arc::new(recovery::streamed_relation(facts, &columns, publication, session.server_version()));
+            let mut source = ValidatedTable::new(&table, facts, &relation)?;
             if is_evidence {
-                let policy = ReceiptPolicy::read(session, &config, table, publication.row_filter()).await?;
-                publisher.keep_receipts(session, &config, vec![Arc::new(policy)]).await?;
+                let policy = ReceiptPolicy::read(session, &table, facts, publication.row_filter()).await?;
+                publisher.keep_receipts(session, &table, vec![Arc::new(policy)]).await?;
             }
             let mut after = part.after.clone().or_else(|| part.rows.before_first());
             for ids in part.rows.ids.chunks(step) {
@@ -80,7 +80,7 @@ impl Replay<'_> {
                     reader.begin().await?;
                     // For a cursor, Postgres would walk a whole index on the creation time to avoid sorting.
                     reader.prefer_index(false).await?;
-                    reader.open(&part.rows.select(table, &relation, ids), relation.clone()).await?;
+                    reader.open(&part.rows.select(facts, &relation, ids), relation.clone()).await?;
                     publisher.publish(&mut source, &mut reader, &mut sink).await?;
                     Ok(reader.end().await?)
                 };
@@ -115,8 +115,8 @@ impl Replay<'_> {
 }
 
 /// Returns false if the relay publishes to another Kafka cluster. A record here is then no evidence for cleanup.
-async fn is_relays_cluster(session: &SqlSession, config: &Settings, cluster: &str) -> Fallible<bool> {
-    let recorded = checkpoint::read(session, &config.postgres.slot).await?.and_then(|it| it.kafka_cluster_id);
+async fn is_relays_cluster(session: &SqlSession, settings: &Settings, cluster: &str) -> Fallible<bool> {
+    let recorded = checkpoint::read(session, &settings.postgres.slot).await?.and_then(|it| it.kafka_cluster_id);
     let Some(relays) = recorded.filter(|recorded| recorded != cluster) else { return Ok(true) };
     tracing::warn!(
         "the rows go to the Kafka cluster {cluster} instead of the relay's, {relays}, so cleanup ignores them"

@@ -35,33 +35,33 @@ impl Drop for SlotLock {
 
 impl SlotLock {
     /// Returns the failure that [`SlotLock::acquire`] would have because of a running relay.
-    pub(crate) async fn obstacle(config: &Outbox, session: &SqlSession) -> Fallible<Option<Failure>> {
-        for config in shards::of(session, &config.with_all_shards()).await? {
-            if slot::facts(session, &config.postgres.slot).await?.is_some_and(|slot| slot.active) {
-                return Ok(Some(in_use(&config.postgres.slot)));
+    pub(crate) async fn obstacle(outbox: &Outbox, session: &SqlSession) -> Fallible<Option<Failure>> {
+        for outbox in shards::of(session, &outbox.with_all_shards()).await? {
+            if slot::facts(session, &outbox.postgres.slot).await?.is_some_and(|slot| slot.active) {
+                return Ok(Some(in_use(&outbox.postgres.slot)));
             }
         }
         Ok(None)
     }
 
     pub(crate) async fn acquire(
-        config: &Outbox,
+        outbox: &Outbox,
         connector: &Connector,
         session: &SqlSession,
         table: &TableFacts,
     ) -> Fallible<SlotLock> {
         let mut held = Vec::new();
         // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
-        let whole = &config.with_all_shards();
-        for config in shards::of(session, whole).await? {
-            let slot = &config.postgres.slot;
-            let publication = &config.postgres.publication;
+        let whole = &outbox.with_all_shards();
+        for outbox in shards::of(session, whole).await? {
+            let slot = &outbox.postgres.slot;
+            let publication = &outbox.postgres.publication;
             let connection = Connection::connect(connector, APPLICATION_NAME).await?;
             let stream = match connection.start_replication(slot, publication, Lsn::INVALID).await {
                 Err(error) if error.kind() == ErrorKind::SlotInUse => return Err(in_use(slot)),
                 stream => stream?,
             };
-            held.push((config, stream));
+            held.push((outbox, stream));
         }
         if let parked @ 1.. = shards::count_parked(session, whole).await? {
             let reason =
@@ -74,9 +74,9 @@ impl SlotLock {
         let mut writers = Vec::new();
         let mut signed_off = true;
         let holder = HoldingCommand::Replay.holder();
-        for (config, stream) in held {
-            let slot = &config.postgres.slot;
-            let publication = &config.postgres.publication;
+        for (outbox, stream) in held {
+            let slot = &outbox.postgres.slot;
+            let publication = &outbox.postgres.publication;
             streams.push(stream);
             let Some(checkpoint) = checkpoint::read(session, slot).await? else { continue };
             signed_off &= checkpoint.state == LastHolderState::SignedOff;

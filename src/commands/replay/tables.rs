@@ -25,7 +25,7 @@ pub(super) struct ChosenRows {
 
 /// The rows of one table.
 pub(super) struct TableToReplay {
-    pub config: Table,
+    pub table: Table,
     pub outbox: InspectedOutbox,
     /// The expression for a record's topic and key, if the rows go to their own topics.
     scope: Option<String>,
@@ -37,9 +37,9 @@ pub(super) struct TableToReplay {
 
 /// Returns the tables that are left, and the id after which the first one resumes. With several tables, `--after` has
 /// the form `OID/ID`, in which an empty id stands for the beginning of the table.
-fn remaining_tables(config: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>, Option<String>)> {
+fn remaining_tables(outbox: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>, Option<String>)> {
     let selection = &args.selection;
-    let mut tables = selection.tables(config, config.tables())?;
+    let mut tables = selection.tables(outbox, outbox.tables())?;
     if let Some((oid, id)) = args.after.as_ref().and_then(|after| after.split_once('/'))
         && let Some(index) = tables.iter().position(|table| table.listed.oid.to_string() == oid)
     {
@@ -47,7 +47,7 @@ fn remaining_tables(config: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>,
     }
     let names_id = args.after.is_some() || selection.ids.is_some();
     if names_id {
-        tables = selection.main_tables(config, "an id")?;
+        tables = selection.main_tables(outbox, "an id")?;
     }
     if tables.is_empty() || names_id && tables.len() > 1 {
         let reason = "postgres.table does not name one existing table";
@@ -59,26 +59,26 @@ fn remaining_tables(config: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>,
 impl ChosenRows {
     pub(super) async fn read(
         session: &SqlSession,
-        config: &Outbox,
+        outbox: &Outbox,
         args: &ReplayArgs,
         criteria: RowCriteria,
     ) -> Fallible<ChosenRows> {
-        let (configs, mut after) = remaining_tables(config, args)?;
-        let has_several_tables = configs.len() > 1 || after != args.after;
+        let (remaining, mut after) = remaining_tables(outbox, args)?;
+        let has_several_tables = remaining.len() > 1 || after != args.after;
         let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
         let mut tables = Vec::new();
-        for config in &configs {
+        for table in &remaining {
             let choosing = async {
-                let mut table = TableToReplay::inspect(session, config, args, after.take()).await?;
-                let InspectedOutbox { table: facts, mapping, .. } = &table.outbox;
+                let mut chosen = TableToReplay::inspect(session, table, args, after.take()).await?;
+                let InspectedOutbox { table: facts, mapping, .. } = &chosen.outbox;
                 if criteria.has_period() {
                     zone_warning.check(session, facts, mapping, Readings::Either).await?;
                 }
                 let condition = criteria.sql(facts, mapping, Readings::Either)?;
-                table.scan = plan_scan(session, facts, mapping, &criteria, &condition).await?;
-                table.choose(session, &criteria).await.map(|()| table)
+                chosen.scan = plan_scan(session, facts, mapping, &criteria, &condition).await?;
+                chosen.choose(session, &criteria).await.map(|()| chosen)
             };
-            tables.extend(failures.tolerate(config, choosing.await)?);
+            tables.extend(failures.tolerate(table, choosing.await)?);
         }
         Ok(ChosenRows { criteria, has_several_tables, tables, failures })
     }
@@ -104,10 +104,10 @@ impl ChosenRows {
         }
     }
 
-    /// Says how to continue after the row of `table` with the id `after`. An age would select other rows by then.
-    pub(super) fn how_to_resume(&self, table: &TableToReplay, after: Option<&str>) -> String {
+    /// Says how to continue after the row of `chosen` with the id `after`. An age would select other rows by then.
+    pub(super) fn how_to_resume(&self, chosen: &TableToReplay, after: Option<&str>) -> String {
         let position = match self.has_several_tables {
-            true => Some(format!("{}/{}", table.config.listed.oid, after.unwrap_or_default())),
+            true => Some(format!("{}/{}", chosen.table.listed.oid, after.unwrap_or_default())),
             false => after.map(str::to_owned),
         };
         let mut remedy = position.map_or("run this command again".to_owned(), |position| {
@@ -123,24 +123,24 @@ impl ChosenRows {
 impl TableToReplay {
     async fn inspect(
         session: &SqlSession,
-        config: &Table,
+        table: &Table,
         args: &ReplayArgs,
         after: Option<String>,
     ) -> Fallible<TableToReplay> {
-        let outbox = outbox::find(session, config).await?;
-        let table = &outbox.table;
+        let outbox = outbox::find(session, table).await?;
+        let facts = &outbox.table;
         // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
-        if table.row_security {
-            let reason = format!("row security may hide rows of {} from this role", table.sql());
+        if facts.row_security {
+            let reason = format!("row security may hide rows of {} from this role", facts.sql());
             let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", own_role_sql());
             return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
         let scope = match args.to {
-            None => Some(Router::of_table(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
+            None => Some(Router::of_table(table)?.ordering_scope_sql(&facts.relation(), &outbox.mapping)?),
             Some(_) => None,
         };
         Ok(TableToReplay {
-            config: config.clone(),
+            table: table.clone(),
             outbox,
             scope,
             scan: ScanKind::default(),

@@ -19,7 +19,7 @@ use crate::store::shard_layout::{ShardLayout, ShardState};
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
 /// Returns whether they have caught up.
 pub(super) async fn run(
-    config: &Outbox,
+    outbox: &Outbox,
     mut options: RunOptions,
     telemetry: Arc<Telemetry>,
     status: &ProcessStatus,
@@ -33,16 +33,16 @@ pub(super) async fn run(
         let options = RunOptions {
             until_caught_up,
             prepare,
-            recovery: (!config.is_development).then(automatic::hook),
+            recovery: (!outbox.is_development).then(automatic::hook),
             ..RunOptions::default()
         };
-        let layout = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
+        let layout = match new_relay(outbox.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             RunOutcome::Stopped => return Ok(false),
             RunOutcome::CaughtUp => return Ok(true),
             RunOutcome::Closed => continue,
             RunOutcome::Divided(layout) => layout,
         };
-        match shards(config, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
+        match shards(outbox, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
             RunOutcome::Stopped => return Ok(false),
             RunOutcome::CaughtUp => return Ok(true),
             RunOutcome::Closed | RunOutcome::Divided(_) => {}
@@ -53,17 +53,17 @@ pub(super) async fn run(
 /// Runs a relay for each shard that this process serves, and returns their common outcome. It is `Closed` only if all
 /// these shards were closed by a resharding.
 async fn shards(
-    config: &Outbox,
+    outbox: &Outbox,
     layout: &ShardLayout,
     until_caught_up: bool,
     status: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<TraceExporter>>,
 ) -> Fallible<RunOutcome> {
-    let mut places = layout.served_by(config.shard);
+    let mut places = layout.served_by(outbox.shard);
     // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed. A run that
     // must catch up includes it now, so that the run fails if an old shard cannot be closed.
-    places.retain(|place| until_caught_up || place.slot != config.postgres.slot);
+    places.retain(|place| until_caught_up || place.slot != outbox.postgres.slot);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is sharded; this process relays the slots {}", names.join(", "));
     // A relay that fails stops the others.
@@ -73,12 +73,16 @@ async fn shards(
     let open = places.iter().filter(|place| place.state == ShardState::Open).count();
     let at_once = open.max(places.len() - open);
     for place in &places {
-        let shard = place.config(config).with_settings(|settings| share(settings, at_once));
+        let shard = place.outbox(outbox).with_settings(|settings| share(settings, at_once));
         let telemetry = telemetry_of(&shard, Some(place.index));
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
-        let outbox = Some(config.postgres.slot.clone());
-        let options =
-            RunOptions { until_caught_up, outbox, recovery: Some(automatic::hook()), ..RunOptions::default() };
+        let outbox_name = Some(outbox.postgres.slot.clone());
+        let options = RunOptions {
+            until_caught_up,
+            outbox: outbox_name,
+            recovery: Some(automatic::hook()),
+            ..RunOptions::default()
+        };
         let relay = new_relay(shard, options, telemetry.clone(), Shutdown::when(stopped.clone()))?;
         relays.push((telemetry, &place.slot, relay));
     }
@@ -120,10 +124,10 @@ async fn shards(
 }
 
 /// Divides the window among the relays of one process.
-fn share(config: &mut Settings, relays: usize) {
+fn share(settings: &mut Settings, relays: usize) {
     let relays = relays.max(1);
-    config.window.messages = (config.window.messages / relays).max(1);
-    config.window.bytes = (config.window.bytes / relays).max(1 << 20);
+    settings.window.messages = (settings.window.messages / relays).max(1);
+    settings.window.bytes = (settings.window.bytes / relays).max(1 << 20);
 }
 
 #[cfg(test)]
@@ -132,8 +136,8 @@ mod tests {
 
     #[test]
     fn shards_in_one_process_share_the_limits_of_one_relay() {
-        let mut config = Settings::default();
-        share(&mut config, 4);
-        assert_eq!((config.window.messages, config.window.bytes), (12_500, 8 << 20));
+        let mut settings = Settings::default();
+        share(&mut settings, 4);
+        assert_eq!((settings.window.messages, settings.window.bytes), (12_500, 8 << 20));
     }
 }

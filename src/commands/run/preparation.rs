@@ -25,7 +25,7 @@ use crate::store::{checkpoint, definition, development, shard_layout, steps};
 
 /// The [`SetupHook`] of one relay.
 pub(super) struct Preparation {
-    config: Settings,
+    settings: Settings,
     /// Whether `--setup` has yet to succeed.
     sets_up: bool,
     is_brief: bool,
@@ -50,8 +50,8 @@ impl SetupHook for Preparation {
         kafka_cluster: Option<&'a str>,
     ) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
-            let result = if self.config.is_development {
-                require_development_database(session, &self.config).await?;
+            let result = if self.settings.is_development {
+                require_development_database(session, &self.settings).await?;
                 self.follow_reset(session, kafka_cluster).await
             } else {
                 self.prepare_ordinary(session).await
@@ -61,15 +61,15 @@ impl SetupHook for Preparation {
                 FailureKind::Decision if self.is_brief => {
                     StartBlocked::DecisionRequired(State::Stopped, error.diagnosis)
                 }
-                _ => blocked(error, &self.config.postgres.slot),
+                _ => blocked(error, &self.settings.postgres.slot),
             })
         })
     }
 }
 
 impl Preparation {
-    pub(super) fn new(config: Settings, args: &RunArgs) -> Preparation {
-        Preparation { config, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
+    pub(super) fn new(settings: Settings, args: &RunArgs) -> Preparation {
+        Preparation { settings, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
     }
 
     async fn prepare_ordinary(&mut self, session: &SqlSession) -> Fallible {
@@ -79,11 +79,11 @@ impl Preparation {
             self.set_up(session).await?;
         }
         let Some(moment) = self.without_tables else { return Ok(()) };
-        let config = &definition::apply(session, &self.config).await?;
-        for shard in &shards::of(session, config).await? {
+        let outbox = &definition::apply(session, &self.settings).await?;
+        for shard in &shards::of(session, outbox).await? {
             // The relay's own inspection must not find a table or a slot that has appeared since this one.
             let database = inspect(session, shard).await?;
-            database.require_table(config)?;
+            database.require_table(outbox)?;
             if let ResumeVerdict::NotSetUp(why) = database.verdict(shard, None) {
                 return refuse(why.reason, why.remedy);
             }
@@ -106,20 +106,20 @@ impl Preparation {
 
     /// Remembers if a relay that has never streamed has no table. With `--setup`, that knowledge outlasts the process.
     async fn note_missing_tables(&mut self, session: &SqlSession) -> Fallible {
-        if self.config.is_development
-            || matches!(checkpoint::read(session, &self.config.postgres.slot).await, Ok(Some(it)) if !it.is_unused())
+        if self.settings.is_development
+            || matches!(checkpoint::read(session, &self.settings.postgres.slot).await, Ok(Some(it)) if !it.is_unused())
         {
             self.without_tables = None;
             return Ok(());
         }
-        let watches = Watches::read(session, &self.config).await?;
+        let watches = Watches::read(session, &self.settings).await?;
         self.without_tables = self.without_tables.or(watches.without_tables());
         if watches.last_run.is_some() {
             return Ok(());
         }
-        let config = &definition::apply(session, &self.config).await?;
-        let database = inspect(session, config).await?;
-        if database.table().is_some() || shard_layout::read(session, &config.postgres.slot).await?.is_divided() {
+        let outbox = &definition::apply(session, &self.settings).await?;
+        let database = inspect(session, outbox).await?;
+        if database.table().is_some() || shard_layout::read(session, &outbox.postgres.slot).await?.is_divided() {
             return Ok(());
         }
         self.without_tables = Some(watches.now);
@@ -128,20 +128,20 @@ impl Preparation {
             return Ok(());
         }
         if self.sets_up && matches!(database.lookup, TableLookup::Missing { .. }) {
-            create_schema(session, config, &database).await?;
+            create_schema(session, outbox, &database).await?;
         }
-        Ok(watches.store_without_tables(session, config, watches.now).await?)
+        Ok(watches.store_without_tables(session, outbox, watches.now).await?)
     }
 
     async fn set_up(&mut self, client: &SqlSession) -> Fallible {
         // A column list would make Postgres refuse some of a developer's migrations.
         let args = &SetupArgs {
             at_start: true,
-            publishes_first_rows: self.config.is_development || self.without_tables.is_some(),
-            all_columns: self.config.is_development,
+            publishes_first_rows: self.settings.is_development || self.without_tables.is_some(),
+            all_columns: self.settings.is_development,
             ..SetupArgs::default()
         };
-        let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.config).await;
+        let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.settings).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =
             |error: &Failure| error.kind() == FailureKind::Decision || error.cause::<SlotInUseError>().is_some();
@@ -151,15 +151,15 @@ impl Preparation {
     }
 
     async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> Fallible {
-        let config = &definition::apply(session, &self.config).await?;
-        let mut database = inspect(session, config).await?.permitted()?;
-        database.require_table(config)?;
+        let outbox = &definition::apply(session, &self.settings).await?;
+        let mut database = inspect(session, outbox).await?.permitted()?;
+        database.require_table(outbox)?;
         require_free(database.slot.as_ref())?;
-        if let ResumeVerdict::Refused(why) = database.verdict(config, None) {
+        if let ResumeVerdict::Refused(why) = database.verdict(outbox, None) {
             return refuse(why.reason, why.remedy);
         }
-        database.infer_checkpoint(session, config, true).await?;
-        let verdict = database.verdict(config, kafka_cluster);
+        database.infer_checkpoint(session, outbox, true).await?;
+        let verdict = database.verdict(outbox, kafka_cluster);
         let continues = match verdict {
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } => true,
             // The first rows were interrupted.
@@ -175,26 +175,31 @@ impl Preparation {
             // A slot that lacks only its checkpoint is adopted, because it can hold the only copy of an event.
             if database.slot.is_some() && !matches!(verdict, ResumeVerdict::FirstUse { .. }) {
                 tracing::info!("the database has been reset, so walpost discards its slot and its parked messages");
-                slot::drop(session, &config.postgres.slot).await?;
+                slot::drop(session, &outbox.postgres.slot).await?;
             }
-            development::forget(session, &config.postgres.slot).await?;
+            development::forget(session, &outbox.postgres.slot).await?;
             self.sets_up = true;
         }
         if self.sets_up {
             self.set_up(session).await?;
         }
-        if !development::note(session, config).await? {
+        if !development::note(session, outbox).await? {
             self.sets_up = true;
             return refuse("--dev needs the schema walpost", "connect as the owner of the database");
         }
-        let config = &definition::apply(session, &self.config).await?;
-        let tables = catalog::inspect_tables(session, session.server_version(), config.tables()).await?;
-        first_rows::publish(session, config, &tables, RowRange::Unmarked).await
+        let outbox = &definition::apply(session, &self.settings).await?;
+        let tables = catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
+        first_rows::publish(session, outbox, &tables, RowRange::Unmarked).await
     }
 }
 
-async fn are_new(session: &SqlSession, config: &Settings, tables: &[InspectedTable], moment: Moment) -> Fallible<bool> {
-    let watches = Watches::read(session, config).await?;
+async fn are_new(
+    session: &SqlSession,
+    settings: &Settings,
+    tables: &[InspectedTable],
+    moment: Moment,
+) -> Fallible<bool> {
+    let watches = Watches::read(session, settings).await?;
     for table in tables {
         if !watches.is_new(session, &table.facts, moment).await? {
             return Ok(false);
@@ -204,21 +209,21 @@ async fn are_new(session: &SqlSession, config: &Settings, tables: &[InspectedTab
 }
 
 /// Creates the schema `walpost`, unless the setup would first have to warn about its effect on a logical replica.
-async fn create_schema(session: &SqlSession, config: &Settings, database: &Inspection) -> Fallible {
-    let plan = setup_plan::plan(&DesiredState::new(config, &database.table_name), &database.present());
+async fn create_schema(session: &SqlSession, settings: &Settings, database: &Inspection) -> Fallible {
+    let plan = setup_plan::plan(&DesiredState::new(settings, &database.table_name), &database.present());
     let Some(step) = plan.steps.iter().find(|step| step.kind == SetupObjectKind::Schema && !step.done) else {
         return Ok(());
     };
-    if !LogicalReplicas::read(session, config).await?.may_exist() {
+    if !LogicalReplicas::read(session, settings).await?.may_exist() {
         steps::run(session, step, None).await?;
     }
     Ok(())
 }
 
-async fn require_development_database(session: &SqlSession, config: &Settings) -> Result<(), StartBlocked> {
+async fn require_development_database(session: &SqlSession, settings: &Settings) -> Result<(), StartBlocked> {
     let because = match development::ordinary_slot(session).await? {
         Some(slot) => format!("an ordinary relay has served it through slot {slot}"),
-        None if shard_layout::read(session, &config.postgres.slot).await?.is_divided() => {
+        None if shard_layout::read(session, &settings.postgres.slot).await?.is_divided() => {
             "its outbox is sharded".to_owned()
         }
         None => return Ok(()),

@@ -19,8 +19,8 @@ use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
 /// Relays the pending rows to the mock broker, and prints their records.
-pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
-    if let Some(brokers) = &config.kafka.brokers {
+pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
+    if let Some(brokers) = &settings.kafka.brokers {
         return Err(Failure::new(
             FailureKind::Usage,
             format!(
@@ -31,19 +31,19 @@ pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Wri
         ));
     }
     let broker = MockBroker::start().map_err(|error| Failure::caused_by(FailureKind::Bug, error))?;
-    config.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
-    config.topics.create = TopicsCreate::Broker;
-    config.http.listen = None;
-    let token = config.headers.token.clone();
+    settings.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
+    settings.topics.create = TopicsCreate::Broker;
+    settings.http.listen = None;
+    let token = settings.headers.token.clone();
     let brokers = broker.brokers();
-    if args.setup && !args.dev && has_no_slot(&config).await == Some(true) {
+    if args.setup && !args.dev && has_no_slot(&settings).await == Some(true) {
         tracing::warn!(
             "this run creates the slot, so it leaves out the rows that are already in the table. To include them, use \
              --dev in a fresh database, or run `walpost setup` before they are written"
         );
     }
     // The slot may have advanced even if the run fails, so the records are printed in any case.
-    let outcome = super::run(config.clone(), args.options(config), Events::default()).await;
+    let outcome = super::run(settings.clone(), args.options(settings), Events::default()).await;
     let read = tokio::task::spawn_blocking(move || consumer::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")
@@ -57,9 +57,9 @@ pub(crate) async fn run(mut config: Settings, args: &RunArgs, out: &mut (dyn Wri
 }
 
 /// Returns `None` after an error, which the relay then reports.
-async fn has_no_slot(config: &Settings) -> Option<bool> {
-    let (_, session) = connect::postgres(config, "walpost setup").await.ok()?;
-    Some(slot::facts(&session, &config.postgres.slot).await.ok()?.is_none())
+async fn has_no_slot(settings: &Settings) -> Option<bool> {
+    let (_, session) = connect::postgres(settings, "walpost setup").await.ok()?;
+    Some(slot::facts(&session, &settings.postgres.slot).await.ok()?.is_none())
 }
 
 /// Formats a record in the same way as `tail --json`.

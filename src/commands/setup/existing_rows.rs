@@ -17,13 +17,13 @@ use crate::table::polling_relay::unmarked_rows;
 impl Setup<'_> {
     /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
     /// neither the partitions nor the interval, so a failure to create them is only printed.
-    pub(super) async fn finish_table(&mut self, config: &Table) -> Fallible {
-        let Some(table) = self.find_table(config).await? else { return Ok(()) };
-        let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
+    pub(super) async fn finish_table(&mut self, table: &Table) -> Fallible {
+        let Some(facts) = self.find_table(table).await? else { return Ok(()) };
+        let Ok(mapping) = columns::mapping(table, &facts) else { return Ok(()) };
         let client = self.client;
         let out = &mut self.out;
-        if days::is_by_day(client, &table).await? {
-            match days::create_ahead(client, &table).await.as_deref() {
+        if days::is_by_day(client, &facts).await? {
+            match days::create_ahead(client, &facts).await.as_deref() {
                 Ok([]) => {}
                 Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
                 Err(error) => {
@@ -34,12 +34,12 @@ impl Setup<'_> {
         if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
             return Ok(());
         }
-        refuse_if(definition::store(client, config, &table, DefinitionWriter::Setup).await?)?;
-        if let Err(error) = interval::begin(client, config, &table, &mapping).await {
+        refuse_if(definition::store(client, table, &facts, DefinitionWriter::Setup).await?)?;
+        if let Err(error) = interval::begin(client, table, &facts, &mapping).await {
             writeln!(
                 out,
                 "note: walpost will record each published row of {} for cleanup: {}",
-                table.sql(),
+                facts.sql(),
                 error.text()
             )?;
         }
@@ -48,45 +48,45 @@ impl Setup<'_> {
 
     /// Before the first run, compares the existing topics with the records that walpost would write for the existing
     /// rows.
-    pub(super) async fn warn_about_topics(&mut self, config: &Settings) -> Fallible {
-        let checkpoint = checkpoint::read(self.client, &config.postgres.slot).await;
+    pub(super) async fn warn_about_topics(&mut self, settings: &Settings) -> Fallible {
+        let checkpoint = checkpoint::read(self.client, &settings.postgres.slot).await;
         if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {
             return Ok(());
         }
-        let config = &definition::apply(self.client, config).await?;
-        let mut warnings = Vec::from_iter(unmarked_rows(self.client, config).await.map(|it| it.to_string()));
-        let findings = continuity::check_tables(self.client, config).await;
-        let refusal = continuity::decide(config, findings, |difference| warnings.push(difference.to_string()));
+        let outbox = &definition::apply(self.client, settings).await?;
+        let mut warnings = Vec::from_iter(unmarked_rows(self.client, outbox).await.map(|it| it.to_string()));
+        let findings = continuity::check_tables(self.client, outbox).await;
+        let refusal = continuity::decide(outbox, findings, |difference| warnings.push(difference.to_string()));
         warnings
             .extend(refusal.map(|why| format!("`walpost run` and `walpost backfill` will wait for a decision: {why}")));
         warnings.iter().try_for_each(|warning| Ok(writeln!(self.out, "warning: {warning}")?))
     }
 
     /// Saves and prints which rows of one table the slot will never send.
-    pub(super) async fn save_backlog(&mut self, config: &Table, backlog: &SlotCreationSnapshot) -> Fallible {
-        let Some(table) = self.find_table(config).await? else { return Ok(()) };
-        if let Err(error) = backlog::note(self.client, &config.postgres.slot, table.oid, backlog).await {
+    pub(super) async fn save_backlog(&mut self, table: &Table, backlog: &SlotCreationSnapshot) -> Fallible {
+        let Some(facts) = self.find_table(table).await? else { return Ok(()) };
+        if let Err(error) = backlog::note(self.client, &table.postgres.slot, facts.oid, backlog).await {
             writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
         }
-        self.print_backlog(config, &table, backlog, backlog::REMEDY).await
+        self.print_backlog(table, &facts, backlog, backlog::REMEDY).await
     }
 
     /// Prints how many rows of the table the new slots will never send.
     pub(super) async fn print_backlog(
         &mut self,
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         backlog: &SlotCreationSnapshot,
         remedy: &str,
     ) -> Fallible {
         if self.args.publishes_first_rows {
             return Ok(());
         }
-        let name = table.sql();
-        let line = match (backlog.count(self.client, config, table).await, backlog::mark(config, table)) {
+        let name = facts.sql();
+        let line = match (backlog.count(self.client, table, facts).await, backlog::mark(table, facts)) {
             (Some(..=0), _) => return Ok(()),
             (Some(rows), Some(mark)) => {
-                format!("warning: {}; {remedy}", backlog::description(table, &mark, rows))
+                format!("warning: {}; {remedy}", backlog::description(facts, &mark, rows))
             }
             (Some(rows), None) => {
                 format!(

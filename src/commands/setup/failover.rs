@@ -14,7 +14,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::mark_for_failover;
 
 impl Setup<'_> {
-    pub(super) async fn enable_failover(&mut self, config: &Outbox) -> Fallible {
+    pub(super) async fn enable_failover(&mut self, outbox: &Outbox) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
         let server = server::server(client).await?;
@@ -27,12 +27,12 @@ impl Setup<'_> {
         }
         let followers = server::followers(client).await?;
         let mut checks = Vec::new();
-        for config in shards::of(client, config).await? {
-            let Some(mut slot) = slot::facts(client, &config.postgres.slot).await? else { continue };
+        for outbox in shards::of(client, outbox).await? {
+            let Some(mut slot) = slot::facts(client, &outbox.postgres.slot).await? else { continue };
             if !slot.failover {
                 // This command needs a replication connection and an inactive slot.
                 require_free(Some(&slot))?;
-                let mut connection = Connection::connect(&Connector::new(&config.postgres)?, APPLICATION_NAME).await?;
+                let mut connection = Connection::connect(&Connector::new(&outbox.postgres)?, APPLICATION_NAME).await?;
                 connection.simple_query(&mark_for_failover(&slot.name)).await?;
                 slot.failover = true;
             }
@@ -49,7 +49,7 @@ impl Setup<'_> {
         match provider.standby_settings("standby_1") {
             None => writeln!(out, "failover is managed by {name}; docs/providers.md describes what happens to slots")?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
-                let phantoms = standby::phantoms(&server, config.postgres.wait_until_visible);
+                let phantoms = standby::phantoms(&server, outbox.postgres.wait_until_visible);
                 checks.extend(phantoms.filter(|check| check.outcome != CheckSeverity::Ok));
                 if checks.is_empty() {
                     writeln!(out, "the standbys are configured correctly, as far as the primary can tell")?;

@@ -43,27 +43,27 @@ pub(super) fn confirm(console: &mut Console<'_>) -> Fallible {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_gap(&mut self, config: &Outbox, database: &mut Inspection) -> Fallible<GapDecision> {
+    pub(super) async fn find_gap(&mut self, outbox: &Outbox, database: &mut Inspection) -> Fallible<GapDecision> {
         let client = self.client;
-        let slot = &config.postgres.slot;
-        database.infer_checkpoint(client, config, true).await?;
-        refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
+        let slot = &outbox.postgres.slot;
+        database.infer_checkpoint(client, outbox, true).await?;
+        refuse_if(database.other_outbox(client, &outbox.postgres.publication).await?)?;
         // While a relay streams with the slot's own publication, another name is most likely a typing error.
         if database.slot.as_ref().is_some_and(|slot| slot.active)
-            && let Some(Diagnosis { reason, remedy }) = database.misnamed_publication(client, config).await?
+            && let Some(Diagnosis { reason, remedy }) = database.misnamed_publication(client, outbox).await?
         {
             let switch = "To switch to a new publication instead, stop the relay and repeat this command";
             return refuse(reason, format!("{remedy}. {switch}"));
         }
-        let (diagnosis, keeps_slot) = match database.verdict(config, None) {
+        let (diagnosis, keeps_slot) = match database.verdict(outbox, None) {
             ResumeVerdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),
             ResumeVerdict::NotSetUp(_)
             | ResumeVerdict::FirstUse { .. }
             | ResumeVerdict::Resume { .. }
             | ResumeVerdict::NewEpoch { .. } => {
                 if self.args.accept_gap
-                    && config.existing_tables().len() == config.tables().len()
-                    && table_list::undecided(client, config).await?.is_empty()
+                    && outbox.existing_tables().len() == outbox.tables().len()
+                    && table_list::undecided(client, outbox).await?.is_empty()
                 {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
                 }
@@ -90,7 +90,7 @@ impl Setup<'_> {
             require_free(database.slot.as_ref())?;
         }
         writeln!(self.out, "accepted: {}", diagnosis.reason)?;
-        self.print_rows_at_risk(config, database).await?;
+        self.print_rows_at_risk(outbox, database).await?;
         writeln!(
             self.out,
             "  after_publish and `walpost prune` skip the rows that are in the table now, unless they are known to be in Kafka"
@@ -102,9 +102,9 @@ impl Setup<'_> {
     }
 
     /// With `--accept-gap`, gives up the events that an unfinished takeover has left in a connector's slot.
-    pub(super) async fn abandon_take_over(&mut self, config: &Settings) -> Fallible {
+    pub(super) async fn abandon_take_over(&mut self, settings: &Settings) -> Fallible {
         if self.args.accept_gap && !self.args.print {
-            for slot in take_over::abandon(self.client, &config.postgres.slot).await? {
+            for slot in take_over::abandon(self.client, &settings.postgres.slot).await? {
                 let rest = "walpost does not publish its events that are older than walpost's slot";
                 writeln!(self.out, "accepted: the takeover of slot {slot} is abandoned, and {rest}")?;
             }
@@ -112,7 +112,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn print_rows_at_risk(&mut self, config: &Outbox, database: &Inspection) -> Fallible {
+    async fn print_rows_at_risk(&mut self, outbox: &Outbox, database: &Inspection) -> Fallible {
         let out = &mut self.out;
         let Some(checkpoint) = &database.checkpoint else {
             return Ok(writeln!(out, "  there is no checkpoint, so it is unknown which rows may be missing")?);
@@ -128,11 +128,11 @@ impl Setup<'_> {
             return Ok(writeln!(out, "  these rows cannot be identified in {name}, because the checkpoint {cause}")?);
         };
         for InspectedTable { facts: table, .. } in
-            &catalog::inspect_tables(self.client, database.version, config.tables()).await?
+            &catalog::inspect_tables(self.client, database.version, outbox.tables()).await?
         {
             let name = table.sql();
             let new_children =
-                recovery::new_children(self.client, table, &config.postgres.publication, horizon).await?;
+                recovery::new_children(self.client, table, &outbox.postgres.publication, horizon).await?;
             let condition = recovery::at_risk_condition(horizon, &new_children);
             let select = format!("SELECT * FROM {name} WHERE {condition}");
             let line = match catalog::count_rows(self.client, table, &condition).await {

@@ -24,14 +24,14 @@ pub enum OptionalObject {
 impl OptionalObject {
     pub(super) fn step(
         self,
-        config: &Settings,
+        settings: &Settings,
         table: &str,
         preset: Preset,
         payload: Option<&ColumnFacts>,
     ) -> Fallible<SetupStep> {
         let step = |title: &str, sql| Ok(SetupStep::todo(SetupObjectKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
-        match (self, &config.messages.prefix) {
+        match (self, &settings.messages.prefix) {
             (OptionalObject::Record, _) if preset != Preset::Walpost => refuse(
                 format!(
                     "walpost.record() requires walpost's own columns, but {table} has the layout {}",
@@ -71,27 +71,27 @@ impl OptionalObject {
 }
 
 impl Setup<'_> {
-    pub(super) async fn install(&mut self, config: &Outbox) -> Fallible {
+    pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
         let objects = &self.args.install;
         if objects.is_empty() {
             return Ok(());
         }
-        if config.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
+        if outbox.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
                 "--install applies to one table, but postgres.table is a pattern",
                 "add the statements of sql/120_record.sql or sql/121_payload_limit.sql to your migration",
             );
         }
         // With --print, the table may exist only in the script.
-        let config = &config.first();
-        let table = self.find_table(config).await?;
-        let name = table.as_ref().map_or_else(|| config.own.name.clone(), TableFacts::sql);
-        let table = table.unwrap_or_else(|| setup_plan::preset_table(config.own.preset.unwrap_or(Preset::Walpost)));
-        let mapping = columns::mapping(config, &table)?;
-        let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
+        let table = &outbox.reference_table();
+        let facts = self.find_table(table).await?;
+        let name = facts.as_ref().map_or_else(|| table.own.name.clone(), TableFacts::sql);
+        let facts = facts.unwrap_or_else(|| setup_plan::preset_table(table.own.preset.unwrap_or(Preset::Walpost)));
+        let mapping = columns::mapping(table, &facts)?;
+        let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
         // If one object cannot be installed, none is.
         let steps: Fallible<Vec<SetupStep>> =
-            objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
+            objects.iter().map(|object| object.step(table, &name, mapping.preset(), payload)).collect();
         for (object, step) in objects.iter().zip(steps?) {
             if self.args.print {
                 writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;

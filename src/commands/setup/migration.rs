@@ -15,10 +15,10 @@ use crate::operations::connect;
 use crate::sql::fill;
 
 impl SetupArgs {
-    pub(super) async fn print_migration(&self, config: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
-        let session = connect::postgres(config, APPLICATION_NAME).await.ok();
-        let config = &Outbox::declared(config);
-        let first = config.first();
+    pub(super) async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
+        let session = connect::postgres(settings, APPLICATION_NAME).await.ok();
+        let outbox = &Outbox::declared(settings);
+        let first = outbox.reference_table();
         let name = TablePattern::parse(&first.own.name)?.literal();
         let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(&first, &name) };
         // An earlier version stands for any state of the schema, and gives its roles the privileges on added tables.
@@ -26,19 +26,19 @@ impl SetupArgs {
             setup_plan::plan(&wanted, &CurrentState { schema_version: Some(0), ..CurrentState::default() }).steps;
         steps.retain(|step| step.kind != SetupObjectKind::Slot);
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
-            step.sql = block(statement!(setup, publication_if_missing), config, &[("creation", &step.sql)]);
+            step.sql = block(statement!(setup, publication_if_missing), outbox, &[("creation", &step.sql)]);
         }
-        for config in config.tables().iter().filter(|config| !config.is_pattern_match()) {
-            let name = TablePattern::parse(&config.own.name)?.literal();
+        for table in outbox.tables().iter().filter(|table| !table.is_pattern_match()) {
+            let name = TablePattern::parse(&table.own.name)?.literal();
             let found = match &session {
                 Some((_, session)) => catalog::table(session, &name).await?.found().cloned(),
                 None => None,
             };
-            let preset = setup_plan::preset_table(config.own.preset.unwrap_or(Preset::Walpost));
+            let preset = setup_plan::preset_table(table.own.preset.unwrap_or(Preset::Walpost));
             let schema = name.schema.unwrap_or_else(|| "public".to_owned());
             let is_found = found.is_some() && !self.create_table;
             steps.extend(self.table_steps(
-                config,
+                table,
                 &found.unwrap_or(TableFacts { schema, name: name.name, ..preset }),
                 is_found,
             )?);
@@ -52,29 +52,29 @@ impl SetupArgs {
         Ok(())
     }
 
-    fn table_steps(&self, config: &Table, table: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
-        let name = table.sql();
-        let present = CurrentState { table: is_found.then_some(table), ..CurrentState::default() };
-        let mut steps = self.plan_for(config, &table.table_name(), &present, None)?.steps;
+    fn table_steps(&self, table: &Table, facts: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
+        let name = facts.sql();
+        let present = CurrentState { table: is_found.then_some(facts), ..CurrentState::default() };
+        let mut steps = self.plan_for(table, &facts.table_name(), &present, None)?.steps;
         steps.retain(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot));
         // Any other column list would only make Postgres refuse later migrations.
         let all = Vec::from_iter(
-            table.columns.iter().filter(|it| it.generated != catalog::GeneratedKind::Virtual).map(|it| it.name.clone()),
+            facts.columns.iter().filter(|it| it.generated != catalog::GeneratedKind::Virtual).map(|it| it.name.clone()),
         );
         let needs_list =
-            columns::mapped_columns(config, table).is_ok_and(|mapped| columns::has_generated(table, &mapped));
+            columns::mapped_columns(table, facts).is_ok_and(|mapped| columns::has_generated(facts, &mapped));
         let mut entry = setup_plan::table_entry(&name, needs_list.then_some(&all), COLUMN_LISTS);
-        if !config.own.row_filter.is_empty() {
-            entry += &setup_plan::filter_clause(&config.own.row_filter);
+        if !table.own.row_filter.is_empty() {
+            entry += &setup_plan::filter_clause(&table.own.row_filter);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             let words = [("outbox_messages", &*name), ("table_text", &quote_literal(&name)), ("table_entry", &entry)];
-            step.sql = block(statement!(setup, entry_if_missing), config, &words);
+            step.sql = block(statement!(setup, entry_if_missing), table, &words);
         }
-        for object in self.install.iter().filter(|_| config.listed.entry == 0) {
-            let mapping = columns::mapping(config, table)?;
-            let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
-            let mut step = object.step(config, &name, mapping.preset(), payload)?;
+        for object in self.install.iter().filter(|_| table.listed.entry == 0) {
+            let mapping = columns::mapping(table, facts)?;
+            let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
+            let mut step = object.step(table, &name, mapping.preset(), payload)?;
             if *object == OptionalObject::Record {
                 step.sql += &format!("\n{}", setup_plan::sequence_rights(&name));
             }
@@ -85,8 +85,8 @@ impl SetupArgs {
 }
 
 /// Returns a DO block on one line, because some migration tools split statements at a semicolon that ends a line.
-fn block(statement: &str, config: &Settings, words: &[(&str, &str)]) -> String {
-    let publication = &config.postgres.publication;
+fn block(statement: &str, settings: &Settings, words: &[(&str, &str)]) -> String {
+    let publication = &settings.postgres.publication;
     let own = [("publication_text", &*quote_literal(publication)), ("publication_name", &quote_ident(publication))];
     let body = fill(&statement.replace('\n', " "), &[&own, words].concat());
     if body.contains("$walpost$") {

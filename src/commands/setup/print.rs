@@ -14,20 +14,21 @@ use crate::operations::slot_admin::inspect_table;
 
 impl Setup<'_> {
     /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
-    pub(super) async fn print(&mut self, config: &Outbox, server: &ServerFacts, mut plan: SetupPlan) -> Fallible {
-        for table in added_separately(config).iter().filter(|table| table.state != TableState::Gone) {
-            let config = &config.for_table(table);
-            if let TableState::Waiting(_) = table.state {
-                plan.notes.push(format!("{} must join with its rows, so run `walpost setup` as its owner", table.name));
+    pub(super) async fn print(&mut self, outbox: &Outbox, server: &ServerFacts, mut plan: SetupPlan) -> Fallible {
+        for listed in added_separately(outbox).iter().filter(|listed| listed.state != TableState::Gone) {
+            let table = &outbox.for_table(listed);
+            if let TableState::Waiting(_) = listed.state {
+                plan.notes
+                    .push(format!("{} must join with its rows, so run `walpost setup` as its owner", listed.name));
                 continue;
             }
-            let mut database = inspect_table(self.client, config).await?;
+            let mut database = inspect_table(self.client, table).await?;
             if !self.args.create_table {
                 database.usable_table()?;
             }
             // The shared steps create the publication.
-            database.publication.get_or_insert_with(|| PublicationFacts::empty(&config.postgres.publication));
-            add_steps(&mut plan, self.args.plan(config, &database, None)?);
+            database.publication.get_or_insert_with(|| PublicationFacts::empty(&table.postgres.publication));
+            add_steps(&mut plan, self.args.plan(table, &database, None)?);
         }
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
         write_plan(&plan, self.out)
@@ -36,29 +37,29 @@ impl Setup<'_> {
 
 impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
-    pub fn print_offline(&self, config: &Settings, out: &mut dyn Write) -> Fallible {
-        let config = &Outbox::declared(config);
-        let first = config.first();
+    pub fn print_offline(&self, settings: &Settings, out: &mut dyn Write) -> Fallible {
+        let outbox = &Outbox::declared(settings);
+        let first = outbox.reference_table();
         let table = TablePattern::parse(&first.own.name)?.literal();
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
         let wanted = setup_plan::DesiredState {
-            without_table: !config.kind().requires_its_table(),
+            without_table: !outbox.kind().requires_its_table(),
             ..self.wanted(&first, &table)
         };
         let mut plan = setup_plan::plan(&wanted, &empty);
-        let publication = PublicationFacts::empty(&config.postgres.publication);
-        for table in added_separately(config).iter().filter(|table| !config.list.is_pattern(table.entry)) {
+        let publication = PublicationFacts::empty(&outbox.postgres.publication);
+        for table in added_separately(outbox).iter().filter(|table| !outbox.list.is_pattern(table.entry)) {
             let present = CurrentState { publication: Some(&publication), ..empty.clone() };
-            add_steps(&mut plan, setup_plan::plan(&self.wanted(&config.for_table(table), &table.name), &present));
+            add_steps(&mut plan, setup_plan::plan(&self.wanted(&outbox.for_table(table), &table.name), &present));
         }
         write_plan(&plan, out)
     }
 }
 
 /// Returns the tables whose steps are not part of the slot's plan.
-fn added_separately(config: &Outbox) -> &[Arc<ListedTable>] {
-    if config.kind().requires_its_table() { &[] } else { config.list.tables() }
+fn added_separately(outbox: &Outbox) -> &[Arc<ListedTable>] {
+    if outbox.kind().requires_its_table() { &[] } else { outbox.list.tables() }
 }
 
 fn add_steps(plan: &mut SetupPlan, of_table: SetupPlan) {

@@ -43,18 +43,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Setup<'_> {
     /// Sets up the slot, or each shard if the outbox is sharded.
-    pub(super) async fn each_shard(&mut self, config: &Outbox) -> Fallible {
+    pub(super) async fn each_shard(&mut self, outbox: &Outbox) -> Fallible {
         let client = self.client;
-        let outbox = &config.postgres.slot;
-        let layout = shard_layout::read(client, outbox).await?;
+        let outbox_name = &outbox.postgres.slot;
+        let layout = shard_layout::read(client, outbox_name).await?;
         if !layout.is_divided() {
-            self.one_slot(config, None).await?;
+            self.one_slot(outbox, None).await?;
         }
         for shard in layout.in_state(ShardState::Open) {
-            if config.shard.is_none_or(|only| shard.index == only) {
+            if outbox.shard.is_none_or(|only| shard.index == only) {
                 let filter =
-                    row_filter(&sharded_table(config)?, inspect(client, config).await?.usable_table()?, shard)?;
-                self.one_slot(&shard.config(config), filter.as_deref()).await?;
+                    row_filter(&sharded_table(outbox)?, inspect(client, outbox).await?.usable_table()?, shard)?;
+                self.one_slot(&shard.outbox(outbox), filter.as_deref()).await?;
             }
         }
         if self.args.print {
@@ -64,25 +64,25 @@ impl Setup<'_> {
         if self.args.grants.is_some() && shard_layout::is_known(client).await? {
             steps::make_shards_table(client).await?;
         }
-        self.old_shards(config, &layout).await?;
-        let layout = shard_layout::read(client, outbox).await?;
+        self.old_shards(outbox, &layout).await?;
+        let layout = shard_layout::read(client, outbox_name).await?;
         // If the lock is taken, the prepared shards may belong to a resharding in progress.
-        if !layout.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
+        if !layout.places.iter().any(is_leftover) || recovery::lock(client, outbox_name).await?.is_some() {
             return Ok(());
         }
-        let removed = self.remove_leftovers(config).await;
+        let removed = self.remove_leftovers(outbox).await;
         // `run --setup` keeps this session.
-        recovery::unlock(client, outbox).await?;
+        recovery::unlock(client, outbox_name).await?;
         removed
     }
 
     /// Applies `--adopt` and `--accept-gap` to the slots that still drain after a resharding, and reports their gaps.
-    async fn old_shards(&mut self, config: &Outbox, layout: &ShardLayout) -> Fallible {
+    async fn old_shards(&mut self, outbox: &Outbox, layout: &ShardLayout) -> Fallible {
         let client = self.client;
-        let outbox = &config.postgres.slot;
-        for shard in layout.served_by(config.shard).into_iter().filter(|shard| shard.state == ShardState::Closing) {
+        let outbox_name = &outbox.postgres.slot;
+        for shard in layout.served_by(outbox.shard).into_iter().filter(|shard| shard.state == ShardState::Closing) {
             let slot = &shard.slot;
-            let own = &shard.config(config);
+            let own = &shard.outbox(outbox);
             let mut database = inspect(client, own).await?;
             let is_drained = |checkpoint: &Checkpoint| {
                 shard.closes_at.is_some_and(|end| checkpoint.confirmed_lsn >= end)
@@ -102,8 +102,8 @@ impl Setup<'_> {
                 GapDecision::RecreateSlot => {
                     lock(client, slot, "recovered").await?;
                     // The horizons of the new shards have passed the rows of the gap, and must not cover them.
-                    interval::end(client, outbox, None).await?;
-                    closing::close(client, config, outbox, slot).await?;
+                    interval::end(client, outbox_name, None).await?;
+                    closing::close(client, outbox, outbox_name, slot).await?;
                     writeln!(self.out, "slot {slot}: removed, because other slots have replaced it")?;
                 }
             }
@@ -111,47 +111,47 @@ impl Setup<'_> {
         Ok(())
     }
 
-    pub(super) async fn reshard(&mut self, config: &Outbox, count: u32) -> Fallible {
+    pub(super) async fn reshard(&mut self, outbox: &Outbox, count: u32) -> Fallible {
         let client = self.client;
-        let outbox = &config.postgres.slot;
-        refuse_if(shards::conflict(config, count))?;
-        let only = &sharded_table(config)?;
-        let table = self.prepare_schema(config).await?;
-        lock(client, outbox, "resharded or recovered").await?;
-        let layout = shard_layout::read(client, outbox).await?;
+        let outbox_name = &outbox.postgres.slot;
+        refuse_if(shards::conflict(outbox, count))?;
+        let only = &sharded_table(outbox)?;
+        let table = self.prepare_schema(outbox).await?;
+        lock(client, outbox_name, "resharded or recovered").await?;
+        let layout = shard_layout::read(client, outbox_name).await?;
         if let Some(closing) = layout.in_state(ShardState::Closing).next() {
             let reason =
                 format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
             let remedy = "start the relay for that slot, or see `walpost status`";
             return Err(Failure::new(FailureKind::Temporary, reason, remedy));
         }
-        self.remove_leftovers(config).await?;
+        self.remove_leftovers(outbox).await?;
         // A new shard may get the name of a slot that was torn down, but not its keys.
-        left_behind::inherit(client, config, outbox).await?;
+        left_behind::inherit(client, outbox, outbox_name).await?;
         let shards = counted(count.into(), if count == 1 { "slot" } else { "shard" });
         let mut old: Vec<ShardSlot> = layout.in_state(ShardState::Open).cloned().collect();
         if old.len().max(1) == count as usize {
-            self.each_shard(config).await?;
+            self.each_shard(outbox).await?;
             return Ok(writeln!(self.out, "the outbox already has {shards}")?);
         }
-        let database = inspect(client, config).await?;
+        let database = inspect(client, outbox).await?;
         if old.is_empty() && (database.slot.is_some() || database.checkpoint.is_some()) {
-            self.one_slot(config, None).await?;
-            old.push(undivided(config));
+            self.one_slot(outbox, None).await?;
+            old.push(undivided(outbox));
         }
         if old.is_empty() {
-            require_known_keys(client, outbox).await?;
+            require_known_keys(client, outbox_name).await?;
         }
-        let new = new_shards(config, &layout, count)?;
+        let new = new_shards(outbox, &layout, count)?;
         // This list holds the row filter that each publication has after the switch.
         let mut filters = Vec::new();
         for shard in &old {
-            require_replaceable(client, config, shard).await?;
+            require_replaceable(client, outbox, shard).await?;
             filters.push((shard, Some(closed_filter(row_filter(only, &table, shard)?.as_deref()))));
         }
         for shard in &new {
             filters.push((shard, row_filter(only, &table, shard)?));
-            require_unused_names(client, config, shard).await?;
+            require_unused_names(client, outbox, shard).await?;
         }
         let existing_rows = SlotCreationSnapshot::now(client).await?;
         if let [ShardSlot { count: 1, .. }] = old[..]
@@ -166,20 +166,20 @@ impl Setup<'_> {
                     kafka_cluster.or(checkpoint::read(client, &shard.slot).await?.and_then(|it| it.kafka_cluster_id));
             }
             for (shard, filter) in filters.iter().skip(old.len()) {
-                shard_layout::prepare(client, outbox, shard).await?;
+                shard_layout::prepare(client, outbox_name, shard).await?;
                 // Without old slots, the new slots must also receive the rows that commit before the switch.
                 let filter = if old.is_empty() { filter.clone() } else { Some(closed_filter(filter.as_deref())) };
-                self.one_slot(&shard.config(config), filter.as_deref()).await?;
+                self.one_slot(&shard.outbox(outbox), filter.as_deref()).await?;
                 // If the outbox has already published, a new shard inherits its cluster and skips the checks of a first
                 // run.
                 if let Some(id) = &kafka_cluster {
                     checkpoint::set_kafka_cluster(client, &shard.slot, id).await?;
                 }
             }
-            self.switch_with_retries(config, &table, &filters).await
+            self.switch_with_retries(outbox, &table, &filters).await
         };
         if let Err(error) = switched.await {
-            if let Err(error) = self.remove_leftovers(config).await {
+            if let Err(error) = self.remove_leftovers(outbox).await {
                 let warning =
                     "the new slots could not be removed, and retain WAL; run `walpost setup` again to remove them";
                 let _ = writeln!(self.out, "warning: {warning} ({error})");
@@ -190,17 +190,17 @@ impl Setup<'_> {
         if old.is_empty() {
             self.print_backlog(only, &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
         }
-        self.wait_until_drained(config, &old).await
+        self.wait_until_drained(outbox, &old).await
     }
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
-    async fn prepare_schema(&mut self, config: &Outbox) -> Fallible<TableFacts> {
-        let only = &sharded_table(config)?;
-        if let Some(gap) = held_tables::list(self.client, config).await?.first() {
+    async fn prepare_schema(&mut self, outbox: &Outbox) -> Fallible<TableFacts> {
+        let only = &sharded_table(outbox)?;
+        if let Some(gap) = held_tables::list(self.client, outbox).await?.first() {
             let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
             return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
         }
-        let mut database = inspect(self.client, config).await?;
+        let mut database = inspect(self.client, outbox).await?;
         if database.version < COLUMN_LISTS {
             let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);
             return refuse(reason, "shards require PostgreSQL 15 or later");
@@ -217,12 +217,12 @@ impl Setup<'_> {
 
     async fn switch_with_retries(
         &mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         table: &TableFacts,
         filters: &ShardFilters<'_>,
     ) -> Fallible {
         let mut attempts = 0;
-        while let Err(error) = switch(self.client, config, table, filters).await {
+        while let Err(error) = switch(self.client, outbox, table, filters).await {
             attempts += 1;
             // lock_not_available
             if !step_failed_with(&error, "55P03") || attempts == SWITCH_ATTEMPTS {
@@ -237,11 +237,11 @@ impl Setup<'_> {
     }
 
     /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
-    async fn remove_leftovers(&mut self, config: &Outbox) -> Fallible {
+    async fn remove_leftovers(&mut self, outbox: &Outbox) -> Fallible {
         let client = self.client;
         let out = &mut *self.out;
-        for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
-            let database = inspect(client, &shard.config(config)).await?;
+        for shard in shard_layout::read(client, &outbox.postgres.slot).await?.places.into_iter().filter(is_leftover) {
+            let database = inspect(client, &shard.outbox(outbox)).await?;
             // The slot is dropped first, because it retains WAL.
             if shard.state == ShardState::Prepared {
                 if database.slot.is_some() {
@@ -260,7 +260,7 @@ impl Setup<'_> {
     }
 
     /// Waits until the running relays, if there are any, have drained the old slots.
-    async fn wait_until_drained(&mut self, config: &Outbox, old: &[ShardSlot]) -> Fallible {
+    async fn wait_until_drained(&mut self, outbox: &Outbox, old: &[ShardSlot]) -> Fallible {
         let mut has_relay = false;
         for shard in old {
             shard_layout::closes_at(self.client, &shard.slot).await?;
@@ -268,10 +268,10 @@ impl Setup<'_> {
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            let layout = shard_layout::read(self.client, &config.postgres.slot).await?;
+            let layout = shard_layout::read(self.client, &outbox.postgres.slot).await?;
             let closing: Vec<&str> = layout.in_state(ShardState::Closing).map(|shard| shard.slot.as_str()).collect();
             if closing.is_empty() {
-                return self.remove_leftovers(config).await;
+                return self.remove_leftovers(outbox).await;
             }
             if !has_relay || Instant::now() >= deadline {
                 return Ok(writeln!(
@@ -288,8 +288,8 @@ impl Setup<'_> {
 }
 
 /// Returns the table whose rows the shards divide.
-fn sharded_table(config: &Outbox) -> Fallible<Table> {
-    let Some(only) = config.only_table() else {
+fn sharded_table(outbox: &Outbox) -> Fallible<Table> {
+    let Some(only) = outbox.only_table() else {
         let reason =
             "the slot serves several tables ([tables] or a pattern), but only a slot with one table can be sharded";
         return refuse(reason, "give the busiest table its own relay and slot");
@@ -301,9 +301,9 @@ fn sharded_table(config: &Outbox) -> Fallible<Table> {
 type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
 /// Runs the transaction in which the new shards replace the old ones.
-async fn switch(client: &Client, config: &Outbox, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
+async fn switch(client: &Client, outbox: &Outbox, table: &TableFacts, filters: &ShardFilters<'_>) -> Fallible {
     let version = catalog::server_version(client).await?;
-    let only = &sharded_table(config)?;
+    let only = &sharded_table(outbox)?;
     let mut mapped = columns::mapped_columns(only, table)?;
     let key: Vec<String> = columns::key_columns(only, table).into_iter().filter(|it| !mapped.contains(it)).collect();
     mapped.extend(key);
@@ -328,7 +328,7 @@ async fn switch(client: &Client, config: &Outbox, table: &TableFacts, filters: &
         }
     }
     let generation = filters.last().map_or(0, |(shard, _)| shard.generation);
-    shard_layout::switch(client, &config.postgres.slot, generation).await?;
+    shard_layout::switch(client, &outbox.postgres.slot, generation).await?;
     Ok(handover.commit().await?)
 }
 
@@ -337,9 +337,9 @@ fn is_leftover(shard: &ShardSlot) -> bool {
 }
 
 /// Returns the new shards. A single shard uses the configured names again.
-fn new_shards(config: &Settings, layout: &ShardLayout, count: u32) -> Fallible<Vec<ShardSlot>> {
+fn new_shards(settings: &Settings, layout: &ShardLayout, count: u32) -> Fallible<Vec<ShardSlot>> {
     let generation = layout.generation() + 1;
-    let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
+    let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(settings) };
     if count == 1 {
         return Ok(vec![whole]);
     }
@@ -351,17 +351,17 @@ fn new_shards(config: &Settings, layout: &ShardLayout, count: u32) -> Fallible<V
     Shard::all(generation, count)?.into_iter().map(named).collect()
 }
 
-fn undivided(config: &Settings) -> ShardSlot {
-    let slot = config.postgres.slot.clone();
-    let publication = config.postgres.publication.clone();
+fn undivided(settings: &Settings) -> ShardSlot {
+    let slot = settings.postgres.slot.clone();
+    let publication = settings.postgres.publication.clone();
     ShardSlot { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
 }
 
 /// Fails unless new shards can safely replace this shard.
-async fn require_replaceable(client: &Client, config: &Outbox, shard: &ShardSlot) -> Fallible {
-    let config = shard.config(config);
-    let database = inspect(client, &config).await?;
-    match database.verdict(&config, None) {
+async fn require_replaceable(client: &Client, outbox: &Outbox, shard: &ShardSlot) -> Fallible {
+    let outbox = shard.outbox(outbox);
+    let database = inspect(client, &outbox).await?;
+    match database.verdict(&outbox, None) {
         ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => {}
         ResumeVerdict::NotSetUp(diagnosis) | ResumeVerdict::Refused(diagnosis) => {
             return refuse(diagnosis.reason, diagnosis.remedy);
@@ -382,7 +382,7 @@ async fn require_replaceable(client: &Client, config: &Outbox, shard: &ShardSlot
         );
     }
     // Without the setting, the new shards would include rows that the old ones exclude.
-    let only = &sharded_table(config)?;
+    let only = &sharded_table(&outbox)?;
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
     if let Some(filter) = filter.filter(|_| only.own.row_filter.is_empty()) {
         let reason =
@@ -411,8 +411,8 @@ async fn require_known_keys(client: &Client, slot: &str) -> Fallible {
 
 /// Fails if an object already has a new shard's name, because it would send rows too early or be dropped with the
 /// shard.
-async fn require_unused_names(client: &Client, config: &Outbox, shard: &ShardSlot) -> Fallible {
-    let database = inspect(client, &shard.config(config)).await?;
+async fn require_unused_names(client: &Client, outbox: &Outbox, shard: &ShardSlot) -> Fallible {
+    let database = inspect(client, &shard.outbox(outbox)).await?;
     let taken = match (database.publication, database.slot) {
         (None, None) => return Ok(()),
         (Some(_), _) => format!("publication {}", shard.publication),

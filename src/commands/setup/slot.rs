@@ -16,15 +16,15 @@ impl Setup<'_> {
     /// Creates the slot if necessary. If it creates the slot and can identify the older rows, it returns them.
     pub(super) async fn ensure_slot(
         &mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         server: &ServerFacts,
         database: &Inspection,
         recreate: bool,
     ) -> Fallible<Option<SlotCreationSnapshot>> {
         let client = self.client;
         let out = &mut self.out;
-        let name = &config.postgres.slot;
-        let table = config.only_table().map_or_else(|| "the tables".to_owned(), |only| only.own.name);
+        let name = &outbox.postgres.slot;
+        let table = outbox.only_table().map_or_else(|| "the tables".to_owned(), |only| only.own.name);
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();
@@ -36,7 +36,7 @@ impl Setup<'_> {
             slot::drop(client, name).await?;
             writeln!(out, "slot {name}: dropped, because it cannot send the missing rows")?;
         }
-        let connector = Connector::new(&config.postgres)?;
+        let connector = Connector::new(&outbox.postgres)?;
         let creation = async {
             match create_with_snapshot(&connector, name).await {
                 Some(created) => Ok(created),
@@ -51,7 +51,7 @@ impl Setup<'_> {
             // insufficient_privilege
             Err(error) if error.sqlstate() == Some("42501") => {
                 let role = server::role(client, None).await?.name;
-                let remedy = if config.postgres.sharded_slot.is_some() {
+                let remedy = if outbox.postgres.sharded_slot.is_some() {
                     sharding_remedy(&role)
                 } else {
                     replication_remedy(&role, self.args.grants.as_deref())

@@ -35,15 +35,15 @@ pub struct RelayLacksTableError {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_table(&mut self, config: &Table) -> Fallible<Option<TableFacts>> {
-        let lookup = catalog::table(self.client, &TablePattern::parse(&config.own.name)?.literal()).await?;
+    pub(super) async fn find_table(&mut self, table: &Table) -> Fallible<Option<TableFacts>> {
+        let lookup = catalog::table(self.client, &TablePattern::parse(&table.own.name)?.literal()).await?;
         Ok(lookup.found().cloned())
     }
 
     /// Returns the table, and creates it first if it is missing and `--create-table` is given.
-    pub(super) async fn ensure_table(&mut self, config: &Table, database: &mut Inspection) -> Fallible<TableFacts> {
+    pub(super) async fn ensure_table(&mut self, table: &Table, database: &mut Inspection) -> Fallible<TableFacts> {
         for step in
-            self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Table)
+            self.args.plan(table, database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Table)
         {
             self.run_step(step, None).await?;
             database.lookup = catalog::table(self.client, &database.table_name).await?;
@@ -54,37 +54,37 @@ impl Setup<'_> {
     /// Checks that the existing tables can be published and can share a slot, before anything is created.
     pub(super) async fn check_tables(
         &mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         server: &ServerFacts,
         database: &Inspection,
     ) -> Fallible {
-        let (tables, problems) = self.inspect_tables(config, database).await?;
+        let (tables, problems) = self.inspect_tables(outbox, database).await?;
         problems.iter().try_for_each(|problem| writeln!(self.out, "warning: {problem}"))?;
-        for InspectedTable { config, facts: table, .. } in &tables {
-            catalog::usable(&table.table_name(), &TableLookup::Found(Box::new(table.clone())))?;
-            let not_sent = columns::not_sent(table, &columns::mapped_columns(config, table)?, server.version);
+        for InspectedTable { table, facts, .. } in &tables {
+            catalog::usable(&facts.table_name(), &TableLookup::Found(Box::new(facts.clone())))?;
+            let not_sent = columns::not_sent(facts, &columns::mapped_columns(table, facts)?, server.version);
             if !not_sent.is_empty() {
                 let version = &server.version_text;
                 let names = not_sent.join(", ");
                 let reason = format!(
                     "Postgres {version} does not replicate generated columns, such as {names} of {}",
-                    table.sql()
+                    facts.sql()
                 );
                 return refuse(reason, columns::PLAIN_COLUMN);
             }
-            refuse_if(columns::without_own_ids(config, table).filter(|_| config.outbox.kind().separates_tables()))?;
+            refuse_if(columns::without_own_ids(table, facts).filter(|_| table.outbox.kind().separates_tables()))?;
         }
         Ok(())
     }
 
     /// Returns the settings with their tables. A named table must exist or be created, unless a relay will wait for it.
     pub(super) async fn find_tables(&mut self, given: &Settings) -> Fallible<Outbox> {
-        let config = definition::apply(self.client, given).await?;
-        let missing = Vec::from_iter(config.list.tables().iter().filter(|it| it.state == TableState::Missing));
-        if missing.is_empty() || self.args.print || self.args.at_start && missing.len() < config.list.entries().len() {
-            return Ok(config);
+        let outbox = definition::apply(self.client, given).await?;
+        let missing = Vec::from_iter(outbox.list.tables().iter().filter(|it| it.state == TableState::Missing));
+        if missing.is_empty() || self.args.print || self.args.at_start && missing.len() < outbox.list.entries().len() {
+            return Ok(outbox);
         }
-        for table in missing.into_iter().map(|table| config.for_table(table)) {
+        for table in missing.into_iter().map(|table| outbox.for_table(table)) {
             let mut database = inspect_table(self.client, &table).await?;
             self.ensure_table(&table, &mut database).await?;
         }
@@ -92,13 +92,13 @@ impl Setup<'_> {
     }
 
     /// Accepts the tables that a user has added to the publication.
-    pub(super) async fn accept_added_tables(&self, config: &Outbox) -> Fallible {
+    pub(super) async fn accept_added_tables(&self, outbox: &Outbox) -> Fallible {
         if self.args.print {
             return Ok(());
         }
         let version = catalog::server_version(self.client).await?;
         let acceptor = if self.args.at_start { Acceptor::Relay } else { Acceptor::Command };
-        Ok(added_entries::accept_unless_streaming(self.client, version, config, acceptor).await?)
+        Ok(added_entries::accept_unless_streaming(self.client, version, outbox, acceptor).await?)
     }
 
     pub(super) fn warn_about_foreign_tables(&mut self, database: &Inspection) -> Fallible {
@@ -110,9 +110,9 @@ impl Setup<'_> {
     }
 
     /// Returns the tables to set up. After its first start, a relay leaves the matches of a pattern as they are.
-    fn wanted_tables(&self, config: &Outbox, is_set_up: bool) -> Vec<Table> {
-        config.tables_where(|it| {
-            it.state == TableState::Served && !(self.args.at_start && is_set_up && config.list.is_pattern(it.entry))
+    fn wanted_tables(&self, outbox: &Outbox, is_set_up: bool) -> Vec<Table> {
+        outbox.tables_where(|it| {
+            it.state == TableState::Served && !(self.args.at_start && is_set_up && outbox.list.is_pattern(it.entry))
         })
     }
 
@@ -120,14 +120,14 @@ impl Setup<'_> {
     /// match whose columns it cannot read, so such a table must not keep the others from being set up either.
     async fn inspect_tables(
         &mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         database: &Inspection,
     ) -> Fallible<(Vec<InspectedTable>, Vec<String>)> {
-        let tables = self.wanted_tables(config, database.checkpoint.is_some());
+        let tables = self.wanted_tables(outbox, database.checkpoint.is_some());
         let tables = catalog::inspect_tables(self.client, database.version, tables).await?;
-        let problem = |InspectedTable { config, facts, publication }: &InspectedTable| {
-            let is_published = config.is_pattern_match() && publication.as_ref().is_some_and(|it| it.in_itself);
-            let error = columns::mapped_columns(config, facts).err().filter(|_| is_published)?;
+        let problem = |InspectedTable { table, facts, publication }: &InspectedTable| {
+            let is_published = table.is_pattern_match() && publication.as_ref().is_some_and(|it| it.in_itself);
+            let error = columns::mapped_columns(table, facts).err().filter(|_| is_published)?;
             Some(format!(
                 "the rows of {} are parked, because its columns cannot be read: {}",
                 facts.sql(),
@@ -136,26 +136,26 @@ impl Setup<'_> {
         };
         let problems = Vec::from_iter(tables.iter().filter_map(problem));
         // If no table can be read, the settings are wrong.
-        if problems.len() == config.existing_tables().len() {
+        if problems.len() == outbox.existing_tables().len() {
             return Ok((tables, Vec::new()));
         }
-        Ok((tables.into_iter().filter(|table| problem(table).is_none()).collect(), problems))
+        Ok((tables.into_iter().filter(|inspected| problem(inspected).is_none()).collect(), problems))
     }
 
     /// Adds the tables of a shared slot to the publication. This loses no rows, so a checkpoint that `is_gapless` is updated
     /// for the change.
-    pub(super) async fn add_tables(&mut self, config: &Outbox, database: &Inspection, is_gapless: bool) -> Fallible {
-        if config.kind().requires_its_table() {
+    pub(super) async fn add_tables(&mut self, outbox: &Outbox, database: &Inspection, is_gapless: bool) -> Fallible {
+        if outbox.kind().requires_its_table() {
             return Ok(());
         }
-        let (client, postgres, version) = (self.client, &config.postgres, database.version);
-        let (tables, _) = self.inspect_tables(config, database).await?;
+        let (client, postgres, version) = (self.client, &outbox.postgres, database.version);
+        let (tables, _) = self.inspect_tables(outbox, database).await?;
         let mut notes = Vec::new();
-        for InspectedTable { config, facts, publication } in &tables {
+        for InspectedTable { table, facts, publication } in &tables {
             let is_new = publication.as_ref().is_none_or(|publication| !publication.covers());
             let present = CurrentState { table: Some(facts), publication: publication.as_ref(), ..database.present() };
-            let plan = self.args.plan_for(config, &facts.table_name(), &present, None)?;
-            if !config.is_pattern_match() || notes.is_empty() {
+            let plan = self.args.plan_for(table, &facts.table_name(), &present, None)?;
+            if !table.is_pattern_match() || notes.is_empty() {
                 notes.extend(plan.notes);
             }
             for step in plan
@@ -168,17 +168,17 @@ impl Setup<'_> {
                     continue;
                 }
                 if step.done {
-                    if !config.is_pattern_match() {
+                    if !table.is_pattern_match() {
                         self.run_step(step, None).await?;
                     }
                     continue;
                 }
                 if let Some(holder) = database.slot_holder().filter(|_| is_new) {
-                    return Err(relay_lacks(config, holder));
+                    return Err(relay_lacks(table, holder));
                 }
                 let follows = is_gapless
                     && database.checkpoint.is_some()
-                    && table_list::follow(client, version, &config.outbox, &database.recorded, &[]).await?;
+                    && table_list::follow(client, version, &table.outbox, &database.recorded, &[]).await?;
                 let current = if follows { checkpoint::read(client, &postgres.slot).await? } else { None };
                 let follow =
                     current.as_ref().map(|it| following(it, &postgres.publication, &database.recorded, version));
@@ -189,45 +189,49 @@ impl Setup<'_> {
                 self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: is_new, ..follow })).await?;
                 // For a new slot, the caller does this with the slot's own snapshot.
                 if is_new && follows {
-                    self.finish_table(config).await?;
-                    self.save_backlog(config, &SlotCreationSnapshot::now(client).await?).await?;
+                    self.finish_table(table).await?;
+                    self.save_backlog(table, &SlotCreationSnapshot::now(client).await?).await?;
                 }
             }
         }
-        let mut printed = self.args.plan_slot(config, database, None)?.notes;
+        let mut printed = self.args.plan_slot(outbox, database, None)?.notes;
         for note in notes {
             if !printed.contains(&note) {
                 writeln!(self.out, "note: {note}")?;
                 printed.push(note);
             }
         }
-        let served = config.list.tables().iter().filter(|table| table.state == TableState::Served).count();
+        let served = outbox.list.tables().iter().filter(|listed| listed.state == TableState::Served).count();
         Ok(writeln!(self.out, "publication {}: it has {}", postgres.publication, counted(served as u64, "table"))?)
     }
 
     /// Stores the definitions and the settings, and lets the waiting tables join. `watches` must be older than the list.
-    pub(super) async fn finish_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {
+    pub(super) async fn finish_tables(&mut self, outbox: &Outbox, watches: &Watches) -> Fallible {
         let client = self.client;
-        for config in &self.wanted_tables(config, watches.last_run.is_some()) {
-            self.finish_table(config).await?;
+        for table in &self.wanted_tables(outbox, watches.last_run.is_some()) {
+            self.finish_table(table).await?;
         }
-        definition::store_settings(client, config, DefinitionWriter::Setup).await?;
-        let joined = self.join_tables(config, watches).await;
+        definition::store_settings(client, outbox, DefinitionWriter::Setup).await?;
+        let joined = self.join_tables(outbox, watches).await;
         if self.args.accept_gap {
-            for table in table_list::decide(client, config).await? {
-                writeln!(self.out, "accepted: the older rows of {} are not published", table_list::some_of(&[table]))?;
+            for table_name in table_list::decide(client, outbox).await? {
+                writeln!(
+                    self.out,
+                    "accepted: the older rows of {} are not published",
+                    table_list::some_of(&[table_name])
+                )?;
             }
         }
         joined.map_err(|error| error.if_not_permitted(AS_OWNER))
     }
 
-    async fn join_tables(&mut self, config: &Outbox, watches: &Watches) -> Fallible {
+    async fn join_tables(&mut self, outbox: &Outbox, watches: &Watches) -> Fallible {
         let client = self.client;
-        let database = inspect(client, config).await?;
-        let waiting = config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
-        if let Some(holder) = database.slot_holder().filter(|_| !watches.expect(config)) {
+        let database = inspect(client, outbox).await?;
+        let waiting = outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
+        if let Some(holder) = database.slot_holder().filter(|_| !watches.expect(outbox)) {
             if self.args.takes_over.is_none() {
-                watches.announce(client, config).await?;
+                watches.announce(client, outbox).await?;
             }
             if self.args.at_start || self.args.takes_over.is_some() {
                 return waiting.first().map_or(Ok(()), |table| Err(relay_lacks(table, holder)));
@@ -237,8 +241,8 @@ impl Setup<'_> {
         if database.checkpoint.is_none() {
             return Ok(());
         }
-        table_list::follow(client, database.version, config, &database.recorded, &[]).await?;
-        watches.store(client, config, false).await?;
+        table_list::follow(client, database.version, outbox, &database.recorded, &[]).await?;
+        watches.store(client, outbox, false).await?;
         // One table's failure does not keep the others waiting.
         let mut result = Ok(());
         for table in waiting.iter().filter(|_| !self.args.at_start) {
@@ -252,24 +256,24 @@ impl Setup<'_> {
 
     /// Checks the tables that the running relay does not know yet, and grants their privileges.
     async fn prepare_tables(&mut self, waiting: Vec<Table>, database: &Inspection) -> Fallible {
-        for table in &catalog::inspect_tables(self.client, database.version, waiting).await? {
-            joining::check(self.client, database.version, table).await?;
-            self.grant(&table.config, &table.facts, database).await?;
+        for inspected in &catalog::inspect_tables(self.client, database.version, waiting).await? {
+            joining::check(self.client, database.version, inspected).await?;
+            self.grant(&inspected.table, &inspected.facts, database).await?;
             writeln!(
                 self.out,
                 "table {}: it joins when the relays have restarted with these settings. Unless their role owns the table \
                  and the publication, run this command again afterwards",
-                table_list::some_of(&[table.facts.sql()])
+                table_list::some_of(&[inspected.facts.sql()])
             )?;
         }
         Ok(())
     }
 
-    async fn grant(&mut self, config: &Table, table: &TableFacts, database: &Inspection) -> Fallible {
-        let present = CurrentState { table: Some(table), ..database.present() };
-        let plan = self.args.plan_for(config, &table.table_name(), &present, None)?;
+    async fn grant(&mut self, table: &Table, facts: &TableFacts, database: &Inspection) -> Fallible {
+        let present = CurrentState { table: Some(facts), ..database.present() };
+        let plan = self.args.plan_for(table, &facts.table_name(), &present, None)?;
         for step in plan.steps.iter().filter(|step| step.kind == SetupObjectKind::Grants) {
-            self.run_grants(step, table).await?;
+            self.run_grants(step, facts).await?;
         }
         Ok(())
     }
@@ -288,17 +292,17 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn join_table(&mut self, config: &Table, database: &Inspection) -> Fallible {
-        let (Some(table), TableState::Waiting(origin)) = (self.find_table(config).await?, config.listed.state) else {
+    async fn join_table(&mut self, table: &Table, database: &Inspection) -> Fallible {
+        let (Some(facts), TableState::Waiting(origin)) = (self.find_table(table).await?, table.listed.state) else {
             return Ok(());
         };
         let origin = if self.args.takes_over.is_some() { TableOrigin::Older } else { origin };
-        let rows = match RowRange::of(origin, config) {
+        let rows = match RowRange::of(origin, table) {
             Some(rows) => rows,
             None if self.args.accept_gap => RowRange::None,
             None => {
-                let conditions = RowRange::All.conditions(config, &table, &columns::mapping(config, &table)?);
-                if conditions.has_rows(self.client, &table).await?.0 {
+                let conditions = RowRange::All.conditions(table, &facts, &columns::mapping(table, &facts)?);
+                if conditions.has_rows(self.client, &facts).await?.0 {
                     return Err(decision_required(Diagnosis::new(
                         "it was recreated, and may hold a restored history",
                         RECOVER_ALL,
@@ -307,22 +311,22 @@ impl Setup<'_> {
                 RowRange::All
             }
         };
-        self.grant(config, &table, database).await?;
-        if let Some(Joined { rows, left }) = joining::join(self.client, config, rows).await? {
+        self.grant(table, &facts, database).await?;
+        if let Some(Joined { rows, left }) = joining::join(self.client, table, rows).await? {
             writeln!(
                 self.out,
                 "table {}: joined the publication with {}",
-                table_list::some_of(&[table.sql()]),
+                table_list::some_of(&[facts.sql()]),
                 counted(rows, "existing row")
             )?;
             left.iter()
                 .filter(|_| !self.args.accept_gap)
                 .try_for_each(|warning| writeln!(self.out, "warning: {warning}"))?;
         }
-        self.finish_table(config).await
+        self.finish_table(table).await
     }
 }
 
-fn relay_lacks(config: &Table, holder: String) -> Failure {
-    Failure::caused_by(FailureKind::Temporary, RelayLacksTableError { table: config.own.name.clone(), holder })
+fn relay_lacks(table: &Table, holder: String) -> Failure {
+    Failure::caused_by(FailureKind::Temporary, RelayLacksTableError { table: table.own.name.clone(), holder })
 }

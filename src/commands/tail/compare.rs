@@ -67,16 +67,16 @@ impl MarkComparison {
     /// Returns `None` if the table has no mark and the comparison `is_optional`.
     pub(crate) async fn begin(
         client: &Client,
-        config: &Table,
-        table: &TableFacts,
+        table: &Table,
+        facts: &TableFacts,
         is_optional: bool,
     ) -> Fallible<Option<MarkComparison>> {
-        let mapping = Mapping::resolve(&table.relation(), &config.own.columns, config.own.preset)?;
+        let mapping = Mapping::resolve(&facts.relation(), &table.own.columns, table.own.preset)?;
         let reason =
-            format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
+            format!("there is nothing to compare with, because table {} has no column published_at", facts.sql());
         let no_mark =
             Failure::new(FailureKind::Configuration, reason, "add --records to compare with the records in Kafka");
-        let Some(marks) = PollerMarkReader::of(table, &mapping) else {
+        let Some(marks) = PollerMarkReader::of(facts, &mapping) else {
             return if is_optional { Ok(None) } else { Err(no_mark) };
         };
         let last_id = marks.last_id(client).await?;

@@ -34,7 +34,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Collects the expected records of recent rows, to compare them with the old relay's records.
 pub(super) struct RecordComparer {
-    config: Outbox,
+    outbox: Outbox,
     rows: VecDeque<ExpectedRecord>,
     bytes: usize,
     report: RecordReport,
@@ -75,8 +75,8 @@ fn size(record: &Record) -> usize {
 }
 
 impl RecordComparer {
-    pub(crate) fn new(config: &Outbox) -> RecordComparer {
-        RecordComparer { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
+    pub(crate) fn new(outbox: &Outbox) -> RecordComparer {
+        RecordComparer { outbox: outbox.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
     }
 
     pub(crate) fn add(&mut self, preview: &RowPreview) {
@@ -117,7 +117,7 @@ impl RecordComparer {
             let value_bytes = usize::MAX;
             let total_bytes = 8 * BYTES_MAX;
             let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
-            let mut sample = sampler.read(&self.config, &topic, size).map_err(|error| {
+            let mut sample = sampler.read(&self.outbox, &topic, size).map_err(|error| {
                 let code = if matches!(error, SampleError::Denied) {
                     FailureKind::NotPermitted
                 } else {
@@ -125,7 +125,7 @@ impl RecordComparer {
                 };
                 Failure::caused_by(code, error).context(format!("cannot compare with the topic {topic}"))
             })?;
-            sample.records.retain(|record| !is_own(&self.config, record));
+            sample.records.retain(|record| !is_own(&self.outbox, record));
             let expected = Vec::from_iter(rows.iter().map(|(_, row)| *row));
             for ((position, row), theirs) in rows.iter().zip(matching::pairs(&expected, &sample.records)) {
                 let names = row.record.headers.iter().map(|header| &*header.name);

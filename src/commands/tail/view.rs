@@ -59,7 +59,7 @@ enum RoutingOutcome {
 
 /// Routes rows in the same way as the relay, except that the token's epoch is always 0.
 pub(super) struct Previewer {
-    config: Outbox,
+    outbox: Outbox,
     router: Router,
     mappings: StreamMappings,
     /// The number of partitions of each existing topic.
@@ -68,16 +68,16 @@ pub(super) struct Previewer {
 
 impl Previewer {
     pub(crate) fn token_header(&self) -> &str {
-        &self.config.headers.token
+        &self.outbox.headers.token
     }
 
     pub(crate) fn new(
-        config: &Outbox,
+        outbox: &Outbox,
         tables: KnownTables,
         partitions: HashMap<String, u32>,
     ) -> Result<Previewer, TemplateError> {
-        let router = Router::new(config)?;
-        Ok(Previewer { config: config.clone(), router, mappings: StreamMappings::new(tables), partitions })
+        let router = Router::new(outbox)?;
+        Ok(Previewer { outbox: outbox.clone(), router, mappings: StreamMappings::new(tables), partitions })
     }
 
     pub(super) fn known(&mut self) -> &mut KnownTables {
@@ -87,12 +87,12 @@ impl Previewer {
     /// Returns the preview of an event, or `None` if its mark excludes it. It fails if the row's table would stop the
     /// relay.
     pub(crate) fn view(&mut self, row: &Row, place: RowPosition) -> Result<Option<RowPreview>, Diagnosis> {
-        let config = &self.config;
+        let outbox = &self.outbox;
         let renamed = self.mappings.renamed(row);
         let row = renamed.as_ref().unwrap_or(row);
         let relation = &row.relation;
         let is_of_main_table = relation.oid != MESSAGES_OID
-            && config.of_table(&relation.schema, &relation.name).own.name == config.first().own.name;
+            && outbox.of_table(&relation.schema, &relation.name).own.name == outbox.reference_table().own.name;
         let preview = |outcome, message_id| RowPreview {
             place,
             outcome,
@@ -103,7 +103,7 @@ impl Previewer {
         };
         let mut schedule = None;
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
-        let parks_bad_tables = self.mappings.parks_bad_tables(config.on_poison);
+        let parks_bad_tables = self.mappings.parks_bad_tables(outbox.on_poison);
         let message = match self.mappings.of(row, place.commit_lsn, &mut self.router) {
             Ok(None) => return Ok(None),
             Ok(Some(mapping)) => {

@@ -58,12 +58,12 @@ impl OldConnector {
     /// Checks that the argument names a usable slot of this database, and tables of this relay.
     pub(super) async fn find(
         client: &Client,
-        config: &Settings,
+        settings: &Settings,
         argument: &ConnectorArgument,
         tables: &[TableFacts],
     ) -> Fallible<OldConnector> {
         let name = &argument.slot;
-        if *name == config.postgres.slot {
+        if *name == settings.postgres.slot {
             let reason = format!("the connector and walpost cannot both use slot {name}");
             return refuse(reason, "set postgres.slot to another name");
         }
@@ -100,7 +100,7 @@ impl OldConnector {
             named,
             in_use: connector::publications_in_use(client, name).await?,
             uses_publications: theirs.plugin.as_deref() == Some("pgoutput"),
-            own: config.postgres.publication.clone(),
+            own: settings.postgres.publication.clone(),
             ..ConnectorFacts::default()
         };
         let position = theirs.confirmed_flush_lsn.unwrap_or_default();

@@ -39,7 +39,7 @@ type MissingPublications = BTreeMap<Lsn, BTreeSet<String>>;
 pub(super) struct WaitingEvents<'a> {
     pub session: &'a SqlSession,
     pub postgres: &'a Connector,
-    pub config: &'a Outbox,
+    pub outbox: &'a Outbox,
     pub tables: &'a [TableFacts],
     pub connectors: &'a [OldConnector],
     pub checkpoint: &'a Checkpoint,
@@ -64,9 +64,9 @@ impl<'a> WaitingEvents<'a> {
         if self.waiting_tables(progress, ends, &missing)?.is_empty() {
             return Ok(());
         }
-        let config = &Arc::new(self.config.clone());
-        let mut publisher = self.publisher(config).await?;
-        let outbox = &config.postgres.slot;
+        let outbox = &Arc::new(self.outbox.clone());
+        let mut publisher = self.publisher(outbox).await?;
+        let outbox_name = &outbox.postgres.slot;
         let other_slots = connector::other_slots(self.session).await?;
         loop {
             let mut waiting = self.waiting_tables(progress, ends, &missing)?;
@@ -86,7 +86,7 @@ impl<'a> WaitingEvents<'a> {
                 slot: &source.slot,
                 publications: &publications,
                 tables: wanted.iter().filter(|table| is_waiting(table.facts.oid)).collect(),
-                messages: config.messages.prefix.as_deref().filter(|_| is_waiting(MESSAGES_OID)),
+                messages: outbox.messages.prefix.as_deref().filter(|_| is_waiting(MESSAGES_OID)),
                 from,
                 to,
             };
@@ -97,7 +97,7 @@ impl<'a> WaitingEvents<'a> {
                     debug_assert!(at <= *end, "the relay skips no row of its own slot because of a waiting row");
                     progress.published.insert(*oid, PublishedRange { to: at, ..*range });
                 }
-                progress.save(self.session, outbox).await
+                progress.save(self.session, outbox_name).await
             };
             let slot = CopiedSlot::open(self.postgres, &section).await.map_err(|error| failed(&source.slot, error))?;
             match publisher.publish(slot, &section, &mut save).await {
@@ -128,7 +128,7 @@ impl<'a> WaitingEvents<'a> {
         let mut ends: BTreeMap<u32, Lsn> = self.tables.iter().map(|table| (table.oid, start)).collect();
         ends.insert(MESSAGES_OID, from);
         if from < start {
-            let publications = std::slice::from_ref(&self.config.postgres.publication);
+            let publications = std::slice::from_ref(&self.outbox.postgres.publication);
             let own =
                 SlotSection { slot, publications, tables: wanted.iter().collect(), messages: None, from, to: start };
             ends.extend(self.first_rows(&own, wanted.len()).await.map_err(|error| failed(slot, error))?);
@@ -179,7 +179,7 @@ impl<'a> WaitingEvents<'a> {
             let source = behind.iter().filter(|it| is_responsible(it)).min_by_key(|it| it.position);
             waiting.extend(source.and_then(|source| WaitingTable::of(oid, source, end_of(&oid), progress)));
         }
-        if self.config.messages.prefix.is_some() {
+        if self.outbox.messages.prefix.is_some() {
             let source = behind.iter().min_by_key(|it| it.position);
             waiting.extend(
                 source.and_then(|source| WaitingTable::of(MESSAGES_OID, source, end_of(&MESSAGES_OID), progress)),
@@ -247,7 +247,7 @@ impl<'a> WaitingEvents<'a> {
     }
 
     async fn wanted_tables(&self) -> Fallible<Vec<WantedTable>> {
-        let name = &self.config.postgres.publication;
+        let name = &self.outbox.postgres.publication;
         let mut wanted = Vec::new();
         for table in self.tables {
             let own = catalog::publication(self.session, self.session.server_version(), name, Some(table)).await?;
@@ -259,20 +259,20 @@ impl<'a> WaitingEvents<'a> {
         Ok(wanted)
     }
 
-    async fn publisher(&self, config: &'a Arc<Outbox>) -> Fallible<WaitingRowsPublisher<'a>> {
-        let mut sink = KafkaSink::start(config.settings())?;
+    async fn publisher(&self, outbox: &'a Arc<Outbox>) -> Fallible<WaitingRowsPublisher<'a>> {
+        let mut sink = KafkaSink::start(outbox.settings())?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
         // Waiting rows must queue behind the messages that a former slot has parked.
-        left_behind::inherit(self.session, config, &slot).await?;
+        left_behind::inherit(self.session, outbox, &slot).await?;
         Ok(WaitingRowsPublisher {
             client: self.session,
-            config,
-            tables: KnownTables::of(config, self.tables),
-            router: Router::new(config)?,
+            outbox,
+            tables: KnownTables::of(outbox, self.tables),
+            router: Router::new(outbox)?,
             sink,
             parked: ParkedStore { slot, system_identifier, epoch, holder: None },
-            topic_gate: Some(TopicGate::new(config.settings(), None, false)),
+            topic_gate: Some(TopicGate::new(outbox.settings(), None, false)),
             telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
         })
     }

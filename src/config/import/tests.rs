@@ -47,7 +47,7 @@ fn settings(toml: &str) -> Settings {
     std::fs::write(file.path(), toml).unwrap();
     let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
     let loaded = load(&given, &[("STAGE", "dev")].into_iter().collect(), RequiredServers::default());
-    loaded.unwrap_or_else(|errors| panic!("{errors}\n{toml}")).config
+    loaded.unwrap_or_else(|errors| panic!("{errors}\n{toml}")).settings
 }
 
 #[test]
@@ -129,8 +129,8 @@ fn an_option_that_is_not_known_to_be_harmless_is_a_difference() {
 #[test]
 fn a_converter_takes_its_options_from_the_file_that_names_it() {
     let converters = |more: &str, worker| {
-        let config = settings(&import_bytes(properties(more).as_bytes(), worker).unwrap());
-        (config.main.connect.key.unwrap(), config.main.connect.value.unwrap(), config.kafka.brokers)
+        let settings = settings(&import_bytes(properties(more).as_bytes(), worker).unwrap());
+        (settings.main.connect.key.unwrap(), settings.main.connect.value.unwrap(), settings.kafka.brokers)
     };
     let json = "org.apache.kafka.connect.json.JsonConverter";
     let own = format!("key.converter={json}\nvalue.converter.schemas.enable=false");
@@ -151,9 +151,9 @@ fn a_converter_takes_its_options_from_the_file_that_names_it() {
              value.converter.schemas.enable: false"
         ),
     ] {
-        let config =
+        let settings =
             settings(&import_bytes(properties(&format!("key.converter={json}")).as_bytes(), Some(&worker)).unwrap());
-        let found = (config.main.connect.key, config.main.connect.value, config.kafka.brokers.as_deref());
+        let found = (settings.main.connect.key, settings.main.connect.value, settings.kafka.brokers.as_deref());
         assert_eq!(found, (Some(Converter::JsonWithSchema), Some(Converter::Json), Some("k:1")), "{worker}");
     }
 }
@@ -166,16 +166,17 @@ fn debezium_server_has_its_own_names_and_defaults() {
     });
     let more = "debezium.sink.type=kafka\ndebezium.format.key=simplestring\ndebezium.format.schemas.enable=false\n\
                 debezium.sink.kafka.producer.bootstrap.servers=k:1\n%prod.debezium.source.table.include.list=${TABLE}";
-    let config = settings(&import(&format!("{server}{more}")).unwrap());
-    let formats = [config.main.connect.key, config.main.connect.value, config.main.connect.headers].map(Option::unwrap);
+    let settings = settings(&import(&format!("{server}{more}")).unwrap());
+    let formats =
+        [settings.main.connect.key, settings.main.connect.value, settings.main.connect.headers].map(Option::unwrap);
     assert_eq!(formats, [Converter::String, Converter::Json, Converter::Json]);
-    assert_eq!([&config.main.topic, &config.main.name], ["shop.{aggregate_type}", "app.events"]);
+    assert_eq!([&settings.main.topic, &settings.main.name], ["shop.{aggregate_type}", "app.events"]);
     assert!(import(&format!("{server}debezium.sink.type=pubsub")).unwrap_err().contains("only to Kafka"));
 }
 
 #[test]
 fn additional_transformations_shape_the_topic_and_the_headers() {
-    let config = settings(
+    let settings = settings(
         &import(&properties(
             "table.include.list=a.outbox,b\\\\.Outbox,a.noise\n\
              transforms=drop,o,rename,add\n\
@@ -194,15 +195,15 @@ fn additional_transformations_shape_the_topic_and_the_headers() {
         .unwrap(),
     );
     assert_eq!(
-        Vec::from_iter(Outbox::declared(&config).tables().into_iter().map(|it| it.own.name)),
+        Vec::from_iter(Outbox::declared(&settings).tables().into_iter().map(|it| it.own.name)),
         ["a.outbox", "b.\"Outbox\""]
     );
-    assert_eq!(config.main.topic, "dev-{aggregate_type}");
+    assert_eq!(settings.main.topic, "dev-{aggregate_type}");
     assert_eq!(
-        [&config.main.fixed_headers["origin"], &config.headers.origin, &config.main.header_columns["kind"]],
+        [&settings.main.fixed_headers["origin"], &settings.headers.origin, &settings.main.header_columns["kind"]],
         ["cdc", "walpost_origin", "type"]
     );
-    assert_eq!(config.main.connect.envelope, [("at".to_owned(), "at".to_owned())]);
+    assert_eq!(settings.main.connect.envelope, [("at".to_owned(), "at".to_owned())]);
 }
 
 #[test]

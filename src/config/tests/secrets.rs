@@ -22,7 +22,7 @@ proptest! {
             ("WALPOST_HTTP_TOKEN", &secret),
         ]);
         let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
-        prop_assert!(everything(&loaded.config).matches(&secret).count() >= 5);
+        prop_assert!(everything(&loaded.settings).matches(&secret).count() >= 5);
         let printed = [show::toml(&loaded), show::json(&loaded).to_string(), format!("{loaded:?} {variables:?}")];
         for printed in printed {
             prop_assert!(!printed.contains(&secret), "{printed}");

@@ -53,28 +53,28 @@ pub(crate) struct ClusterOverview {
 /// A librdkafka admin client whose methods block.
 pub(crate) struct AdminClient {
     client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
-    config: Settings,
+    settings: Settings,
     /// Once this is known, a request to another cluster fails.
     cluster: Arc<KnownCluster>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl AdminClient {
-    pub(super) fn open(config: &Settings, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
-        let client = Credentials::of(config)?.open(properties::admin(config), LastErrorContext::create)?;
+    pub(super) fn open(settings: &Settings, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
+        let client = Credentials::of(settings)?.open(properties::admin(settings), LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
-        Ok(AdminClient { client, config: config.clone(), cluster, runtime })
+        Ok(AdminClient { client, settings: settings.clone(), cluster, runtime })
     }
 
     /// Creates a client for a command. This does not wait for a broker.
-    pub(crate) fn alone(config: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
-        Ok(AdminClient::open(config, Arc::default())?)
+    pub(crate) fn alone(settings: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
+        Ok(AdminClient::open(settings, Arc::default())?)
     }
 
     /// Replaces the client and its connections. A client can hang forever once a broker has frozen.
     pub(super) fn reconnect(&mut self) {
-        if let Ok(fresh) = AdminClient::open(&self.config, self.cluster.clone()) {
+        if let Ok(fresh) = AdminClient::open(&self.settings, self.cluster.clone()) {
             std::mem::replace(self, fresh).close_in_background();
         }
     }
@@ -112,8 +112,8 @@ impl AdminClient {
 
     /// Describes the cluster. Fails with the latest connection error, if there is one. The error has a remedy only if
     /// its cause is known.
-    pub(crate) fn overview(config: &Settings) -> Result<ClusterOverview, Diagnosis> {
-        let (identity, metadata) = contact::cluster(config)?;
+    pub(crate) fn overview(settings: &Settings) -> Result<ClusterOverview, Diagnosis> {
+        let (identity, metadata) = contact::cluster(settings)?;
         Ok(ClusterOverview {
             identity,
             topics: metadata.topics().iter().map(|topic| topic.name().into()).collect(),
@@ -191,7 +191,7 @@ impl AdminClient {
     /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or
     /// reports its error.
     pub(super) fn start_creation(&self, names: &[Arc<str>]) {
-        match self.config.topics.create {
+        match self.settings.topics.create {
             TopicsCreate::Never => {}
             // librdkafka requests metadata for one topic or for all, and only the former creates it.
             TopicsCreate::Broker => _ = names.iter().try_for_each(|name| self.metadata(Some(name)).map(drop)),
@@ -201,7 +201,7 @@ impl AdminClient {
 
     /// Describes a topic, after creating it if it is missing and `topics.create` says so.
     pub(super) fn ensure_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
-        let create = self.config.topics.create;
+        let create = self.settings.topics.create;
         let may_appear = |code| code == Code::LeaderNotAvailable || is_missing(code) && create != TopicsCreate::Never;
         let describe = || self.info(name, &self.metadata(Some(name))?);
         let mut info = describe();
@@ -257,7 +257,7 @@ impl AdminClient {
             let mut problems = results.into_iter().filter_map(|(_, result)| result.err());
             problems.find(|problem| problem.code != Code::TopicAlreadyExists).map_or(Ok(()), Err)
         };
-        let configured = &self.config.topics.config;
+        let configured = &self.settings.topics.config;
         let mut safe = configured.clone();
         safe.entry(UNCLEAN_ELECTION.to_owned()).or_insert_with(|| "false".to_owned());
         match create(&safe) {
@@ -278,7 +278,7 @@ impl AdminClient {
 
     /// Checks the health of these topics. The check uses a new client, because this one may hang like the producer.
     pub(super) fn probe(&self, names: &[Arc<str>]) -> TopicHealthReport {
-        let Ok(fresh) = AdminClient::open(&self.config, self.cluster.clone()) else {
+        let Ok(fresh) = AdminClient::open(&self.settings, self.cluster.clone()) else {
             return TopicHealthReport::default();
         };
         let metadata = fresh.metadata(None).ok().filter(|metadata| !metadata.brokers().is_empty());

@@ -15,16 +15,16 @@ pub struct AdminCommands {
 }
 
 impl AdminCommands {
-    pub fn new(config: &Settings) -> AdminCommands {
-        let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().trim());
+    pub fn new(settings: &Settings) -> AdminCommands {
+        let property = |name: &str| settings.kafka.properties.get(name).map(|value| value.expose().trim());
         let principal = match (property("sasl.username"), property("security.protocol")) {
             (Some(user), _) => user,
             // The principal is the name in a certificate, which the broker may have shortened.
             (None, Some(protocol)) if !protocol.eq_ignore_ascii_case("plaintext") => "PRINCIPAL",
             (None, _) => "ANONYMOUS",
         };
-        let brokers = config.kafka.brokers.clone().unwrap_or_default();
-        AdminCommands { brokers, principal: format!("User:{principal}"), aws_iam: config.kafka.token.aws_iam }
+        let brokers = settings.kafka.brokers.clone().unwrap_or_default();
+        AdminCommands { brokers, principal: format!("User:{principal}"), aws_iam: settings.kafka.token.aws_iam }
     }
 
     /// Grants operations on a topic, or on all whose names begin with it.
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn commands_can_be_pasted_as_they_are() {
-        let mut config = Settings::default();
-        config.kafka.brokers = Some("a:9092,b:9092".to_owned());
-        let commands = AdminCommands::new(&config);
+        let mut settings = Settings::default();
+        settings.kafka.brokers = Some("a:9092,b:9092".to_owned());
+        let commands = AdminCommands::new(&settings);
         assert_eq!(
             commands.raise_limit("orders", 1_900_000),
             "kafka-configs.sh --bootstrap-server a:9092,b:9092 --alter --entity-type topics --entity-name orders \
@@ -105,16 +105,16 @@ mod tests {
         assert!(
             commands.grant(&["Write"], "orders", false).contains("--allow-principal User:ANONYMOUS --operation Write")
         );
-        config.kafka.properties.insert("sasl.username".to_owned(), Secret::new("o'relay $1"));
-        let grant = AdminCommands::new(&config).grant(&["Read", "Write"], "o.", true);
+        settings.kafka.properties.insert("sasl.username".to_owned(), Secret::new("o'relay $1"));
+        let grant = AdminCommands::new(&settings).grant(&["Read", "Write"], "o.", true);
         assert!(
             grant.ends_with(
                 r"'User:o'\''relay $1' --operation Read --operation Write --topic o. --resource-pattern-type prefixed"
             ),
             "{grant}"
         );
-        config.kafka.token.aws_iam = true;
-        let grant = AdminCommands::new(&config).grant(&["Write"], "o.", true);
+        settings.kafka.token.aws_iam = true;
+        let grant = AdminCommands::new(&settings).grant(&["Write"], "o.", true);
         assert!(grant.contains("WriteData on the topic o.*") && grant.contains("WriteDataIdempotently"), "{grant}");
     }
 }

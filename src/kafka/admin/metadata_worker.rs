@@ -32,12 +32,12 @@ struct MetadataWorker {
 }
 
 pub(crate) fn start(
-    config: &Settings,
+    settings: &Settings,
     cluster: Arc<KnownCluster>,
     mailbox: Arc<Mailbox>,
 ) -> KafkaResult<WorkerHandle<Request>> {
-    let creates_topics = config.topics.create != TopicsCreate::Never;
-    let admin = AdminClient::open(config, cluster)?;
+    let creates_topics = settings.topics.create != TopicsCreate::Never;
+    let admin = AdminClient::open(settings, cluster)?;
     let worker = MetadataWorker { admin, is_reconnected: false, mailbox, known: BTreeMap::new(), creates_topics };
     WorkerHandle::spawn("kafka-metadata", move |requests| worker.serve(requests))
 }

@@ -23,7 +23,7 @@ type FileStamps = Vec<Option<(u64, u64, i64, i64)>>;
 
 /// Detects changes of the credential files, and reloads them.
 struct FileWatcher {
-    config: Settings,
+    settings: Settings,
     stamps: FileStamps,
     /// When the files are read next, or `None` if they have not changed.
     read_at: Option<Instant>,
@@ -31,19 +31,23 @@ struct FileWatcher {
 }
 
 /// Starts watching, unless the settings name no file.
-pub(crate) fn start(config: &Settings, credentials: &Arc<Credentials>) -> KafkaResult<()> {
-    if paths(&config.kafka).next().is_none() {
+pub(crate) fn start(settings: &Settings, credentials: &Arc<Credentials>) -> KafkaResult<()> {
+    if paths(&settings.kafka).next().is_none() {
         return Ok(());
     }
     // A file may have changed since it was read.
-    let watcher =
-        FileWatcher { config: config.clone(), stamps: stamps(config), read_at: Some(Instant::now()), warned: false };
+    let watcher = FileWatcher {
+        settings: settings.clone(),
+        stamps: stamps(settings),
+        read_at: Some(Instant::now()),
+        warned: false,
+    };
     let credentials = Arc::downgrade(credentials);
     worker::spawn("kafka-files", move || watcher.watch(&credentials)).map(drop)
 }
 
-fn stamps(config: &Settings) -> FileStamps {
-    let metadata = paths(&config.kafka).map(|(_, path)| path.metadata().ok());
+fn stamps(settings: &Settings) -> FileStamps {
+    let metadata = paths(&settings.kafka).map(|(_, path)| path.metadata().ok());
     metadata.map(|file| file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()))).collect()
 }
 
@@ -52,7 +56,7 @@ impl FileWatcher {
         loop {
             thread::sleep(CHECK_EVERY);
             let Some(credentials) = credentials.upgrade() else { return };
-            let stamps = stamps(&self.config);
+            let stamps = stamps(&self.settings);
             let is_urgent = credentials.was_refused.swap(false, Relaxed);
             if stamps != self.stamps {
                 // Several files are not replaced atomically, so they are read only if the next check finds no change.
@@ -72,10 +76,10 @@ impl FileWatcher {
     }
 
     fn adopt(&self, credentials: &Arc<Credentials>) -> Result<(), String> {
-        let files = Arc::new(CredentialFiles::read(&self.config.kafka)?);
+        let files = Arc::new(CredentialFiles::read(&self.settings.kafka)?);
         let changed = files.changed_since(&credentials.files()).join(", ");
         if !changed.is_empty() {
-            contact::try_login(&self.config, credentials, &files).map_err(|problem| problem.reason)?;
+            contact::try_login(&self.settings, credentials, &files).map_err(|problem| problem.reason)?;
             tracing::info!(
                 changed,
                 "Kafka has accepted the renewed credentials ({changed}), and they are used from now on"

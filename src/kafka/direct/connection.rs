@@ -94,11 +94,11 @@ pub(super) struct Connection<'a> {
 
 impl Connector {
     /// Fails if the certificates or the key cannot be used.
-    pub(super) fn new(config: &Settings, credentials: &Arc<Credentials>) -> Result<Connector, String> {
-        let properties = credentials.files().properties(&config.kafka);
+    pub(super) fn new(settings: &Settings, credentials: &Arc<Credentials>) -> Result<Connector, String> {
+        let properties = credentials.files().properties(&settings.kafka);
         let protocol = properties.get(PROTOCOL).unwrap_or_default();
         Ok(Connector {
-            options: ConnectionOptions::new(config),
+            options: ConnectionOptions::new(settings),
             tls: protocol.ends_with("ssl").then(|| Tls::new(&properties)).transpose()?,
             login: protocol.starts_with("sasl").then(|| Login::new(&properties, credentials)),
         })

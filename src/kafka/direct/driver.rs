@@ -25,7 +25,7 @@ use crate::kafka::repeats::RepeatFilter;
 
 /// Everything that the thread owns.
 pub(super) struct Driver {
-    config: Arc<Settings>,
+    settings: Arc<Settings>,
     shared: Arc<Shared>,
     credentials: Arc<Credentials>,
     mailbox: Arc<Mailbox>,
@@ -40,14 +40,14 @@ type Completion<'a> = (Link, Result<(Connection<'a>, Option<Response>), Connecti
 
 impl Driver {
     pub(super) fn new(
-        config: &Arc<Settings>,
+        settings: &Arc<Settings>,
         shared: &Arc<Shared>,
         credentials: &Arc<Credentials>,
         mailbox: &Arc<Mailbox>,
         generation: u32,
     ) -> Driver {
         Driver {
-            config: config.clone(),
+            settings: settings.clone(),
             shared: shared.clone(),
             credentials: credentials.clone(),
             mailbox: mailbox.clone(),
@@ -60,7 +60,7 @@ impl Driver {
     /// Runs until the producer is closed. Then it returns the remaining records, and reports the generation as dropped.
     pub(super) fn run(mut self) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        match (runtime.map_err(|error| error.to_string()), Connector::new(&self.config, &self.credentials)) {
+        match (runtime.map_err(|error| error.to_string()), Connector::new(&self.settings, &self.credentials)) {
             (Ok(runtime), Ok(connector)) => {
                 runtime.block_on(self.serve(&connector));
                 // A name that is still being resolved must not delay the reports.
@@ -178,7 +178,7 @@ impl Driver {
         if is_harmless {
             return;
         }
-        let advice = ConnectionDiagnoser::new(&self.config);
+        let advice = ConnectionDiagnoser::new(&self.settings);
         let diagnosis = code.map(|code| self.credentials.diagnose(&advice, code, text.clone()));
         if diagnosis.as_ref().is_some_and(|diagnosis| !diagnosis.remedy.is_empty()) {
             self.credentials.on_refusal();

@@ -48,62 +48,65 @@ pub(super) struct ConnectionOptions {
 }
 
 impl Limits {
-    pub fn new(config: &Settings, kind: ProducerFailureMode) -> Limits {
+    pub fn new(settings: &Settings, kind: ProducerFailureMode) -> Limits {
         let (batch_bytes, batch_records) = match kind {
             ProducerFailureMode::Gapless { batch_size, .. } => {
-                (batch_size, value(config, "batch.num.messages").unwrap_or(properties::BATCH_RECORDS))
+                (batch_size, value(settings, "batch.num.messages").unwrap_or(properties::BATCH_RECORDS))
             }
-            ProducerFailureMode::Isolating => (properties::batch_size(config), 1),
+            ProducerFailureMode::Isolating => (properties::batch_size(settings), 1),
         };
         let backoff = |first, longest, longest_ms| {
-            let first = millis(config, first, 100);
-            (first, millis(config, longest, longest_ms).max(first))
+            let first = millis(settings, first, 100);
+            (first, millis(settings, longest, longest_ms).max(first))
         };
         Limits {
             batch_bytes,
             batch_records,
-            request_bytes: value(config, "message.max.bytes").unwrap_or(properties::default_request_bytes(config)),
-            request_overhead: super::protocol::PRODUCE_OVERHEAD + client_id(config).len(),
-            linger: properties::linger(config, PoolRole::First),
-            has_default_linger: !config.kafka.properties.contains_key("linger.ms"),
+            request_bytes: value(settings, "message.max.bytes").unwrap_or(properties::default_request_bytes(settings)),
+            request_overhead: super::protocol::PRODUCE_OVERHEAD + client_id(settings).len(),
+            linger: properties::linger(settings, PoolRole::First),
+            has_default_linger: !settings.kafka.properties.contains_key("linger.ms"),
             retry_backoff: backoff("retry.backoff.ms", "retry.backoff.max.ms", 1_000),
             reconnect_backoff: backoff("reconnect.backoff.ms", "reconnect.backoff.max.ms", 5_000),
             is_isolating: kind == ProducerFailureMode::Isolating,
-            is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
+            is_event_hubs: settings.kafka.brokers.as_deref().is_some_and(is_event_hubs),
         }
     }
 }
 
 impl ConnectionOptions {
-    pub(super) fn new(config: &Settings) -> ConnectionOptions {
-        let family = text(config, "broker.address.family");
+    pub(super) fn new(settings: &Settings) -> ConnectionOptions {
+        let family = text(settings, "broker.address.family");
         ConnectionOptions {
-            client_id: client_id(config).to_owned(),
-            codec: Codec::new(text(config, "compression.type").unwrap_or("none"), value(config, "compression.level")),
-            replication_timeout: millis(config, "request.timeout.ms", 30_000),
-            response_timeout: millis(config, "socket.timeout.ms", 60_000),
-            setup_timeout: millis(config, "socket.connection.setup.timeout.ms", 30_000),
-            idle_timeout: Some(millis(config, "connections.max.idle.ms", 180_000)).filter(|idle| !idle.is_zero()),
-            response_bytes_max: value(config, "receive.message.max.bytes").unwrap_or(100_000_000),
-            uses_keepalive: value(config, "socket.keepalive.enable").unwrap_or(true),
+            client_id: client_id(settings).to_owned(),
+            codec: Codec::new(
+                text(settings, "compression.type").unwrap_or("none"),
+                value(settings, "compression.level"),
+            ),
+            replication_timeout: millis(settings, "request.timeout.ms", 30_000),
+            response_timeout: millis(settings, "socket.timeout.ms", 60_000),
+            setup_timeout: millis(settings, "socket.connection.setup.timeout.ms", 30_000),
+            idle_timeout: Some(millis(settings, "connections.max.idle.ms", 180_000)).filter(|idle| !idle.is_zero()),
+            response_bytes_max: value(settings, "receive.message.max.bytes").unwrap_or(100_000_000),
+            uses_keepalive: value(settings, "socket.keepalive.enable").unwrap_or(true),
             allows_ipv4: family != Some("v6"),
             allows_ipv6: family != Some("v4"),
         }
     }
 }
 
-fn client_id(config: &Settings) -> &str {
-    text(config, "client.id").unwrap_or("walpost")
+fn client_id(settings: &Settings) -> &str {
+    text(settings, "client.id").unwrap_or("walpost")
 }
 
-fn text<'a>(config: &'a Settings, name: &str) -> Option<&'a str> {
-    config.kafka.properties.get(name).map(|value| value.expose())
+fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
+    settings.kafka.properties.get(name).map(|value| value.expose())
 }
 
-fn value<T: FromStr>(config: &Settings, name: &str) -> Option<T> {
-    text(config, name)?.trim().parse().ok()
+fn value<T: FromStr>(settings: &Settings, name: &str) -> Option<T> {
+    text(settings, name)?.trim().parse().ok()
 }
 
-fn millis(config: &Settings, name: &str, default: u64) -> Duration {
-    Duration::from_millis(value(config, name).unwrap_or(default))
+fn millis(settings: &Settings, name: &str, default: u64) -> Duration {
+    Duration::from_millis(value(settings, name).unwrap_or(default))
 }

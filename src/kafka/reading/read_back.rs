@@ -104,25 +104,35 @@ struct TailLimits {
 pub type TailReader = WorkerHandle<TailRequest>;
 
 impl TailReader {
-    pub fn start(config: &Settings, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<TailReader> {
+    pub fn start(settings: &Settings, cluster: Arc<KnownCluster>, mailbox: Arc<Mailbox>) -> KafkaResult<TailReader> {
         let twice = |window: usize| (window as u64).saturating_mul(2);
-        let records = twice(config.window.messages).max(RECORDS_MIN);
-        let bytes = twice(config.window.bytes).max(BYTES_MIN);
-        TailReader::start_with(config, cluster, mailbox, TailLimits { records, bytes, within: READ_TIMEOUT })
+        let records = twice(settings.window.messages).max(RECORDS_MIN);
+        let bytes = twice(settings.window.bytes).max(BYTES_MIN);
+        TailReader::start_with(settings, cluster, mailbox, TailLimits { records, bytes, within: READ_TIMEOUT })
     }
 
     fn start_with(
-        config: &Settings,
+        settings: &Settings,
         cluster: Arc<KnownCluster>,
         mailbox: Arc<Mailbox>,
         limits: TailLimits,
     ) -> KafkaResult<TailReader> {
-        let settings = properties::tail(config);
-        let headers = IdentityHeaders::of(&config.headers);
-        settings.create_native_config()?;
-        let credentials = Credentials::of(config)?;
+        let client_config = properties::tail(settings);
+        let headers = IdentityHeaders::of(&settings.headers);
+        client_config.create_native_config()?;
+        let credentials = Credentials::of(settings)?;
         WorkerHandle::spawn("kafka-tails", move |requests| {
-            TailWorker { requests, settings, credentials, cluster, headers, limits, mailbox, consumer: None }.serve();
+            TailWorker {
+                requests,
+                settings: client_config,
+                credentials,
+                cluster,
+                headers,
+                limits,
+                mailbox,
+                consumer: None,
+            }
+            .serve();
         })
     }
 }
@@ -217,10 +227,10 @@ mod tests {
 
     #[test]
     fn the_error_names_a_disabled_header() {
-        let mut config = Settings::default();
-        config.headers.token = String::new();
+        let mut settings = Settings::default();
+        settings.headers.token = String::new();
         let mailbox = Arc::new(Mailbox::default());
-        let reader = TailReader::start(&config, Arc::default(), mailbox.clone()).expect("a reader");
+        let reader = TailReader::start(&settings, Arc::default(), mailbox.clone()).expect("a reader");
         reader.send(TailRequest {
             since_ms: None,
             topic: "orders".into(),

@@ -74,15 +74,15 @@ impl From<Code> for SampleError {
 }
 
 /// Creates a consumer without a group, so that the broker neither creates its offsets topic nor checks a group's ACLs.
-fn metadata_client(config: &Settings) -> KafkaResult<AuthenticatedClient<Consumer>> {
-    let mut settings = properties::tail(config);
-    settings.remove("group.id");
-    Credentials::of(config)?.open(settings, LastErrorContext::create)
+fn metadata_client(settings: &Settings) -> KafkaResult<AuthenticatedClient<Consumer>> {
+    let mut client_config = properties::tail(settings);
+    client_config.remove("group.id");
+    Credentials::of(settings)?.open(client_config, LastErrorContext::create)
 }
 
 /// Returns the number of partitions of each topic that the principal can see.
-pub(crate) fn partition_counts(config: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
-    let metadata = metadata_client(config)?.fetch_metadata(None, timeout)?;
+pub(crate) fn partition_counts(settings: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
+    let metadata = metadata_client(settings)?.fetch_metadata(None, timeout)?;
     let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
     Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
 }
@@ -119,20 +119,20 @@ struct SamplerClients {
 }
 
 impl TopicSampler {
-    pub(crate) fn read(&self, config: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+    pub(crate) fn read(&self, settings: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut clients = match kept.take().filter(|clients| !clients.metadata.is_outdated()) {
             Some(clients) => clients,
-            None => SamplerClients { metadata: metadata_client(config)?, records: None },
+            None => SamplerClients { metadata: metadata_client(settings)?, records: None },
         };
         // The clients are not used again after an error, because they may hang.
-        read(&mut clients, config, topic, size).inspect(|_| *kept = Some(clients))
+        read(&mut clients, settings, topic, size).inspect(|_| *kept = Some(clients))
     }
 }
 
 fn read(
     clients: &mut SamplerClients,
-    config: &Settings,
+    settings: &Settings,
     topic: &str,
     size: SampleSize,
 ) -> Result<TopicSample, SampleError> {
@@ -157,7 +157,7 @@ fn read(
     }
     let consumer = match &mut clients.records {
         Some(consumer) => consumer,
-        none => none.insert(Credentials::of(config)?.open(properties::tail(config), connecting_consumer)?),
+        none => none.insert(Credentials::of(settings)?.open(properties::tail(settings), connecting_consumer)?),
     };
     // A consumer that is assigned a partition without knowing its leader looks for it only after a delay.
     consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;

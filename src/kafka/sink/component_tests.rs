@@ -103,10 +103,10 @@ fn pending_records_count_one_report_each_and_only_from_their_producer() {
 
 #[test]
 fn the_publish_latency_includes_the_wait_for_a_partition() {
-    let config = Settings { read_back: false, ..Settings::default() };
+    let settings = Settings { read_back: false, ..Settings::default() };
     let mailbox = Arc::<Mailbox>::default();
     let start = Instant::now();
-    let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
+    let mut sink = KafkaSink::over(Box::new(Calls::default()), &settings, mailbox.clone()).unwrap();
     sink.producers.require_cluster(CLUSTER);
     let topic = sink.topics.id(&"t".into());
     sink.topics.on_response(topic, Ok(info(1)), true, start);
@@ -245,8 +245,8 @@ fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
 
 #[test]
 fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
-    let config = Settings { read_back: false, ..Settings::default() };
-    let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, Arc::default()).unwrap();
+    let settings = Settings { read_back: false, ..Settings::default() };
+    let mut sink = KafkaSink::over(Box::new(Calls::default()), &settings, Arc::default()).unwrap();
     sink.producers.require_cluster(CLUSTER);
     let now = Instant::now();
     let topic = sink.topics.id(&"t".into());

@@ -60,8 +60,8 @@ pub(crate) enum DuplicateLookup {
 }
 
 impl Deduplication {
-    pub(crate) fn new(config: &Settings) -> Deduplication {
-        let headers = IdentityHeaders::of(&config.headers).filter(|_| config.read_back);
+    pub(crate) fn new(settings: &Settings) -> Deduplication {
+        let headers = IdentityHeaders::of(&settings.headers).filter(|_| settings.read_back);
         Deduplication {
             headers,
             in_doubt: Lsn::INVALID..Lsn(u64::MAX),

@@ -114,11 +114,11 @@ impl Fixture {
         Fixture::with(Settings::default())
     }
 
-    fn with(config: Settings) -> Fixture {
+    fn with(settings: Settings) -> Fixture {
         let client = ScriptedClient::default();
         client.cluster().bootstrap = Some(CLUSTER);
-        let config = Settings { read_back: false, ..config };
-        let mut sink = KafkaSink::over(Box::new(client.clone()), &config, client.1.clone()).unwrap();
+        let settings = Settings { read_back: false, ..settings };
+        let mut sink = KafkaSink::over(Box::new(client.clone()), &settings, client.1.clone()).unwrap();
         sink.producers.require_cluster(CLUSTER);
         let topic = sink.topics.id(&"t".into());
         let info = TopicInfo {
@@ -212,9 +212,9 @@ async fn a_replacement_and_the_oversize_producer_wait_for_the_right_cluster() {
 #[tokio::test(start_paused = true)]
 async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger() {
     for (linger, records_per_step, flushes) in [(None, 1, 50), (None, 0, 0), (None, 100, 0), (Some("1"), 1, 0)] {
-        let mut config = Settings::default();
-        config.kafka.properties.extend(linger.map(|millis| ("linger.ms".into(), Secret::new(millis))));
-        let mut fixture = Fixture::with(config);
+        let mut settings = Settings::default();
+        settings.kafka.properties.extend(linger.map(|millis| ("linger.ms".into(), Secret::new(millis))));
+        let mut fixture = Fixture::with(settings);
         fixture.run(2, records_per_step, 10).await;
         fixture.client.cluster().flushes = 0;
         fixture.run(1, records_per_step, 10).await;
@@ -251,10 +251,10 @@ async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
 
 #[tokio::test(start_paused = true)]
 async fn the_users_linger_replaces_the_producers_of_a_backlog() {
-    let mut config = Settings::default();
-    config.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
-    for (config, is_tuned) in [(Settings::default(), true), (config, false)] {
-        let mut fixture = Fixture::with(config);
+    let mut settings = Settings::default();
+    settings.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
+    for (settings, is_tuned) in [(Settings::default(), true), (settings, false)] {
+        let mut fixture = Fixture::with(settings);
         fixture.sink.set_lag(Duration::from_secs(60));
         fixture.run(4, 200, 100).await;
         assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);

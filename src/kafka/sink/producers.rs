@@ -86,16 +86,16 @@ pub(crate) enum SendResult {
 }
 
 impl Producers {
-    pub(crate) fn new(config: &Settings, now: Instant) -> Producers {
-        let is_direct = config.kafka.producer == ProducerKind::Direct;
+    pub(crate) fn new(settings: &Settings, now: Instant) -> Producers {
+        let is_direct = settings.kafka.producer == ProducerKind::Direct;
         Producers {
             pool: ProducerPool::default(),
             is_direct,
-            sizer: PoolSizer::new(config.kafka.max_producers, now),
-            flushes: (!config.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
-            first_settings: MemberSettings::new(config, PoolRole::First),
-            additional_settings: MemberSettings::new(config, PoolRole::Additional),
-            backlog_settings: MemberSettings::new(config, PoolRole::Backlog),
+            sizer: PoolSizer::new(settings.kafka.max_producers, now),
+            flushes: (!settings.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
+            first_settings: MemberSettings::new(settings, PoolRole::First),
+            additional_settings: MemberSettings::new(settings, PoolRole::Additional),
+            backlog_settings: MemberSettings::new(settings, PoolRole::Backlog),
             kind: None,
             oversize: None,
             oversize_in_flight: None,

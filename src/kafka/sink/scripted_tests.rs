@@ -32,11 +32,11 @@ impl SinkFixture {
 
     fn with(batch_size: &str, linger_ms: &str) -> SinkFixture {
         let broker = MockBroker::start().expect("a mock cluster");
-        let mut config = Settings::default();
-        config.kafka.brokers = Some(broker.brokers());
-        config.kafka.properties.insert("batch.size".into(), Secret::new(batch_size));
-        config.kafka.properties.insert("linger.ms".into(), Secret::new(linger_ms));
-        let sink = KafkaSink::start(Arc::new(config)).expect("a sink");
+        let mut settings = Settings::default();
+        settings.kafka.brokers = Some(broker.brokers());
+        settings.kafka.properties.insert("batch.size".into(), Secret::new(batch_size));
+        settings.kafka.properties.insert("linger.ms".into(), Secret::new(linger_ms));
+        let sink = KafkaSink::start(Arc::new(settings)).expect("a sink");
         SinkFixture { broker, sink, next: 0 }
     }
 

@@ -74,8 +74,12 @@ pub(crate) enum TopicUnavailable {
 }
 
 impl Topics {
-    pub(crate) fn new(config: &Settings) -> Topics {
-        Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
+    pub(crate) fn new(settings: &Settings) -> Topics {
+        Topics {
+            batch_size: properties::batch_size(settings),
+            commands: AdminCommands::new(settings),
+            ..Topics::default()
+        }
     }
 
     pub(crate) fn name(&self, id: TopicIndex) -> Arc<str> {

@@ -177,29 +177,29 @@ impl Mapping {
 
     /// Resolves the columns of a relation in the stream. Logical messages have fixed field names, regardless of the
     /// table's columns.
-    pub fn of_stream(relation: &Relation, config: &Table) -> Result<Mapping, MappingError> {
+    pub fn of_stream(relation: &Relation, table: &Table) -> Result<Mapping, MappingError> {
         match relation.oid {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
             _ => {
-                let separates_tables = config.outbox.kind().separates_tables();
+                let separates_tables = table.outbox.kind().separates_tables();
                 let mut mapping =
-                    Mapping::resolve_rows(relation, &config.own.columns, config.own.preset, RelationSource::Wal)?;
-                if mapping.found(Field::AggregateId).is_none() && !config.own.columns.key_optional {
+                    Mapping::resolve_rows(relation, &table.own.columns, table.own.preset, RelationSource::Wal)?;
+                if mapping.found(Field::AggregateId).is_none() && !table.own.columns.key_optional {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
-                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::AggregateId, Vec::new())]));
+                    return Err(mapping.error(relation, &table.own.columns, vec![(Field::AggregateId, Vec::new())]));
                 }
                 if separates_tables && mapping.found(Field::Payload).is_none() {
                     // With several tables, this error parks all rows of this table in order.
-                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::Payload, Vec::new())]));
+                    return Err(mapping.error(relation, &table.own.columns, vec![(Field::Payload, Vec::new())]));
                 }
                 // If two tables fell back on their `id`, the ids would collide, and consumers would discard new events
                 // as duplicates. `postgres.table` may do so for rows from before its configured column was added.
                 let may_predate =
-                    config.listed.entry == 0 && !config.is_pattern_match() && !config.own.columns.message_id.is_empty();
+                    table.listed.entry == 0 && !table.is_pattern_match() && !table.own.columns.message_id.is_empty();
                 if separates_tables && mapping.found(Field::MessageId).is_none() && !may_predate {
-                    return Err(mapping.error(relation, &config.own.columns, vec![(Field::MessageId, Vec::new())]));
+                    return Err(mapping.error(relation, &table.own.columns, vec![(Field::MessageId, Vec::new())]));
                 }
-                for column in config.own.header_columns.values() {
+                for column in table.own.header_columns.values() {
                     if matches!(mapping.place(relation, column), Ok(None)) {
                         mapping.lacking.push(column.clone());
                     }

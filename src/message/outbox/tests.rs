@@ -243,16 +243,16 @@ fn ambiguous_columns_are_both_named() {
 
 #[test]
 fn a_column_that_older_wal_rows_lack_is_null() {
-    let mut config = crate::config::Settings::default();
-    config.main.columns.event_type = vec!["kind".into()];
-    config.main.header_columns.insert("tenant".into(), "tenant_id".into());
+    let mut settings = crate::config::Settings::default();
+    settings.main.columns.event_type = vec!["kind".into()];
+    settings.main.header_columns.insert("tenant".into(), "tenant_id".into());
     let relation = relation(&["id", "aggregate_id", "payload"]);
-    assert!(Mapping::resolve(&relation, &config.main.columns, None).is_err());
-    let mapping = Mapping::of_stream(&relation, &Outbox::declared(&config).first()).unwrap();
+    assert!(Mapping::resolve(&relation, &settings.main.columns, None).is_err());
+    let mapping = Mapping::of_stream(&relation, &Outbox::declared(&settings).reference_table()).unwrap();
     assert_eq!(mapping.lacking(), ["kind", "tenant_id"]);
     assert_eq!(mapping.message(&row(&relation, &[("id", b"1")])).unwrap().event_type, None);
-    config.main.columns.payload = vec!["body".into()];
-    let message = Mapping::of_stream(&relation, &Outbox::declared(&config).first())
+    settings.main.columns.payload = vec!["body".into()];
+    let message = Mapping::of_stream(&relation, &Outbox::declared(&settings).reference_table())
         .unwrap()
         .message(&row(&relation, &[("id", b"1")]));
     assert_eq!(message.unwrap_err().reason, PoisonReason::NullPayload, "there would be nothing to send");
@@ -260,15 +260,15 @@ fn a_column_that_older_wal_rows_lack_is_null() {
 
 #[test]
 fn two_event_types_beside_a_known_layout_are_a_warning() {
-    let mut config = crate::config::Settings::default();
+    let mut settings = crate::config::Settings::default();
     let relation = relation(&["id", "aggregate_id", "payload", "type", "event_name"]);
     assert!(
-        Mapping::warnings(&relation, &Outbox::declared(&config).first())[0]
+        Mapping::warnings(&relation, &Outbox::declared(&settings).reference_table())[0]
             .reason
             .contains("\"type\" and \"event_name\"")
     );
-    config.main.columns.event_type = vec!["type".into()];
-    assert!(Mapping::warnings(&relation, &Outbox::declared(&config).first()).is_empty());
+    settings.main.columns.event_type = vec!["type".into()];
+    assert!(Mapping::warnings(&relation, &Outbox::declared(&settings).reference_table()).is_empty());
 }
 
 #[test]

@@ -18,13 +18,13 @@ pub(super) struct EntryRouters {
 
 impl EntryRouters {
     /// Returns `None` if there is only one entry.
-    pub(super) fn new(config: &Outbox) -> Result<Option<Box<EntryRouters>>, TemplateError> {
-        if config.list.entries().len() == 1 {
+    pub(super) fn new(outbox: &Outbox) -> Result<Option<Box<EntryRouters>>, TemplateError> {
+        if outbox.list.entries().len() == 1 {
             return Ok(None);
         }
-        let routers = (0..config.list.entries().len()).map(|entry| Router::of_table(&config.for_entry(entry)));
+        let routers = (0..outbox.list.entries().len()).map(|entry| Router::of_table(&outbox.for_entry(entry)));
         let routers = routers.collect::<Result<_, _>>()?;
-        Ok(Some(Box::new(EntryRouters { list: config.list.clone(), routers, assigned: BTreeMap::new() })))
+        Ok(Some(Box::new(EntryRouters { list: outbox.list.clone(), routers, assigned: BTreeMap::new() })))
     }
 
     pub(super) fn assign(&mut self, relation: &Relation) {

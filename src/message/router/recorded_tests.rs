@@ -1,19 +1,19 @@
 //! Tests that turn rows recorded from real servers (`tests/fixtures/pgoutput`) into records.
 
-use super::tests::{TOKEN, config};
+use super::tests::{TOKEN, test_settings};
 use super::*;
 use crate::config::Outbox;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::{Decoder, recorded_tests as recorded};
 
 /// Returns the records of a recorded scenario, one per line.
-fn recorded_records(server: &str, scenario: &str, config: &Settings) -> Vec<String> {
+fn recorded_records(server: &str, scenario: &str, settings: &Settings) -> Vec<String> {
     let mut decoder = Decoder::new();
-    let mut router = Router::new(&Outbox::declared(config)).unwrap();
+    let mut router = Router::new(&Outbox::declared(settings)).unwrap();
     let mut lines = Vec::new();
     for bytes in &recorded::scenarios(server)[scenario] {
         if let Some(SourceEvent::Row(row)) = decoder.decode(Bytes::from(bytes.clone())).unwrap() {
-            let mapping = Mapping::resolve(&row.relation, &config.main.columns, config.main.preset).unwrap();
+            let mapping = Mapping::resolve(&row.relation, &settings.main.columns, settings.main.preset).unwrap();
             router.bind(&row.relation, &mapping).unwrap();
             let Ok(PublishOrSkip::Publish(record)) = router.route(&mapping.message(&row).unwrap(), &row, TOKEN) else {
                 panic!("{row:?}")
@@ -37,7 +37,7 @@ fn recorded_records(server: &str, scenario: &str, config: &Settings) -> Vec<Stri
 #[test]
 fn known_tables_need_no_changes_on_each_server_version() {
     for (_, server) in recorded::SERVERS {
-        let records = |scenario| recorded_records(server, scenario, &config());
+        let records = |scenario| recorded_records(server, scenario, &test_settings());
         assert_eq!(
             records("walpost"),
             [
@@ -74,10 +74,10 @@ fn known_tables_need_no_changes_on_each_server_version() {
         );
         // A domain over bytea.
         assert_eq!(records("types"), ["outbox.event.happy a \\x89PNG | id=1"]);
-        let mut config = config();
-        config.main.on_null_key = OnNullKey::Allow;
+        let mut settings = test_settings();
+        settings.main.on_null_key = OnNullKey::Allow;
         assert_eq!(
-            recorded_records(server, "bytea", &config),
+            recorded_records(server, "bytea", &settings),
             ["outbox.event.blob \\x00\\xff \\x00\\x01\\xfe\\\\ | id=1 | a=1", "outbox.event.blob   | id=2"]
         );
     }
@@ -85,12 +85,12 @@ fn known_tables_need_no_changes_on_each_server_version() {
 
 #[test]
 fn a_column_rename_is_handled_if_both_names_are_configured() {
-    let mut config = config();
-    config.main.topic = "events".to_owned();
-    config.main.columns.payload = vec!["payload".to_owned(), "body".to_owned()];
+    let mut settings = test_settings();
+    settings.main.topic = "events".to_owned();
+    settings.main.columns.payload = vec!["payload".to_owned(), "body".to_owned()];
     for (_, server) in recorded::SERVERS {
         assert_eq!(
-            recorded_records(server, "changes_of_the_table", &config),
+            recorded_records(server, "changes_of_the_table", &settings),
             [
                 "events a {\"a\":1} | id=1",
                 "events a {\"a\":2} | id=2",

@@ -12,7 +12,7 @@ pub(crate) const TOKEN: PositionToken =
     PositionToken { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
 const TOKEN_TEXT: &str = "1750000000-00000016B374D848-00000002";
 
-pub(crate) fn config() -> Settings {
+pub(crate) fn test_settings() -> Settings {
     Settings::default()
 }
 
@@ -34,28 +34,28 @@ fn without<'a>(name: &str) -> Vec<(&'a str, &'a [u8])> {
     usual(&[]).into_iter().filter(|(other, _)| *other != name).collect()
 }
 
-fn route_in(config: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Result<PublishOrSkip, PoisonError> {
+fn route_in(settings: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Result<PublishOrSkip, PoisonError> {
     let relation = relation(names);
-    let mapping = Mapping::resolve(&relation, &config.main.columns, config.main.preset).unwrap();
-    let mut router = Router::new(&Outbox::declared(config)).unwrap();
+    let mapping = Mapping::resolve(&relation, &settings.main.columns, settings.main.preset).unwrap();
+    let mut router = Router::new(&Outbox::declared(settings)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, values);
     router.route(&mapping.message(&row)?, &row, TOKEN)
 }
 
-fn record_in(config: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Record {
-    match route_in(config, names, values) {
+fn record_in(settings: &Settings, names: &[&str], values: &[(&str, &[u8])]) -> Record {
+    match route_in(settings, names, values) {
         Ok(PublishOrSkip::Publish(record)) => record,
         other => panic!("expected a record: {other:?}"),
     }
 }
 
 fn record(values: &[(&str, &[u8])]) -> Record {
-    record_in(&config(), &WALPOST, values)
+    record_in(&test_settings(), &WALPOST, values)
 }
 
 fn poison(values: &[(&str, &[u8])]) -> PoisonError {
-    route_in(&config(), &WALPOST, values).unwrap_err()
+    route_in(&test_settings(), &WALPOST, values).unwrap_err()
 }
 
 fn headers(record: &Record) -> Vec<(String, Option<String>)> {
@@ -88,22 +88,23 @@ fn a_row_becomes_a_record() {
 #[test]
 fn the_configured_partitioner_is_used() {
     for partitioner in [Partitioner::Murmur2, Partitioner::Crc32, Partitioner::Fnv1a] {
-        let mut config = config();
-        config.route.partitioner = partitioner;
-        let record = record_in(&config, &WALPOST, &usual(&[]));
+        let mut settings = test_settings();
+        settings.route.partitioner = partitioner;
+        let record = record_in(&settings, &WALPOST, &usual(&[]));
         assert_eq!(record.partition_hash, partition::hash(partitioner, b"key"));
     }
 }
 
 #[test]
 fn header_names_are_configurable_and_an_empty_name_disables_a_header() {
-    let mut config = config();
-    config.headers.id = "message_id".to_owned();
-    config.headers.event_type = String::new();
-    config.headers.token = String::new();
-    config.headers.created_at = "at".to_owned();
-    config.main.header_columns = BTreeMap::from([("z".into(), "topic".into()), ("a".into(), "aggregate_type".into())]);
-    let record = record_in(&config, &WALPOST, &usual(&[("created_at", b"2026"), ("headers", br#"{"id": "free"}"#)]));
+    let mut settings = test_settings();
+    settings.headers.id = "message_id".to_owned();
+    settings.headers.event_type = String::new();
+    settings.headers.token = String::new();
+    settings.headers.created_at = "at".to_owned();
+    settings.main.header_columns =
+        BTreeMap::from([("z".into(), "topic".into()), ("a".into(), "aggregate_type".into())]);
+    let record = record_in(&settings, &WALPOST, &usual(&[("created_at", b"2026"), ("headers", br#"{"id": "free"}"#)]));
     assert_eq!(
         headers(&record),
         [some("message_id", "u-1"), some("at", "2026"), some("a", "order"), ("z".to_owned(), None), some("id", "free")]
@@ -112,12 +113,12 @@ fn header_names_are_configurable_and_an_empty_name_disables_a_header() {
 
 #[test]
 fn a_table_row_gives_the_streamed_record_with_an_origin_instead_of_a_token() {
-    let config = config();
+    let settings = test_settings();
     let values = usual(&[("headers", br#"{"traceparent": "00-ab"}"#)]);
-    let streamed = record_in(&config, &WALPOST, &values);
+    let streamed = record_in(&settings, &WALPOST, &values);
     let relation = relation(&WALPOST);
-    let mapping = Mapping::resolve(&relation, &config.main.columns, None).unwrap();
-    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+    let mapping = Mapping::resolve(&relation, &settings.main.columns, None).unwrap();
+    let mut router = Router::new(&Outbox::declared(&settings)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, &values);
     let routed = router.route_from_table(&mapping.message(&row).unwrap(), &row, TableReadingCommand::Recover).unwrap();
@@ -130,17 +131,17 @@ fn a_table_row_gives_the_streamed_record_with_an_origin_instead_of_a_token() {
 #[test]
 fn a_row_cannot_set_the_origin_header() {
     assert_eq!(poison(&usual(&[("headers", br#"{"origin": "here"}"#)])).reason, PoisonReason::ReservedHeader);
-    let mut config = config();
-    config.headers.origin = "walpost-origin".to_owned();
-    let record = record_in(&config, &WALPOST, &usual(&[("headers", br#"{"origin": "here"}"#)]));
+    let mut settings = test_settings();
+    settings.headers.origin = "walpost-origin".to_owned();
+    let record = record_in(&settings, &WALPOST, &usual(&[("headers", br#"{"origin": "here"}"#)]));
     assert_eq!(headers(&record)[3], some("origin", "here"));
 }
 
 #[test]
 fn a_header_without_a_value_is_omitted() {
-    let mut config = config();
-    config.headers.created_at = "at".to_owned();
-    let record = record_in(&config, &WALPOST, &without("event_type"));
+    let mut settings = test_settings();
+    settings.headers.created_at = "at".to_owned();
+    let record = record_in(&settings, &WALPOST, &without("event_type"));
     assert_eq!(headers(&record), [some("id", "u-1"), some("token", TOKEN_TEXT)]);
 }
 
@@ -155,21 +156,21 @@ fn a_topic_column_wins_unless_it_is_null_or_empty() {
 
 #[test]
 fn envelope_fields_override_neither_columns_nor_the_template() {
-    let mut config = config();
-    config.main.columns.payload = vec!["payload->'data'".into()];
+    let mut settings = test_settings();
+    settings.main.columns.payload = vec!["payload->'data'".into()];
     let values = usual(&[("topic", b"trips"), ("payload", br#"{"destination": "Berlin", "uuid": "x", "data": 1}"#)]);
-    let record = record_in(&config, &WALPOST, &values);
+    let record = record_in(&settings, &WALPOST, &values);
     assert_eq!((&*record.topic, headers(&record).remove(0)), ("trips", some("id", "u-1")));
     let bare = ["id", "aggregate_id", "payload"];
-    assert_eq!(&*record_in(&config, &bare, &values).topic, "Berlin");
-    config.main.topic = "orders".to_owned();
-    assert_eq!(&*record_in(&config, &bare, &values).topic, "orders");
+    assert_eq!(&*record_in(&settings, &bare, &values).topic, "Berlin");
+    settings.main.topic = "orders".to_owned();
+    assert_eq!(&*record_in(&settings, &bare, &values).topic, "orders");
 }
 
 #[test]
 fn a_template_names_fields_and_columns() {
-    let mut config = config();
-    config.main.topic = "{region}.{aggregate_type}-{type}".to_owned();
+    let mut settings = test_settings();
+    settings.main.topic = "{region}.{aggregate_type}-{type}".to_owned();
     let names = [DEBEZIUM.as_slice(), &["region"]].concat();
     let values: [(&str, &[u8]); 6] = [
         ("id", b"u"),
@@ -179,7 +180,7 @@ fn a_template_names_fields_and_columns() {
         ("payload", b"{}"),
         ("region", b"eu"),
     ];
-    assert_eq!(&*record_in(&config, &names, &values).topic, "eu.cart-Added");
+    assert_eq!(&*record_in(&settings, &names, &values).topic, "eu.cart-Added");
 }
 
 #[test]
@@ -198,29 +199,29 @@ fn an_invalid_template_is_reported_with_the_position() {
         ("__x", 1, "names that begin with __ are reserved for Kafka"),
         ("__{x}", 1, "names that begin with __ are reserved for Kafka"),
     ] {
-        let mut config = config();
-        config.main.topic = template.to_owned();
-        let error = Router::new(&Outbox::declared(&config)).unwrap_err();
+        let mut settings = test_settings();
+        settings.main.topic = template.to_owned();
+        let error = Router::new(&Outbox::declared(&settings)).unwrap_err();
         assert_eq!((error.position, error.problem.to_string().as_str()), (position, problem), "{template:?}");
         assert!(error.to_string().contains("WALPOST_TOPIC"), "{error}");
     }
-    let mut config = config();
-    config.main.topic = "x".repeat(250);
-    assert!(Router::new(&Outbox::declared(&config)).is_err());
+    let mut settings = test_settings();
+    settings.main.topic = "x".repeat(250);
+    assert!(Router::new(&Outbox::declared(&settings)).is_err());
 }
 
-fn bind_error(config: &Settings, names: &[&str]) -> MappingError {
+fn bind_error(settings: &Settings, names: &[&str]) -> MappingError {
     let relation = relation(names);
-    let mapping = Mapping::resolve(&relation, &config.main.columns, config.main.preset).unwrap();
-    Router::new(&Outbox::declared(config)).unwrap().bind(&relation, &mapping).unwrap_err()
+    let mapping = Mapping::resolve(&relation, &settings.main.columns, settings.main.preset).unwrap();
+    Router::new(&Outbox::declared(settings)).unwrap().bind(&relation, &mapping).unwrap_err()
 }
 
 #[test]
 fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
-    let mut config = config();
-    config.main.topic = "x.{agregate_type}".to_owned();
+    let mut settings = test_settings();
+    settings.main.topic = "x.{agregate_type}".to_owned();
     assert_eq!(
-        bind_error(&config, &["id", "aggregate_type", "aggregate_id", "payload", "topic"]).to_string(),
+        bind_error(&settings, &["id", "aggregate_type", "aggregate_id", "payload", "topic"]).to_string(),
         "the topic template x.{agregate_type} names \"agregate_type\", but table public.outbox_messages has no such \
          column (did you mean \"aggregate_type\"?). The columns that its publication sends are id, aggregate_type, \
          aggregate_id, payload, topic. Set route.topic (--topic, WALPOST_TOPIC) to a topic name, or to a column in \
@@ -230,25 +231,25 @@ fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
 
 #[test]
 fn the_aggregate_type_may_be_absent_only_if_it_is_unused() {
-    assert!(matches!(bind_error(&config(), &["id", "aggregate_id", "payload"]), MappingError::Template { .. }));
-    let mut fixed = config();
+    assert!(matches!(bind_error(&test_settings(), &["id", "aggregate_id", "payload"]), MappingError::Template { .. }));
+    let mut fixed = test_settings();
     fixed.main.topic = "events".to_owned();
     let values: [(&str, &[u8]); 3] = [("id", b"1"), ("aggregate_id", b"a"), ("payload", b"{}")];
     assert_eq!(&*record_in(&fixed, &["id", "aggregate_id", "payload"], &values).topic, "events");
 
     let names = ["id", "aggregate_id", "payload", "topic"];
     let routed = [values.as_slice(), &[("topic", b"t".as_slice())]].concat();
-    assert_eq!(&*record_in(&config(), &names, &routed).topic, "t");
-    let poison = route_in(&config(), &names, &values).unwrap_err();
+    assert_eq!(&*record_in(&test_settings(), &names, &routed).topic, "t");
+    let poison = route_in(&test_settings(), &names, &values).unwrap_err();
     assert_eq!(poison.reason, PoisonReason::BadTopic);
     assert!(poison.sentence.contains("needs aggregate_type, for which it has no column"), "{poison}");
 }
 
 #[test]
 fn a_header_of_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
-    let mut config = config();
-    config.main.header_columns = BTreeMap::from([("tenant".to_owned(), "tennant_id".to_owned())]);
-    let error = bind_error(&config, &[WALPOST.as_slice(), &["tenant_id"]].concat()).to_string();
+    let mut settings = test_settings();
+    settings.main.header_columns = BTreeMap::from([("tenant".to_owned(), "tennant_id".to_owned())]);
+    let error = bind_error(&settings, &[WALPOST.as_slice(), &["tenant_id"]].concat()).to_string();
     assert!(error.starts_with("header \"tenant\" uses column \"tennant_id\""), "{error}");
     assert!(error.contains("(did you mean \"tenant_id\"?)") && error.contains("headers.columns"), "{error}");
 }
@@ -289,10 +290,10 @@ fn null_and_empty_keys_are_poison_unless_they_are_allowed() {
         assert_eq!(poison.reason, PoisonReason::NullKey);
         assert!(poison.sentence.starts_with(&format!("column \"aggregate_id\" is {what},")), "{poison}");
 
-        let mut config = config();
-        config.main.on_null_key = OnNullKey::Allow;
-        config.route.partitioner = Partitioner::Crc32;
-        let record = record_in(&config, &WALPOST, &values);
+        let mut settings = test_settings();
+        settings.main.on_null_key = OnNullKey::Allow;
+        settings.route.partitioner = Partitioner::Crc32;
+        let record = record_in(&settings, &WALPOST, &values);
         assert_eq!(record.key.as_deref(), (what == "empty").then_some(b"".as_slice()));
         assert_eq!(record.partition_hash, partition::murmur2(b"u-1"));
     }
@@ -303,11 +304,11 @@ fn a_null_payload_follows_the_configured_policy() {
     let poison = poison(&without("payload"));
     assert_eq!(poison.reason, PoisonReason::NullPayload);
     assert!(poison.sentence.starts_with("column \"payload\" is NULL"), "{poison}");
-    let mut config = config();
-    config.main.on_null_payload = OnNullPayload::Tombstone;
-    assert_eq!(record_in(&config, &WALPOST, &without("payload")).value, None);
-    config.main.on_null_payload = OnNullPayload::Skip;
-    let routed = route_in(&config, &WALPOST, &without("payload"));
+    let mut settings = test_settings();
+    settings.main.on_null_payload = OnNullPayload::Tombstone;
+    assert_eq!(record_in(&settings, &WALPOST, &without("payload")).value, None);
+    settings.main.on_null_payload = OnNullPayload::Skip;
+    let routed = route_in(&settings, &WALPOST, &without("payload"));
     assert_eq!(routed, Ok(PublishOrSkip::Skip(SkipReason::NullPayload)));
     // An empty value is a value.
     assert_eq!(record(&usual(&[("payload", b"")])).value.unwrap(), "");
@@ -362,11 +363,11 @@ fn headers_may_be_an_array_of_names_and_values() {
 
 #[test]
 fn headers_may_be_in_base64() {
-    let mut config = config();
-    config.main.columns.headers = vec!["headers|base64".to_owned()];
-    let record = record_in(&config, &WALPOST, &usual(&[("headers", br#"{"a": "//4="}"#)]));
+    let mut settings = test_settings();
+    settings.main.columns.headers = vec!["headers|base64".to_owned()];
+    let record = record_in(&settings, &WALPOST, &usual(&[("headers", br#"{"a": "//4="}"#)]));
     assert_eq!(record.header("a").unwrap(), &[0xff, 0xfe][..]);
-    let refused = route_in(&config, &WALPOST, &usual(&[("headers", br#"{"a": "{}"}"#)])).unwrap_err();
+    let refused = route_in(&settings, &WALPOST, &usual(&[("headers", br#"{"a": "{}"}"#)])).unwrap_err();
     assert!(refused.sentence.contains("is not base64"), "{refused}");
 }
 
@@ -419,11 +420,11 @@ fn names_of_walposts_own_headers_are_reserved() {
     values.push(("headers", br#"{"eventType":"x"}"#));
     assert_eq!(poison(&values).reason, PoisonReason::ReservedHeader);
     assert_eq!(row_headers(r#"{"ID":1,"created_at":2}"#).len(), 2);
-    let mut config = config();
-    config.headers.created_at = "created_at".to_owned();
-    config.main.header_columns = BTreeMap::from([("tenant".to_owned(), "topic".to_owned())]);
+    let mut settings = test_settings();
+    settings.headers.created_at = "created_at".to_owned();
+    settings.main.header_columns = BTreeMap::from([("tenant".to_owned(), "topic".to_owned())]);
     for json in [r#"{"created_at":2}"#, r#"{"tenant":2}"#] {
-        let poison = route_in(&config, &WALPOST, &usual(&[("headers", json.as_bytes())])).unwrap_err();
+        let poison = route_in(&settings, &WALPOST, &usual(&[("headers", json.as_bytes())])).unwrap_err();
         assert_eq!(poison.reason, PoisonReason::ReservedHeader, "{json}");
     }
 }
@@ -436,20 +437,20 @@ fn deeply_nested_json_is_passed_on() {
 
 #[test]
 fn rows_of_several_relations_are_each_routed_by_their_own_columns() {
-    let config = config();
-    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+    let settings = test_settings();
+    let mut router = Router::new(&Outbox::declared(&settings)).unwrap();
     let one = relation(&["id", "aggregate_type", "aggregate_id", "payload"]);
     let mut other = relation(&["payload", "aggregate_id", "aggregate_type", "id"]);
     other.oid += 1;
     for _ in 0..2 {
         for relation in [&one, &other] {
-            let mapping = Mapping::resolve(relation, &config.main.columns, None).unwrap();
+            let mapping = Mapping::resolve(relation, &settings.main.columns, None).unwrap();
             router.bind(relation, &mapping).unwrap();
         }
     }
     for relation in [&one, &other, &one] {
         let row = row(relation, &without("event_type"));
-        let mapping = Mapping::resolve(relation, &config.main.columns, None).unwrap();
+        let mapping = Mapping::resolve(relation, &settings.main.columns, None).unwrap();
         let message = mapping.message(&row).unwrap();
         assert_eq!(&*router.topic(&message, &row).unwrap(), "outbox.event.order");
         let Ok(PublishOrSkip::Publish(record)) = router.route(&message, &row, TOKEN) else { panic!() };
@@ -459,10 +460,10 @@ fn rows_of_several_relations_are_each_routed_by_their_own_columns() {
 
 #[test]
 fn topics_and_header_names_are_shared_between_records() {
-    let config = config();
+    let settings = test_settings();
     let relation = relation(&WALPOST);
-    let mapping = Mapping::resolve(&relation, &config.main.columns, None).unwrap();
-    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+    let mapping = Mapping::resolve(&relation, &settings.main.columns, None).unwrap();
+    let mut router = Router::new(&Outbox::declared(&settings)).unwrap();
     router.bind(&relation, &mapping).unwrap();
     let mut record = || {
         let row = row(&relation, &usual(&[("headers", br#"{"traceparent": "x"}"#)]));
@@ -484,15 +485,15 @@ proptest! {
         template in prop::sample::select(vec!["outbox.event.{aggregate_type}", "t", "{body}.{payload}"]),
         allow: bool,
     ) {
-        let mut config = config();
-        config.main.topic = template.to_owned();
+        let mut settings = test_settings();
+        settings.main.topic = template.to_owned();
         if allow {
-            config.main.on_null_key = OnNullKey::Allow;
-            config.main.on_null_payload = OnNullPayload::Tombstone;
+            settings.main.on_null_key = OnNullKey::Allow;
+            settings.main.on_null_payload = OnNullPayload::Tombstone;
         }
-        let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+        let mut router = Router::new(&Outbox::declared(&settings)).unwrap();
         for preset in [None, Some(Preset::Walpost), Some(Preset::Debezium)] {
-            let Ok(mapping) = Mapping::resolve(&row.relation, &config.main.columns, preset) else { continue };
+            let Ok(mapping) = Mapping::resolve(&row.relation, &settings.main.columns, preset) else { continue };
             if router.bind(&row.relation, &mapping).is_err() {
                 continue;
             }
@@ -510,9 +511,9 @@ proptest! {
 
     #[test]
     fn any_headers_are_read_or_refused(json in vec(any::<u8>(), 0..60)) {
-        let _ = route_in(&config(), &WALPOST, &usual(&[("headers", &json)]));
+        let _ = route_in(&test_settings(), &WALPOST, &usual(&[("headers", &json)]));
         let object = [b"{\"a\":".as_slice(), &json, b"}"].concat();
-        let _ = route_in(&config(), &WALPOST, &usual(&[("headers", &object)]));
+        let _ = route_in(&test_settings(), &WALPOST, &usual(&[("headers", &object)]));
     }
 
     #[test]
@@ -530,22 +531,22 @@ proptest! {
 
     #[test]
     fn any_template_is_parsed_or_refused(template in "[a{}._ é]{0,12}") {
-        let mut config = config();
-        config.main.topic = template;
-        let _ = Router::new(&Outbox::declared(&config));
+        let mut settings = test_settings();
+        settings.main.topic = template;
+        let _ = Router::new(&Outbox::declared(&settings));
     }
 }
 
 #[test]
 fn a_laravel_row_with_a_topic_needs_no_aggregate_type() {
     let values: [(&str, &[u8]); 4] = [("id", b"1"), ("topic", b"mails"), ("aggregate_id", b"a"), ("payload", b"{}")];
-    assert_eq!(&*record_in(&config(), &LARAVEL_TOPIC, &values).topic, "mails");
+    assert_eq!(&*record_in(&test_settings(), &LARAVEL_TOPIC, &values).topic, "mails");
 }
 
 #[test]
 fn cloudevents_have_the_attributes_that_binary_mode_requires() {
-    let mut config = config();
-    config.headers = Headers {
+    let mut settings = test_settings();
+    settings.headers = Headers {
         id: "ce_id".to_owned(),
         event_type: "ce_type".to_owned(),
         token: "ce_token".to_owned(),
@@ -553,13 +554,13 @@ fn cloudevents_have_the_attributes_that_binary_mode_requires() {
         cloudevents: true,
         ..Headers::default()
     };
-    let headers = |config: &Settings, values: &[(&str, &[u8])]| {
-        let record = record_in(config, &WALPOST, &usual(values));
+    let headers = |settings: &Settings, values: &[(&str, &[u8])]| {
+        let record = record_in(settings, &WALPOST, &usual(values));
         headers(&record).into_iter().map(|(name, value)| format!("{name}={}", value.unwrap())).collect::<Vec<_>>()
     };
     let time: (&str, &[u8]) = ("created_at", b"2026-12-17 13:18:20.5+00");
     assert_eq!(
-        headers(&config, &[time]),
+        headers(&settings, &[time]),
         [
             "ce_id=u-1",
             "ce_type=Placed",
@@ -569,19 +570,20 @@ fn cloudevents_have_the_attributes_that_binary_mode_requires() {
             "ce_source=/walpost",
         ]
     );
-    config.main.fixed_headers =
+    settings.main.fixed_headers =
         [("ce_source", "/shop"), ("region", "eu")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
-    let own = headers(&config, &[time]);
+    let own = headers(&settings, &[time]);
     assert!(own.contains(&"ce_source=/shop".to_owned()) && own.contains(&"region=eu".to_owned()), "{own:?}");
     assert!(!own.contains(&"ce_source=/walpost".to_owned()), "{own:?}");
 }
 
 #[test]
 fn a_value_with_a_schema_id_has_the_schema_registry_prefix() {
-    let mut config = config();
-    config.main.columns.schema_id = vec!["schema_id".to_owned()];
+    let mut settings = test_settings();
+    settings.main.columns.schema_id = vec!["schema_id".to_owned()];
     let names: Vec<&str> = WALPOST.into_iter().chain(["schema_id"]).collect();
-    let route = |schema_id: &[u8]| route_in(&config, &names, &usual(&[("schema_id", schema_id), ("payload", b"avro")]));
+    let route =
+        |schema_id: &[u8]| route_in(&settings, &names, &usual(&[("schema_id", schema_id), ("payload", b"avro")]));
     let Ok(PublishOrSkip::Publish(record)) = route(b"258") else { panic!("it is published") };
     assert_eq!(record.value.as_deref(), Some(&b"\0\0\0\x01\x02avro"[..]));
     for wrong in [&b"-1"[..], b"4294967295", b"x"] {

@@ -9,17 +9,17 @@ use crate::units::Lsn;
 
 /// Calls `test` with the facts of an operator's recovery since transaction 700, in a table with the mark `published_at`.
 fn with_facts(after_publish: AfterPublish, test: impl FnOnce(SelectionFacts<'_>)) {
-    let mut config = Outbox::declared(&Settings::default()).first();
-    config.own.after_publish = after_publish;
-    let mut table = TableFacts { schema: "app".into(), ..preset_table(Preset::Laravel) };
-    let mark = table.columns.iter_mut().find(|column| column.name == "published_at").unwrap();
+    let mut table = Outbox::declared(&Settings::default()).reference_table();
+    table.own.after_publish = after_publish;
+    let mut facts = TableFacts { schema: "app".into(), ..preset_table(Preset::Laravel) };
+    let mark = facts.columns.iter_mut().find(|column| column.name == "published_at").unwrap();
     (mark.type_oid, mark.value_type_oid) = (TIMESTAMPTZ, TIMESTAMPTZ);
     test(SelectionFacts {
         kind: operator(|_| ()),
         range: RowRange::AtRisk(700),
-        config: &config,
         table: &table,
-        mapping: &columns::mapping(&config, &table).unwrap(),
+        facts: &facts,
+        mapping: &columns::mapping(&table, &facts).unwrap(),
         row_filter: None,
         new_children: &[],
         joined: None,

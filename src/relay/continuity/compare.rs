@@ -21,10 +21,10 @@ const OVERTAKES: &str =
     "a key's new records would go to another partition, and could be consumed before its earlier ones";
 
 /// Whether walpost has written the record, as far as its headers tell.
-pub(crate) fn is_own(config: &Settings, record: &ConsumedRecord) -> bool {
-    record.header(&config.headers.token).is_some_and(|token| token.parse::<PositionToken>().is_ok())
+pub(crate) fn is_own(settings: &Settings, record: &ConsumedRecord) -> bool {
+    record.header(&settings.headers.token).is_some_and(|token| token.parse::<PositionToken>().is_ok())
         || record
-            .header(&config.headers.origin)
+            .header(&settings.headers.origin)
             .is_some_and(|it| ["recover", "backfill", "replay", "parked"].contains(&it))
 }
 
@@ -34,27 +34,27 @@ pub(crate) fn is_of_debezium(header: &str) -> bool {
 }
 
 /// The distinct keys that other producers have written, each with its partition.
-fn placed_keys(config: &Settings, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
-    let foreign = sample.records.iter().filter(|record| !is_own(config, record));
+fn placed_keys(settings: &Settings, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
+    let foreign = sample.records.iter().filter(|record| !is_own(settings, record));
     let keys =
         foreign.filter_map(|it| Some((it.partition.cast_unsigned(), it.key.clone().filter(|key| !key.is_empty())?)));
     keys.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-pub(super) fn findings(config: &Settings, sample: &TopicSample, own: &Record) -> Vec<TopicFinding> {
-    let theirs = Vec::from_iter(sample.records.iter().filter(|record| !is_own(config, record)));
+pub(super) fn findings(settings: &Settings, sample: &TopicSample, own: &Record) -> Vec<TopicFinding> {
+    let theirs = Vec::from_iter(sample.records.iter().filter(|record| !is_own(settings, record)));
     let topic = &*own.topic;
-    let keys = placed_keys(config, sample);
+    let keys = placed_keys(settings, sample);
     let key = own.key.as_deref().filter(|key| !key.is_empty());
-    let follows_key = key.is_some_and(|key| hash(config.route.partitioner, key) == own.partition_hash);
+    let follows_key = key.is_some_and(|key| hash(settings.route.partitioner, key) == own.partition_hash);
     let mut findings = Vec::new();
     if !theirs.is_empty() {
-        findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(config, sample))));
+        findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(settings, sample))));
         // A matching partitioner is not reported if the key encoding differs, because the keys can still move.
         let is_relevant = |placement: &TopicFinding| {
             follows_key && (findings.is_empty() || placement.severity != MismatchSeverity::Match)
         };
-        let placement = placement(config, topic, sample).filter(is_relevant);
+        let placement = placement(settings, topic, sample).filter(is_relevant);
         findings.extend(placement);
         findings.extend(value_encoding(topic, &theirs, own));
         findings.extend(header_names(topic, &theirs, own));
@@ -64,16 +64,16 @@ pub(super) fn findings(config: &Settings, sample: &TopicSample, own: &Record) ->
 
 /// Returns the severity of a proven difference in keys. Keys cannot move in a topic with one partition, and they have
 /// already moved in a topic that walpost has written to.
-fn proof(config: &Settings, sample: &TopicSample) -> MismatchSeverity {
-    let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
+fn proof(settings: &Settings, sample: &TopicSample) -> MismatchSeverity {
+    let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(settings, record));
     if can_move { MismatchSeverity::KeysMove } else { MismatchSeverity::Differs }
 }
 
 /// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
-pub(crate) fn placement(config: &Settings, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
-    let keys = placed_keys(config, sample);
+pub(crate) fn placement(settings: &Settings, topic: &str, sample: &TopicSample) -> Option<TopicFinding> {
+    let keys = placed_keys(settings, sample);
     let partitions = sample.partitions;
-    let own = config.route.partitioner;
+    let own = settings.route.partitioner;
     let finding = |severity, reason, remedy: &str| {
         Some(TopicFinding { check: "kafka.partitioner", severity, diagnosis: Diagnosis::new(reason, remedy) })
     };
@@ -93,7 +93,7 @@ pub(crate) fn placement(config: &Settings, topic: &str, sample: &TopicSample) ->
         );
     }
     let seen = format!("{topic}: only {right} of {all} are in the partitions that {name} selects");
-    let proven = if keys.len() < KEYS_MIN { MismatchSeverity::Differs } else { proof(config, sample) };
+    let proven = if keys.len() < KEYS_MIN { MismatchSeverity::Differs } else { proof(settings, sample) };
     if let Some((_, other)) = PARTITIONERS.iter().find(|(partitioner, _)| fitting(*partitioner) == keys.len()) {
         let remedy = format!("set route.partitioner = \"{other}\"");
         return finding(proven, format!("{seen}, but all of them match {other}, so {OVERTAKES}"), &remedy);

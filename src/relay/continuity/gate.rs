@@ -26,7 +26,7 @@ pub struct TopicGate(Arc<Mutex<SharedTopicGateState>>);
 
 /// The state that the clones of a [`TopicGate`] share.
 struct SharedTopicGateState {
-    config: Arc<Settings>,
+    settings: Arc<Settings>,
     /// The database in which a failed check is stored, so that a restart does not bypass it.
     database: Option<Connector>,
     /// Whether an earlier run has stored a failed check.
@@ -49,9 +49,9 @@ pub enum TopicGateDecision {
 }
 
 impl TopicGate {
-    pub fn new(config: Arc<Settings>, database: Option<Connector>, was_refused: bool) -> TopicGate {
+    pub fn new(settings: Arc<Settings>, database: Option<Connector>, was_refused: bool) -> TopicGate {
         let state = SharedTopicGateState {
-            config,
+            settings,
             database,
             was_refused,
             admitted: Vec::new(),
@@ -94,7 +94,7 @@ impl TopicGate {
 
 impl SharedTopicGateState {
     fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
-        let config = self.config.clone();
+        let settings = self.settings.clone();
         let database = self.database.clone();
         let was_refused = std::mem::take(&mut self.was_refused);
         let when = if self.admitted.is_empty() {
@@ -106,12 +106,12 @@ impl SharedTopicGateState {
         self.sampler = Arc::downgrade(&sampler);
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {
-            let findings = check_topic(&sampler, &config, record).await;
-            let refusal = decide(&config, findings, |difference| tracing::warn!("{difference}"));
+            let findings = check_topic(&sampler, &settings, record).await;
+            let refusal = decide(&settings, findings, |difference| tracing::warn!("{difference}"));
             if let Some(database) = database.filter(|_| refusal.is_some() != was_refused) {
                 let store = async {
                     let session = database.sql(APPLICATION_NAME).await.ok()?;
-                    definition::set_topic_refusal(&session, &config, refusal.as_ref().map(|_| when)).await.ok()
+                    definition::set_topic_refusal(&session, &settings, refusal.as_ref().map(|_| when)).await.ok()
                 };
                 if !matches!(timeout(STORE_TIMEOUT, store).await, Ok(Some(()))) && refusal.is_some() {
                     tracing::warn!(

@@ -32,14 +32,14 @@ pub struct TableNews {
 /// A new list, with the tables that are new or have changed.
 #[derive(Debug)]
 pub struct ListChange {
-    pub config: Arc<Outbox>,
+    pub outbox: Arc<Outbox>,
     pub tables: Vec<TableFacts>,
     pub policies: Vec<Arc<ReceiptPolicy>>,
 }
 
 /// Keeps the list of one session up to date.
 pub struct ListWatch {
-    config: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     joiner: Joiner,
     has_receipts: bool,
     /// The open gaps, or `None` if the session cannot park.
@@ -50,9 +50,9 @@ pub struct ListWatch {
 }
 
 impl ListWatch {
-    pub fn new(config: Arc<Outbox>, joiner: Joiner, has_receipts: bool) -> ListWatch {
-        joiner.set_tables(config.clone());
-        ListWatch { config, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
+    pub fn new(outbox: Arc<Outbox>, joiner: Joiner, has_receipts: bool) -> ListWatch {
+        joiner.set_tables(outbox.clone());
+        ListWatch { outbox, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
     }
 
     /// `gaps` must have been read before the session's queues.
@@ -66,7 +66,7 @@ impl ListWatch {
             return Ok(false);
         };
         self.gap_checks = self.gap_checks.saturating_sub(1);
-        let open = gaps::list(session, &self.config.postgres.slot).await?;
+        let open = gaps::list(session, &self.outbox.postgres.slot).await?;
         let tables: HashSet<u32> = known.iter().map(|gap| gap.details.table_oid).collect();
         let has_new = open.iter().any(|gap| !tables.contains(&gap.details.table_oid));
         *known = open;
@@ -79,7 +79,7 @@ impl ListWatch {
 
     /// Returns the settings with the current list.
     pub(super) fn outbox(&self) -> &Outbox {
-        &self.config
+        &self.outbox
     }
 
     /// A table is inspected while it is still waiting, because its rows can arrive before its joining is visible.
@@ -87,24 +87,24 @@ impl ListWatch {
         &mut self,
         session: &SqlSession,
     ) -> Result<Option<(ListChange, Vec<InspectedTable>)>, QueryError> {
-        let Some(config) = definition::refresh(session, &self.config).await?.map(Arc::new) else {
+        let Some(outbox) = definition::refresh(session, &self.outbox).await?.map(Arc::new) else {
             if self.stored_at.elapsed() >= STORE_TIME_EVERY {
                 self.stored_at = Instant::now();
-                Watches::read(session, &self.config).await?.store(session, &self.config, true).await?;
+                Watches::read(session, &self.outbox).await?.store(session, &self.outbox, true).await?;
             }
             return Ok(None);
         };
         let has_changed = |now: &ListedTable| {
             matches!(now.state, TableState::Served | TableState::Waiting(_))
-                && self.config.list.with_oid(now.oid).is_none_or(|was| !std::ptr::eq(&**was, now))
+                && self.outbox.list.with_oid(now.oid).is_none_or(|was| !std::ptr::eq(&**was, now))
         };
         let changed =
-            catalog::inspect_tables(session, session.server_version(), config.tables_where(has_changed)).await?;
+            catalog::inspect_tables(session, session.server_version(), outbox.tables_where(has_changed)).await?;
         let policies = if self.has_receipts { ReceiptPolicy::read_all(session, &changed).await? } else { Vec::new() };
-        self.config = config.clone();
+        self.outbox = outbox.clone();
         self.gap_checks = 2;
-        self.joiner.set_tables(config.clone());
+        self.joiner.set_tables(outbox.clone());
         let tables = changed.iter().map(|table| table.facts.clone()).collect();
-        Ok(Some((ListChange { config, tables, policies }, changed)))
+        Ok(Some((ListChange { outbox, tables, policies }, changed)))
     }
 }

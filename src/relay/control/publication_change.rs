@@ -42,20 +42,20 @@ pub(super) async fn record_ancestor(
 /// Describes a change that may have cost no rows. The next session decides that, so it is not recorded yet.
 pub(super) async fn harmless_reason(
     session: &SqlSession,
-    config: &Outbox,
+    outbox: &Outbox,
     table_oid: u32,
     recorded: &StoredFingerprint,
     now: &str,
 ) -> Option<String> {
-    if within(owner::has_changed(session, config)).await.unwrap_or(false) {
+    if within(owner::has_changed(session, outbox)).await.unwrap_or(false) {
         return Some("the publication has a new owner".to_owned());
     }
     if !only_name_differs(recorded, now) {
         return None;
     }
     let new_name = async {
-        let named = catalog::recorded_table(session, config).await?;
-        renaming::new_name(session, config, &named, table_oid).await
+        let named = catalog::recorded_table(session, outbox).await?;
+        renaming::new_name(session, outbox, &named, table_oid).await
     };
     Some(format!("the table was renamed to {}", within(new_name).await.ok()??))
 }

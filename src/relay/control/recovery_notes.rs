@@ -23,7 +23,7 @@ pub struct RecoveryNoteWriter {
 
 impl RecoveryNoteWriter {
     pub fn new(
-        config: &Outbox,
+        outbox: &Outbox,
         tables: &[InspectedTable],
         address: String,
         topics: TopicNoteWriter,
@@ -31,14 +31,14 @@ impl RecoveryNoteWriter {
         RecoveryNoteWriter {
             unwritten: Some(RecoveryNote { address, attempts: None }),
             topics,
-            slot: config.postgres.slot.clone(),
-            tables: tables.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)).collect(),
+            slot: outbox.postgres.slot.clone(),
+            tables: tables.iter().map(|inspected| LastRowWatch::new(&inspected.table, &inspected.facts)).collect(),
         }
     }
 
-    pub(super) fn update(&mut self, config: &Outbox, changed: &[InspectedTable]) {
-        self.tables.retain(|watch| is_unchanged(watch.table.oid, config, changed));
-        self.tables.extend(changed.iter().map(|table| LastRowWatch::new(&table.config, &table.facts)));
+    pub(super) fn update(&mut self, outbox: &Outbox, changed: &[InspectedTable]) {
+        self.tables.retain(|watch| is_unchanged(watch.table.oid, outbox, changed));
+        self.tables.extend(changed.iter().map(|inspected| LastRowWatch::new(&inspected.table, &inspected.facts)));
     }
 
     /// Writes the last rows, and then the receipts that were queued at the same moment.

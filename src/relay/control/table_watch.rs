@@ -48,28 +48,28 @@ struct WatchedTable {
 
 impl TableWatch {
     pub fn new(
-        config: &Outbox,
+        outbox: &Outbox,
         tables: &[InspectedTable],
         policies: &[Arc<ReceiptPolicy>],
         telemetry: Arc<Telemetry>,
     ) -> TableWatch {
         let early_rows = telemetry.metrics.messages_early.get();
         let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, early_rows };
-        watch.update(config, tables, policies);
+        watch.update(outbox, tables, policies);
         watch
     }
 
     /// Replaces the tables that have changed, and forgets those that are gone. `policies` is empty or belongs to `changed`.
-    pub(super) fn update(&mut self, config: &Outbox, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
-        self.tables.retain(|table| is_unchanged(table.oid, config, changed));
-        self.tables.extend(changed.iter().enumerate().map(|(index, InspectedTable { config, facts, .. })| {
+    pub(super) fn update(&mut self, outbox: &Outbox, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
+        self.tables.retain(|table| is_unchanged(table.oid, outbox, changed));
+        self.tables.extend(changed.iter().enumerate().map(|(index, InspectedTable { table, facts, .. })| {
             WatchedTable {
                 oid: facts.oid,
                 name: facts.sql(),
                 kind: facts.kind,
-                is_marked: config.own.after_publish == AfterPublish::Mark,
-                marks: MarkProbe::of(config, facts).filter(|_| config.own.after_publish != AfterPublish::Mark),
-                key: key_of(config, facts),
+                is_marked: table.own.after_publish == AfterPublish::Mark,
+                marks: MarkProbe::of(table, facts).filter(|_| table.own.after_publish != AfterPublish::Mark),
+                key: key_of(table, facts),
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
@@ -102,7 +102,7 @@ impl TableWatch {
         Ok(found.map(|(table, column)| format!("the column {column} of {table} was replaced or renamed")))
     }
 
-    pub(super) async fn poll(&mut self, client: &Client, config: &Outbox) -> Result<(), QueryError> {
+    pub(super) async fn poll(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
         let early_rows = self.telemetry.metrics.messages_early.get();
         if early_rows > std::mem::replace(&mut self.early_rows, early_rows) {
@@ -111,7 +111,7 @@ impl TableWatch {
         }
         table.check_updates(client, &self.telemetry).await?;
         if table.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
-            table.check_partitions(client, config.postgres.outbox()).await?;
+            table.check_partitions(client, outbox.postgres.outbox()).await?;
         }
 
         self.tables.rotate_left(1);
@@ -120,9 +120,9 @@ impl TableWatch {
     }
 }
 
-fn key_of(config: &Table, table: &TableFacts) -> Vec<(i16, String)> {
-    let id = columns::mapping(config, table).ok().and_then(|mapping| mapping.column(Field::Id));
-    let key = table.columns.iter().enumerate().filter(|(index, column)| column.key || Some(*index) == id);
+fn key_of(table: &Table, facts: &TableFacts) -> Vec<(i16, String)> {
+    let id = columns::mapping(table, facts).ok().and_then(|mapping| mapping.column(Field::Id));
+    let key = facts.columns.iter().enumerate().filter(|(index, column)| column.key || Some(*index) == id);
     key.map(|(_, column)| (column.number, column.name.clone())).collect()
 }
 
@@ -167,7 +167,7 @@ impl WatchedTable {
     }
 }
 
-pub(super) fn is_unchanged(oid: u32, config: &Outbox, changed: &[InspectedTable]) -> bool {
-    config.list.with_oid(oid).is_some_and(|table| table.state != TableState::Gone)
+pub(super) fn is_unchanged(oid: u32, outbox: &Outbox, changed: &[InspectedTable]) -> bool {
+    outbox.list.with_oid(oid).is_some_and(|table| table.state != TableState::Gone)
         && changed.iter().all(|table| table.facts.oid != oid)
 }

@@ -35,7 +35,7 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Executes the requests of one session over an SQL connection, which it reopens whenever it is lost.
 pub(super) struct ControlWorker {
     connector: Connector,
-    config: Arc<Outbox>,
+    outbox: Arc<Outbox>,
     slot: String,
     /// The server whose WAL is streamed.
     server: DatabaseIdentity,
@@ -89,7 +89,7 @@ impl ControlWorker {
         events: mpsc::UnboundedSender<ControlConnectionEvent>,
     ) -> ControlWorker {
         let ControlContext {
-            config,
+            outbox,
             server,
             recorded_table,
             checkpointing,
@@ -103,8 +103,8 @@ impl ControlWorker {
         } = context;
         ControlWorker {
             connector,
-            slot: config.postgres.slot.clone(),
-            config,
+            slot: outbox.postgres.slot.clone(),
+            outbox,
             server,
             received: Lsn::INVALID,
             recorded: Lsn::INVALID,
@@ -171,7 +171,7 @@ impl ControlWorker {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
-            within(checkpoint::make_durable(&session, self.config.postgres.wait_until_visible)).await?;
+            within(checkpoint::make_durable(&session, self.outbox.postgres.wait_until_visible)).await?;
         }
         self.enqueue(None);
         self.is_same_server(&session).await?;
@@ -203,7 +203,7 @@ impl ControlWorker {
         let now = within(catalog::identity(session)).await?;
         let checkpoint = match self.checkpointing {
             OptionalCheckpointWriter::Enabled(_) => match within(checkpoint::read(session, &self.slot)).await {
-                Err(error @ QueryError::NotSetUp { .. }) if self.config.is_development => {
+                Err(error @ QueryError::NotSetUp { .. }) if self.outbox.is_development => {
                     self.emit(ControlConnectionEvent::CheckpointLost(error.text()));
                     return Err(ConnectionEnd::Finished);
                 }
@@ -339,7 +339,7 @@ impl ControlWorker {
     {
         loop {
             let outcome = within(compare()).await?;
-            let outbox = self.list.as_ref().map_or(&*self.config, ListWatch::outbox);
+            let outbox = self.list.as_ref().map_or(&*self.outbox, ListWatch::outbox);
             match &outcome {
                 CheckpointOutcome::FingerprintChanged { .. }
                     if within(follow(session, outbox, &self.recorded_table)).await? => {}
@@ -362,8 +362,8 @@ impl ControlWorker {
         }
         let Some(list) = &mut self.list else { return Ok(None) };
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
-            self.tables.update(&change.config, &tables, &change.policies);
-            self.notes.update(&change.config, &tables);
+            self.tables.update(&change.outbox, &tables, &change.policies);
+            self.notes.update(&change.outbox, &tables);
             change
         });
         let reason = match within(list.has_new_gap(session)).await {
@@ -405,7 +405,7 @@ impl ControlWorker {
             CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
                 if let Some(reason) =
-                    harmless_reason(session, &self.config, self.recorded_table.oid, &recorded, &now).await
+                    harmless_reason(session, &self.outbox, self.recorded_table.oid, &recorded, &now).await
                 {
                     return ControlConnectionEvent::Outdated(reason);
                 }
@@ -466,7 +466,7 @@ impl ControlWorker {
             self.emit(ControlConnectionEvent::ServerStopping(refusal));
         }
         within(self.connectors.poll(session)).await?;
-        Ok(within(self.tables.poll(session, &self.config)).await?)
+        Ok(within(self.tables.poll(session, &self.outbox)).await?)
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) enum FailoverError {
 pub(crate) async fn query(
     client: &Client,
     connector: &Connector,
-    config: &Arc<Outbox>,
+    outbox: &Arc<Outbox>,
     history: &FailoverHistory,
     Failover { old, new, count }: &Failover,
 ) -> Result<PhantomQuery, FailoverError> {
@@ -46,16 +46,16 @@ pub(crate) async fn query(
             (fork, failovers::last_replayed_ms(client, fork).await?.max(old.checkpoint_ms).unwrap_or(old.began_ms))
         }
     };
-    let tables = config.sample_tables();
-    let mut rows_name_topics = config.messages.prefix.is_some();
+    let tables = outbox.sample_tables();
+    let mut rows_name_topics = outbox.messages.prefix.is_some();
     for table in &tables {
         rows_name_topics |= has_topic_column(client, table).await.unwrap_or(true);
     }
-    let mut topics = configured_topics(config);
+    let mut topics = configured_topics(outbox);
     topics.extend(history.topics.iter().filter_map(|topic| pattern(topic)));
     let checkpoint = checkpoint::read(client, &history.counting_slot).await?;
     Ok(PhantomQuery {
-        config: config.clone(),
+        outbox: outbox.clone(),
         cluster_id: checkpoint.and_then(|checkpoint| checkpoint.kafka_cluster_id),
         topics,
         rows_name_topics,
@@ -64,22 +64,22 @@ pub(crate) async fn query(
         old_epochs: old.epochs.clone(),
         new_epochs: new.epochs.clone(),
         fork,
-        surviving_ids: surviving_ids(client, config, fork).await?,
+        surviving_ids: surviving_ids(client, outbox, fork).await?,
         period_ms: since_ms..new.began_ms,
     })
 }
 
 /// Returns the message ids in the tables that had not joined at the fork. They may have joined in the lost WAL.
-async fn surviving_ids(client: &Client, config: &Outbox, fork: Lsn) -> Result<HashSet<String>, QueryError> {
+async fn surviving_ids(client: &Client, outbox: &Outbox, fork: Lsn) -> Result<HashSet<String>, QueryError> {
     let mut ids = HashSet::new();
-    let joined = JoinRecord::read_all(client, config).await?;
-    let tables = config.tables_where(|table| {
+    let joined = JoinRecord::read_all(client, outbox).await?;
+    let tables = outbox.tables_where(|table| {
         matches!(table.state, TableState::Waiting(_)) || joined.get(&table.oid).is_some_and(|it| it.position >= fork)
     });
-    for table in catalog::inspect_tables(client, catalog::server_version(client).await?, tables).await? {
-        let mapping = catalog::columns::mapping(&table.config, &table.facts);
+    for inspected in catalog::inspect_tables(client, catalog::server_version(client).await?, tables).await? {
+        let mapping = catalog::columns::mapping(&inspected.table, &inspected.facts);
         let Some(id) = mapping.ok().and_then(|mapping| mapping.message_id_sql()) else { continue };
-        let name = table.facts.sql();
+        let name = inspected.facts.sql();
         let limit = SURVIVING_IDS_MAX.saturating_sub(ids.len());
         let select = format!("SELECT ({id})::text FROM {name} WHERE {id} IS NOT NULL LIMIT {limit}");
         // If the table is unreadable, its records are reported as phantoms.
@@ -90,15 +90,15 @@ async fn surviving_ids(client: &Client, config: &Outbox, fork: Lsn) -> Result<Ha
 }
 
 /// Returns patterns for the topics that the settings name.
-pub(super) fn configured_topics(config: &Outbox) -> Vec<Regex> {
-    let dead_letters = (config.on_poison == OnPoison::DeadLetter).then_some(&config.dead_letter.topic);
-    let templates = config.list.entries().iter().map(|entry| &entry.settings.topic);
+pub(super) fn configured_topics(outbox: &Outbox) -> Vec<Regex> {
+    let dead_letters = (outbox.on_poison == OnPoison::DeadLetter).then_some(&outbox.dead_letter.topic);
+    let templates = outbox.list.entries().iter().map(|entry| &entry.settings.topic);
     templates.chain(dead_letters).filter_map(|it| pattern(it)).collect()
 }
 
-async fn has_topic_column(client: &Client, config: &Table) -> Option<bool> {
-    let lookup = catalog::table(client, &TableName::parse(&config.own.name).ok()?).await.ok()?;
-    let mapping = Mapping::of_stream(&Arc::new(lookup.found()?.relation()), config).ok()?;
+async fn has_topic_column(client: &Client, table: &Table) -> Option<bool> {
+    let lookup = catalog::table(client, &TableName::parse(&table.own.name).ok()?).await.ok()?;
+    let mapping = Mapping::of_stream(&Arc::new(lookup.found()?.relation()), table).ok()?;
     Some(mapping.found(Field::Topic).or(mapping.topic_column()).is_some())
 }
 

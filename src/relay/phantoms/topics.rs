@@ -22,8 +22,8 @@ pub struct TopicNoteWriter {
 }
 
 impl TopicNoteWriter {
-    pub fn new(config: &Outbox, telemetry: Arc<Telemetry>) -> TopicNoteWriter {
-        TopicNoteWriter { telemetry, configured: configured_topics(config), written: BTreeSet::new() }
+    pub fn new(outbox: &Outbox, telemetry: Arc<Telemetry>) -> TopicNoteWriter {
+        TopicNoteWriter { telemetry, configured: configured_topics(outbox), written: BTreeSet::new() }
     }
 
     /// Writes the notes if there is a new topic. `OTHER` stands for too many topics to list.

@@ -12,8 +12,8 @@ use crate::relay::parking::ParkingBuffer;
 use crate::store::parked_queues::ParkedQueues;
 
 impl<'a, O> Publisher<'a, O> {
-    pub(crate) fn config(&self) -> &'a Outbox {
-        self.config
+    pub(crate) fn outbox(&self) -> &'a Outbox {
+        self.outbox
     }
 
     pub(crate) fn tracker(&self) -> &AckTracker {

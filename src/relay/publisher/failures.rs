@@ -43,7 +43,7 @@ impl PoisonRow {
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Returns the effective `on_poison`, which is `stop` if parking is configured but unavailable.
     pub(crate) fn policy(&self) -> OnPoison {
-        match self.config.on_poison {
+        match self.outbox.on_poison {
             OnPoison::Park if !self.parking.enabled => OnPoison::Stop,
             policy => policy,
         }
@@ -84,7 +84,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 let ticket = self.ticket(row, position);
                 let identity = self.receipts.withdraw(ticket);
                 self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
-                self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
+                self.send(ticket, dead_letter::of(self.outbox, record, reason, &poison.sentence), now);
                 self.observer.dead_lettered();
             }
             (OnPoison::Skip, _) => {
@@ -127,7 +127,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.stop_full(&description);
                 }
             }
-            OnPoison::DeadLetter if *record.topic != *self.config.dead_letter.topic => {
+            OnPoison::DeadLetter if *record.topic != *self.outbox.dead_letter.topic => {
                 tracing::error!(
                     reason,
                     "sent a message that Kafka refuses to the dead-letter topic: {description}: {error}"
@@ -136,7 +136,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.observer.dead_lettered();
                 let identity = self.receipts.withdraw(ticket);
                 self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
-                self.sink.replace(ticket, dead_letter::of(self.config, record, reason, error));
+                self.sink.replace(ticket, dead_letter::of(self.outbox, record, reason, error));
             }
             OnPoison::Skip => {
                 tracing::error!(
@@ -157,7 +157,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.sink.freeze(ticket);
                 let fix = if reason == "too_large" {
                     let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
-                    let command = AdminCommands::new(self.config).raise_limit(&record.topic, bytes);
+                    let command = AdminCommands::new(self.outbox).raise_limit(&record.topic, bytes);
                     format!("raise the topic's limit ({command})")
                 } else {
                     "configure the topic to accept the message".to_owned()
@@ -173,7 +173,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     pub(super) fn apply_on_route_error(&mut self) {
-        let policy = self.config.on_route_error;
+        let policy = self.outbox.on_route_error;
         if policy == OnRouteError::Wait && !self.defers_topics || self.stopped.is_some() {
             return;
         }
@@ -205,7 +205,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     pub(super) fn stop_full(&mut self, row: &str) {
         self.parking.full = true;
-        let ParkedLimits { max_rows, max_bytes } = self.config.parked;
+        let ParkedLimits { max_rows, max_bytes } = self.outbox.parked;
         let remedy = match self.source {
             RowSource::Stream { .. } => {
                 "and retry or discard them (walpost parked retry, walpost parked discard), or raise the limits and \

@@ -39,7 +39,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
         self.observer.parked(&message.state);
         let StreamPosition { commit_lsn, ordinal } = message.position;
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         let id = message.message_id.as_deref().unwrap_or_default();
         message.identity = self.receipts.identity_of(ticket);
         self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
@@ -87,7 +87,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Returns a ticket for a row that bypasses the sink, or None if there is no space to park the row.
     fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
-        let ticket = self.parking.has_room(self.config.parked, 1, bytes).then(|| self.ticket(row, position))?;
+        let ticket = self.parking.has_room(self.outbox.parked, 1, bytes).then(|| self.ticket(row, position))?;
         self.sink.pass(ticket);
         Some(ticket)
     }
@@ -102,7 +102,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> ParkedRow {
-        let names_table = self.config.kind().separates_tables() || self.parking.queues.has_tables();
+        let names_table = self.outbox.kind().separates_tables() || self.parking.queues.has_tables();
         let to_json = if names_table { row_of_table_to_json } else { row_to_json };
         ParkedRow::Columns(to_json(row, locator))
     }
@@ -190,7 +190,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             let Some(record) = self.take_back(ticket) else { continue };
             let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
             let error = problems[&*record.topic];
-            let state = match self.config.on_route_error {
+            let state = match self.outbox.on_route_error {
                 _ if is_held => ParkingCause::Waiting,
                 OnRouteError::Wait => ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() },
                 OnRouteError::Park | OnRouteError::Stop => ParkingCause::because(ROUTE, error),
@@ -207,7 +207,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let mut bytes = 0;
         for (ticket, record) in self.unsent().filter(|(ticket, record)| wanted(*ticket, record)) {
             bytes += kept_bytes(record.value.as_ref());
-            if !self.parking.has_room(self.config.parked, tickets.len() + 1, bytes) {
+            if !self.parking.has_room(self.outbox.parked, tickets.len() + 1, bytes) {
                 return (tickets, false);
             }
             tickets.push(ticket);

@@ -79,7 +79,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// wait.
     pub(crate) fn retries_come_first(&self) -> bool {
         let queues = &self.parking.queues;
-        let limits = self.config.parked;
+        let limits = self.outbox.parked;
         let retries = &self.retries;
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
         let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
@@ -228,7 +228,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 let by_key = || self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
                 let partition_hash = details.and_then(|details| details.partition_hash).unwrap_or_else(by_key);
                 let mut headers = parked.headers;
-                let name = &self.config.headers.token;
+                let name = &self.outbox.headers.token;
                 // The message may have moved to a later epoch or to another slot since it was parked.
                 for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {
                     let text = header.value.as_deref().and_then(|text| str::from_utf8(text).ok());
@@ -247,7 +247,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             (None, None) => return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };
-        let origin = &self.config.headers.origin;
+        let origin = &self.outbox.headers.origin;
         if !origin.is_empty() {
             // A message that a recovery parked already has this header.
             record.headers.retain(|header| *header.name != **origin);

@@ -13,16 +13,16 @@ type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
 fn for_each_source(configure: fn(&mut Settings), test: fn(&mut TestPublisher<'_>)) {
     let broker = MockBroker::start().unwrap();
-    let mut config = Settings { read_back: false, ..Settings::default() };
-    config.kafka.brokers = Some(broker.brokers());
-    configure(&mut config);
-    let config = Outbox::declared(&config);
+    let mut settings = Settings { read_back: false, ..Settings::default() };
+    settings.kafka.brokers = Some(broker.brokers());
+    configure(&mut settings);
+    let outbox = Outbox::declared(&settings);
     for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(TableReadingCommand::Replay)] {
-        let mut sink = KafkaSink::start(config.settings()).unwrap();
-        let mut router = Router::new(&config).unwrap();
+        let mut sink = KafkaSink::start(outbox.settings()).unwrap();
+        let mut router = Router::new(&outbox).unwrap();
         let mut tally = RowCounts::default();
         let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
-        let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
+        let mut publisher = Publisher::new(&outbox, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
     }
@@ -35,7 +35,7 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
         let columns = [("message_id", "1"), ("aggregate_type", "order"), ("aggregate_id", &key), ("payload", "{}")];
         let json = serde_json::json!(columns.map(|(name, text)| (name, 25, text))).to_string();
         let (row, mapping) =
-            crate::store::parked_queues::reroute::read(&json, publisher.config, publisher.router, |_| None).unwrap();
+            crate::store::parked_queues::reroute::read(&json, publisher.outbox, publisher.router, |_| None).unwrap();
         let message = mapping.message(&row).unwrap();
         let position = StreamPosition { commit_lsn: Lsn(9), ordinal };
         let routed = match letter.is_lowercase() {
@@ -78,7 +78,7 @@ fn a_key_is_parked_in_reading_order_even_if_a_later_row_fails_first() {
 #[test]
 fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher_stops() {
     for_each_source(
-        |config| config.parked.max_rows = 2,
+        |settings| settings.parked.max_rows = 2,
         |publisher| {
             publish(publisher, "aaa");
             refuse_first(publisher);
@@ -94,7 +94,7 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
 #[test]
 fn a_refused_dead_letter_stops_the_publisher() {
     for_each_source(
-        |config| config.on_poison = OnPoison::DeadLetter,
+        |settings| settings.on_poison = OnPoison::DeadLetter,
         |publisher| {
             publish(publisher, "a");
             refuse_first(publisher);
@@ -108,7 +108,7 @@ fn a_refused_dead_letter_stops_the_publisher() {
 #[test]
 fn undelivered_rows_take_half_of_the_window_and_delivered_ones_the_rest() {
     for_each_source(
-        |config| config.window.bytes = 1 << 20,
+        |settings| settings.window.bytes = 1 << 20,
         |publisher| {
             let mut tickets = Vec::new();
             for expected in [512, 1023, 1024] {

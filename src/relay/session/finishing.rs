@@ -9,7 +9,7 @@ use crate::relay::ending::Ending;
 
 impl<S: Transport> Session<'_, S> {
     pub(super) fn begin_draining(&mut self, now: Instant, why: &str) {
-        let timeout = self.publisher.config().shutdown.timeout;
+        let timeout = self.publisher.outbox().shutdown.timeout;
         tracing::info!(
             timeout_seconds = timeout.as_secs(),
             in_flight = self.publisher.tracker().in_flight().0,

@@ -24,7 +24,7 @@ use crate::units::Lsn;
 
 /// The components that a session borrows from the relay, which outlives it.
 pub struct SessionContext<'a> {
-    pub config: &'a Outbox,
+    pub outbox: &'a Outbox,
     pub telemetry: &'a Telemetry,
     pub sink: &'a mut KafkaSink,
     pub router: &'a mut Router,

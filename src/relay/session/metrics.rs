@@ -16,7 +16,7 @@ const FLUSH_AT: usize = 512;
 
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
 pub(super) struct PublishMetricsRecorder<'a> {
-    config: &'a Settings,
+    settings: &'a Settings,
     pub(super) metrics: &'a Metrics,
     /// The metrics of each topic, indexed by [`TopicIndex`].
     topics: &'a mut Vec<TopicMetrics>,
@@ -28,10 +28,10 @@ pub(super) struct PublishMetricsRecorder<'a> {
 }
 
 impl<'a> PublishMetricsRecorder<'a> {
-    pub(super) fn new(config: &'a Settings, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
+    pub(super) fn new(settings: &'a Settings, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
         let metrics = &telemetry.metrics;
         let traces = telemetry.traces();
-        PublishMetricsRecorder { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
+        PublishMetricsRecorder { settings, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
     }
 
     /// Returns the metrics of a topic, which are looked up only on first use.
@@ -70,10 +70,10 @@ impl PublishObserver for PublishMetricsRecorder<'_> {
         let text = |name| record.header(name).and_then(|value| str::from_utf8(value).ok());
         let Some(trace) = text("traceparent").and_then(|parent| traces.of(parent, text("tracestate"))) else { return };
         // Parked and skipped records leave their spans behind.
-        if self.spans.len() / 2 >= self.config.window.messages {
+        if self.spans.len() / 2 >= self.settings.window.messages {
             self.spans.clear();
         }
-        self.spans.insert(ticket, (trace, record.topic.clone(), text(&self.config.headers.id).map(str::to_owned)));
+        self.spans.insert(ticket, (trace, record.topic.clone(), text(&self.settings.headers.id).map(str::to_owned)));
     }
 
     fn delivered(&mut self, record: DeliveredRecord, sink: &KafkaSink) {
@@ -104,13 +104,13 @@ mod tests {
 
     #[test]
     fn every_delivery_is_counted_once_however_they_are_grouped() {
-        let config = Settings::default();
+        let settings = Settings::default();
         let telemetry = Telemetry::new("0", &[]);
         let metrics = &telemetry.metrics;
         let topics = [metrics.topic("a"), metrics.topic("b")];
         let mut known = topics.to_vec();
         let clock = SystemTime::now();
-        let mut observer = PublishMetricsRecorder::new(&config, &telemetry, &mut known);
+        let mut observer = PublishMetricsRecorder::new(&settings, &telemetry, &mut known);
         let at = |seconds| Some(clock - Duration::from_secs(seconds));
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {

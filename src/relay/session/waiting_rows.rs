@@ -33,7 +33,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 pub struct WaitingRowsPublisher<'a> {
     /// This session must commit synchronously.
     pub client: &'a Client,
-    pub config: &'a Arc<Outbox>,
+    pub outbox: &'a Arc<Outbox>,
     pub tables: KnownTables,
     pub router: Router,
     pub sink: KafkaSink,
@@ -52,19 +52,23 @@ impl WaitingRowsPublisher<'_> {
         section: &SlotSection<'_>,
         mut save: impl AsyncFnMut(Lsn) -> Result<(), QueryError>,
     ) -> Result<(), CopiedSlotError> {
-        let (client, config, telemetry) = (self.client, &**self.config, &*self.telemetry);
-        let outbox = config.postgres.outbox().to_owned();
-        let receipts = ReceiptStore { outbox, access: receipts::access(client).await?, queue: ReceiptQueue::default() };
-        let issuer = ReceiptIssuer::new(config, &receipts, receipt_policies(client, config, section).await?);
+        let (client, outbox, telemetry) = (self.client, &**self.outbox, &*self.telemetry);
+        let outbox_name = outbox.postgres.outbox().to_owned();
+        let receipts = ReceiptStore {
+            outbox: outbox_name,
+            access: receipts::access(client).await?,
+            queue: ReceiptQueue::default(),
+        };
+        let issuer = ReceiptIssuer::new(outbox, &receipts, receipt_policies(client, outbox, section).await?);
         let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
         let epoch = self.parked.epoch.unsigned_abs();
         let mut mapper = RowMapper::new(self.tables.clone(), epoch);
         let mut topics = Vec::new();
-        let metrics = PublishMetricsRecorder::new(config, telemetry, &mut topics);
+        let metrics = PublishMetricsRecorder::new(outbox, telemetry, &mut topics);
         let source = RowSource::Stream { epoch };
         self.sink.begin(section.from..crate::units::Lsn(u64::MAX), catalog::clock_ahead_ms(client).await?);
         let mut publisher =
-            Publisher::new(config, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
+            Publisher::new(outbox, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
                 .with_receipts(issuer)
                 .with_topic_gate(self.topic_gate.clone());
         let mut events = VecDeque::new();
@@ -146,13 +150,13 @@ impl WaitingRowsPublisher<'_> {
 /// Returns policies that give every row a receipt, because the horizon never covers these rows.
 async fn receipt_policies(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     section: &SlotSection<'_>,
 ) -> Result<Vec<Arc<ReceiptPolicy>>, QueryError> {
     let mut policies = Vec::new();
-    for table in &section.tables {
-        let config = config.of_table(&table.facts.schema, &table.facts.name);
-        let policy = ReceiptPolicy::read(client, &config, &table.facts, table.row_filter.as_deref()).await?;
+    for wanted in &section.tables {
+        let table = outbox.of_table(&wanted.facts.schema, &wanted.facts.name);
+        let policy = ReceiptPolicy::read(client, &table, &wanted.facts, wanted.row_filter.as_deref()).await?;
         policy.require_receipts();
         policies.push(Arc::new(policy));
     }

@@ -35,17 +35,17 @@ impl SessionStarter {
     ) -> Result<SessionStart, StartBlocked> {
         let unpublished_from = plan.inspection.identity.flush_lsn;
         if plan.inspection.checkpoint.is_some() {
-            table_list::follow(&control, plan.inspection.version, &self.config, &plan.inspection.recorded, &[]).await?;
+            table_list::follow(&control, plan.inspection.version, &self.outbox, &plan.inspection.recorded, &[]).await?;
         }
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, recorded, .. } =
             plan.inspection;
-        let slot = self.config.postgres.slot.clone();
-        let publication = self.config.postgres.publication.clone();
+        let slot = self.outbox.postgres.slot.clone();
+        let publication = self.outbox.postgres.publication.clone();
         let TableFacts { schema, name: table, .. } = recorded.clone();
-        let waiting = self.config.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
+        let waiting = self.outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
-        let tables = KnownTables::published(&self.config, &plan.tables).after(&plan.take_over);
+        let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
         let can_have_gaps = checkpoint_error.is_none() && gaps::are_available(&control).await?;
         let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
         self.has_gaps = gaps.as_ref().is_some_and(|gaps| !gaps.is_empty());
@@ -53,19 +53,19 @@ impl SessionStarter {
             let holder = self.resume_state.holder().to_owned();
             let writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
             let found = plan.inspection.checkpoint.as_ref();
-            self.phantoms.signed_on(&control, &self.config, &identity, found, epoch).await;
+            self.phantoms.signed_on(&control, &self.outbox, &identity, found, epoch).await;
             // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
-            checkpoint::make_durable(&control, self.config.postgres.wait_until_visible).await?;
+            checkpoint::make_durable(&control, self.outbox.postgres.wait_until_visible).await?;
             if !writer.sign_on(&control, Some(&fingerprint)).await? {
                 return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
             }
-            owner::remember(&control, &self.config).await?;
-            development::note(&control, &self.config).await?;
-            Watches::read(&control, &self.config).await?.store(&control, &self.config, true).await?;
+            owner::remember(&control, &self.outbox).await?;
+            development::note(&control, &self.outbox).await?;
+            Watches::read(&control, &self.outbox).await?.store(&control, &self.outbox, true).await?;
             if plan.inspection.checkpoint.is_none() {
-                table_list::follow(&control, version, &self.config, &recorded, &[]).await?;
+                table_list::follow(&control, version, &self.outbox, &recorded, &[]).await?;
             }
-            held_tables::review(&control, &self.config).await?;
+            held_tables::review(&control, &self.outbox).await?;
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
@@ -78,18 +78,18 @@ impl SessionStarter {
             None => self.receipts(&control, &plan.tables).await.map(|(store, policies)| (Some(store), policies))?,
             Some(_) => (None, Vec::new()),
         };
-        let list = receipts.as_ref().filter(|_| self.config.kind().tables_can_change()).map(|store| {
-            let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.config.clone()));
-            ListWatch::new(self.config.clone(), joiner.clone(), store.access == ReceiptAccess::Writable).with_gaps(gaps)
+        let list = receipts.as_ref().filter(|_| self.outbox.kind().tables_can_change()).map(|store| {
+            let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.outbox.clone()));
+            ListWatch::new(self.outbox.clone(), joiner.clone(), store.access == ReceiptAccess::Writable).with_gaps(gaps)
         });
-        let watch = TableWatch::new(&self.config, &plan.tables, &policies, self.telemetry.clone());
-        let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
-        let config = self.config.clone();
+        let watch = TableWatch::new(&self.outbox, &plan.tables, &policies, self.telemetry.clone());
+        let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.outbox, store, policies));
+        let outbox = self.outbox.clone();
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
         let address = self.connector.address_digest().map_err(ConnectError::from)?;
-        let topics = TopicNoteWriter::new(&config, self.telemetry.clone());
+        let topics = TopicNoteWriter::new(&outbox, self.telemetry.clone());
         let context = ControlContext {
-            config,
+            outbox,
             server: identity,
             recorded_table: recorded,
             checkpointing,
@@ -99,7 +99,7 @@ impl SessionStarter {
             list,
             connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
-            notes: RecoveryNoteWriter::new(&self.config, &plan.tables, address, topics),
+            notes: RecoveryNoteWriter::new(&self.outbox, &plan.tables, address, topics),
         };
         // These rows may belong to a history that this server does not have.
         self.receipts.forget_last_rows();

@@ -17,8 +17,8 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Checks the settings against the table. This precedes the verdict, so that a mistake in the settings is not stored as
 /// a change of the publication.
-pub(super) fn check_settings(inspection: &Inspection, config: &Outbox) -> Result<(), StartBlocked> {
-    let Some(only) = config.only_table() else { return Ok(()) };
+pub(super) fn check_settings(inspection: &Inspection, outbox: &Outbox) -> Result<(), StartBlocked> {
+    let Some(only) = outbox.only_table() else { return Ok(()) };
     let table = match inspection.table() {
         // An unlogged table may have been logged when the epoch began. The verdict handles that case.
         Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,

@@ -17,7 +17,7 @@ impl SessionStarter {
     ) -> Result<Option<ParkedQueues>, QueryError> {
         let load = async {
             let loaded =
-                store.load_rerouted(control, &mut self.rerouting, &self.config, |was| tables.called(was)).await?;
+                store.load_rerouted(control, &mut self.rerouting, &self.outbox, |was| tables.called(was)).await?;
             if loaded.has_earlier_epoch {
                 store.advance_epoch(control).await?;
             }

@@ -22,7 +22,7 @@ impl SessionStarter {
         kafka_cluster_id: Option<&str>,
     ) -> Result<(i64, Lsn), QueryError> {
         let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
-        let slot = &self.config.postgres.slot;
+        let slot = &self.outbox.postgres.slot;
         let checkpoint = checkpoint.as_ref();
         let has_checkpoint_table = checkpoint_error.is_none();
         let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
@@ -40,7 +40,7 @@ impl SessionStarter {
                 (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
             }
             (_, false) if has_checkpoint_table => {
-                let relay = &self.config.name;
+                let relay = &self.outbox.name;
                 let table_oid = plan.inspection.recorded.oid;
                 let state = LastHolderState::Streaming;
                 let replaces = ReplaceableCheckpoint::only(checkpoint);

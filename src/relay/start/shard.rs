@@ -13,19 +13,19 @@ use crate::units::{Lsn, counted};
 /// position.
 pub(super) async fn closes_at(
     client: &Client,
-    config: &Outbox,
-    outbox: &str,
+    outbox: &Outbox,
+    outbox_name: &str,
     layout: &ShardLayout,
 ) -> Result<Option<Lsn>, StartBlocked> {
-    let slot = config.postgres.slot.as_str();
+    let slot = outbox.postgres.slot.as_str();
     let count = layout.in_state(ShardState::Open).count().max(1) as u64;
     let next_step = match layout.next_step(slot) {
         // After a merge, the configured slot follows the old shards. This process must relay those first, because no
         // other process may be running.
-        ShardRelayNextStep::Wait { .. } if config.postgres.sharded_slot.is_none() => ShardRelayNextStep::Gone,
+        ShardRelayNextStep::Wait { .. } if outbox.postgres.sharded_slot.is_none() => ShardRelayNextStep::Gone,
         next_step => next_step,
     };
-    let end = match (next_step, config.shard) {
+    let end = match (next_step, outbox.shard) {
         (ShardRelayNextStep::Stream | ShardRelayNextStep::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, numbered from 0, but this relay is configured for shard {shard}, so it waits until \
@@ -46,13 +46,13 @@ pub(super) async fn closes_at(
                  those slots are dropped; `walpost status` shows what delays them",
             )));
         }
-        (ShardRelayNextStep::Close, _) => match closing::close_if_drained(client, config, outbox, slot).await? {
+        (ShardRelayNextStep::Close, _) => match closing::close_if_drained(client, outbox, outbox_name, slot).await? {
             CloseOutcome::HasRows(end) => Some(end),
             CloseOutcome::Held(holder) => return Err(held(slot, &holder)),
             CloseOutcome::Closed => return Err(StartBlocked::Closed),
         },
     };
-    match shards::conflict(config, layout.shard_count(slot)) {
+    match shards::conflict(outbox, layout.shard_count(slot)) {
         Some(conflict) => Err(StartBlocked::Misconfigured(conflict)),
         None => Ok(end),
     }

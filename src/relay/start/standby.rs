@@ -16,8 +16,8 @@ const INSPECT_EVERY: Duration = Duration::from_secs(60);
 impl SessionStarter {
     /// Follows a full inspection that has found another relay streaming.
     pub(super) async fn become_standby(&mut self, client: &SqlSession) -> Result<(), QueryError> {
-        query::within(Watches::read(client, &self.config).await?.announce(client, &self.config)).await?;
-        self.leader_status = leader::read(client, &self.config.postgres.slot).await?;
+        query::within(Watches::read(client, &self.outbox).await?.announce(client, &self.outbox)).await?;
+        self.leader_status = leader::read(client, &self.outbox.postgres.slot).await?;
         self.standby_since = Some(Instant::now());
         Ok(())
     }
@@ -27,7 +27,7 @@ impl SessionStarter {
         let Some(since) = self.standby_since.take().filter(|since| since.elapsed() < INSPECT_EVERY) else {
             return Ok(());
         };
-        let name = &self.config.postgres.slot;
+        let name = &self.outbox.postgres.slot;
         let slot = slot::facts(client, name).await?;
         let Some(holder) =
             slot.as_ref().filter(|slot| slot.confirmed_flush_lsn.is_some()).and_then(slot::SlotFacts::held_by)

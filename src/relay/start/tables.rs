@@ -24,7 +24,7 @@ use crate::table::polling_relay::unmarked_rows;
 impl SessionStarter {
     /// Logs the warnings about each table. Of the matches of a pattern, only the first is checked.
     pub(super) fn warn_about_tables(&mut self, tables: &[InspectedTable]) {
-        let list = &self.config.list;
+        let list = &self.outbox.list;
         for dropped in list.tables().iter().filter(|it| it.state == TableState::Gone && !list.is_pattern(it.entry)) {
             if list.tables().iter().filter(|it| it.entry == dropped.entry).count() == 1
                 && self.warned.insert(StartWarning::Columns(dropped.oid))
@@ -32,19 +32,19 @@ impl SessionStarter {
                 tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
             }
         }
-        let tables = tables.chunk_by(|a, b| a.config.listed.entry == b.config.listed.entry).filter_map(<[_]>::first);
-        for InspectedTable { config, facts: table, publication } in
+        let tables = tables.chunk_by(|a, b| a.table.listed.entry == b.table.listed.entry).filter_map(<[_]>::first);
+        for InspectedTable { table, facts, publication } in
             tables.filter(|it| self.warned.insert(StartWarning::Columns(it.facts.oid)))
         {
-            let name = table.sql();
-            let relation = table.relation();
-            columns::warnings(config, table)
+            let name = facts.sql();
+            let relation = facts.relation();
+            columns::warnings(table, facts)
                 .into_iter()
-                .chain(columns::unchecked_schedule(config, table))
-                .chain(table.unpublished_partitions())
+                .chain(columns::unchecked_schedule(table, facts))
+                .chain(facts.unpublished_partitions())
                 .for_each(|warning| tracing::warn!("{warning}"));
-            Mapping::unused_columns(&relation, config).iter().for_each(|note| tracing::info!("{note}"));
-            match (columns::mapped_columns(config, table), publication) {
+            Mapping::unused_columns(&relation, table).iter().for_each(|note| tracing::info!("{note}"));
+            match (columns::mapped_columns(table, facts), publication) {
                 (Err(error), _) => {
                     tracing::warn!(
                         "rows of {name} will be parked, because its columns cannot be read: {}",
@@ -69,25 +69,25 @@ impl SessionStarter {
         inspection: &Inspection,
         tables: &[InspectedTable],
     ) -> Result<(), StartBlocked> {
-        if receipts::create_if_missing(client, &self.config).await? != ReceiptAccess::Writable {
+        if receipts::create_if_missing(client, &self.outbox).await? != ReceiptAccess::Writable {
             return Ok(());
         }
         let is_unused = inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
-        if let Some(changes) = definition::changed_settings(client, &self.config, is_unused).await? {
+        if let Some(changes) = definition::changed_settings(client, &self.outbox, is_unused).await? {
             self.telemetry.warn(WarningKind::SettingsChanged, &changes);
         }
-        definition::store_all(client, &self.config, tables)
+        definition::store_all(client, &self.outbox, tables)
             .await?
             .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
-        for InspectedTable { config, facts: table, .. } in tables.iter().filter(|_| inspection.checkpoint.is_none()) {
-            let Ok(mapping) = columns::mapping(config, table) else { continue };
-            let outbox = config.postgres.outbox();
-            let slot = &config.postgres.slot;
-            interval::end(client, outbox, Some(table.oid)).await?;
+        for InspectedTable { table, facts, .. } in tables.iter().filter(|_| inspection.checkpoint.is_none()) {
+            let Ok(mapping) = columns::mapping(table, facts) else { continue };
+            let outbox = table.postgres.outbox();
+            let slot = &table.postgres.slot;
+            interval::end(client, outbox, Some(facts.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
-            let _ = interval::begin(client, config, table, &mapping).await;
+            let _ = interval::begin(client, table, facts, &mapping).await;
             if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, slot).await? {
-                backlog::note(client, slot, table.oid, &rows).await?;
+                backlog::note(client, slot, facts.oid, &rows).await?;
             }
         }
         Ok(())
@@ -100,8 +100,8 @@ impl SessionStarter {
         inspection: &Inspection,
         tables: &[InspectedTable],
     ) -> Result<(), QueryError> {
-        for table in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
-            if let Some(rows) = backlog::of_slot(client, &table.config, &table.facts).await? {
+        for inspected in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
+            if let Some(rows) = backlog::of_slot(client, &inspected.table, &inspected.facts).await? {
                 self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
             }
         }
@@ -109,13 +109,13 @@ impl SessionStarter {
         let is_switch =
             inspection.checkpoint.as_ref().is_none_or(|it| it.is_unused() || it.is_held_by(HoldingCommand::Backfill));
         if self.warned.insert(StartWarning::UnmarkedRows)
-            && (is_switch || has_updates(client, &self.config, tables).await?)
-            && let Some(warning) = unmarked_rows(client, &self.config).await
+            && (is_switch || has_updates(client, &self.outbox, tables).await?)
+            && let Some(warning) = unmarked_rows(client, &self.outbox).await
         {
             self.telemetry.warn(WarningKind::UnmarkedRows, &warning);
         }
         if self.warned.insert(StartWarning::LeftRows)
-            && let Some(warning) = table_list::undecided_warning(client, &self.config).await?
+            && let Some(warning) = table_list::undecided_warning(client, &self.outbox).await?
         {
             tracing::warn!("{warning}");
         }
@@ -130,11 +130,11 @@ impl SessionStarter {
     ) -> Result<(), QueryError> {
         if self.until_caught_up && self.goal.until.is_none() {
             if inspection.checkpoint.is_some() {
-                Watches::read(client, &self.config).await?.store(client, &self.config, false).await?;
+                Watches::read(client, &self.outbox).await?.store(client, &self.outbox, false).await?;
             }
             let mut attempts = JoinAttempts::default();
-            attempts.run(&self.connector, &self.config).await;
-            self.table_problem = attempts.problem(&self.config, true);
+            attempts.run(&self.connector, &self.outbox).await;
+            self.table_problem = attempts.problem(&self.outbox, true);
         }
         Ok(())
     }
@@ -147,10 +147,10 @@ impl SessionStarter {
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
             let was_refused =
-                definition::topic_refusal(client, &self.config.first(), inspection.table()).await?.is_some();
+                definition::topic_refusal(client, &self.outbox.reference_table(), inspection.table()).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
-                is_first.then(|| TopicGate::new(self.config.settings(), Some(self.connector.clone()), was_refused));
+                is_first.then(|| TopicGate::new(self.outbox.settings(), Some(self.connector.clone()), was_refused));
         }
         Ok(())
     }
@@ -171,7 +171,7 @@ impl SessionStarter {
                 grants_command()
             );
         }
-        let outbox = self.config.postgres.outbox().to_owned();
+        let outbox = self.outbox.postgres.outbox().to_owned();
         Ok((ReceiptStore { outbox, access, queue: self.receipts.clone() }, policies))
     }
 }
@@ -179,7 +179,9 @@ impl SessionStarter {
 /// Whether the statistics count an update of one of the tables. Only one table of a pattern is asked for.
 async fn has_updates(client: &Client, outbox: &Outbox, tables: &[InspectedTable]) -> Result<bool, QueryError> {
     let samples = outbox.sample_tables();
-    for table in tables.iter().filter(|table| samples.iter().any(|sample| sample.own.name == table.config.own.name)) {
+    for table in
+        tables.iter().filter(|inspected| samples.iter().any(|sample| sample.own.name == inspected.table.own.name))
+    {
         let (_inserted, updated) = catalog::row_activity(client, table.facts.oid).await?;
         if updated > 0 {
             return Ok(true);

@@ -23,16 +23,16 @@ impl TablePublisher<'_> {
     /// Publishes and discards parked messages, until none is actionable or a topic makes them wait.
     pub(crate) async fn carry_out_requests(
         mut self,
-        config: &Outbox,
+        outbox: &Outbox,
         tables: &KnownTables,
         mut sink: KafkaSink,
     ) -> Fallible {
         let Some((client, store)) = &self.store else { return Ok(()) };
         let receipts = self.receipts.as_ref().map(|(_, receipts, _)| receipts);
-        let mut router = Router::new(config)?;
+        let mut router = Router::new(outbox)?;
         let source = RowSource::Table(self.origin);
         let mut publisher =
-            Publisher::new(config, &mut router, &mut sink, source, &mut self.tally, self.parking, Lsn::INVALID);
+            Publisher::new(outbox, &mut router, &mut sink, source, &mut self.tally, self.parking, Lsn::INVALID);
         let mut requests = RequestWatch::default();
         let read_state = ReadState::default();
         while !publisher.parking().queues.is_empty() && publisher.stopped().is_none() {

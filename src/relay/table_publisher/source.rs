@@ -17,7 +17,7 @@ use crate::store::parked_queues::reference::row_of_table_to_json;
 
 /// A table whose columns fit its settings.
 pub(crate) struct ValidatedTable<'a> {
-    pub(super) config: &'a Table,
+    pub(super) table: &'a Table,
     pub(super) router: Router,
     pub(super) layout: TableMapping,
     pub(super) is_new: bool,
@@ -52,19 +52,19 @@ impl TableMapping {
 
 impl<'a> ValidatedTable<'a> {
     pub(crate) fn new(
-        config: &'a Table,
-        table: &TableFacts,
+        table: &'a Table,
+        facts: &TableFacts,
         relation: &Arc<Relation>,
     ) -> Result<ValidatedTable<'a>, ColumnsError> {
-        let mapping = Mapping::of_stream(relation, config)?;
-        let mut router = Router::of_table(config)?;
+        let mapping = Mapping::of_stream(relation, table)?;
+        let mut router = Router::of_table(table)?;
         router.bind(relation, &mapping)?;
         // The publication does not send the mark.
-        let columns = crate::config::Columns { published_at: Vec::new(), ..config.own.columns.clone() };
-        let id_column = Mapping::resolve(relation, &columns, config.own.preset)?.column(Field::Id);
+        let columns = crate::config::Columns { published_at: Vec::new(), ..table.own.columns.clone() };
+        let id_column = Mapping::resolve(relation, &columns, table.own.preset)?.column(Field::Id);
         let scope = OrderingScope::table(relation.oid);
-        let identity = IdentityReader::new(&Arc::new(columns::identity(config, table)), relation);
+        let identity = IdentityReader::new(&Arc::new(columns::identity(table, facts)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope };
-        Ok(ValidatedTable { config, router, layout, is_new: true })
+        Ok(ValidatedTable { table, router, layout, is_new: true })
     }
 }

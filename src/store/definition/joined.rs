@@ -26,30 +26,31 @@ pub(crate) struct JoinRecord {
 
 impl JoinRecord {
     /// Returns the records by the OIDs of their tables.
-    pub(crate) async fn read_all(client: &Client, config: &Settings) -> Result<HashMap<u32, JoinRecord>, QueryError> {
+    pub(crate) async fn read_all(client: &Client, settings: &Settings) -> Result<HashMap<u32, JoinRecord>, QueryError> {
         if receipts::access(client).await? != ReceiptAccess::Writable {
             return Ok(HashMap::new());
         }
-        let rows = query::read(client, WHAT).all(statement!(definition, joined), &[&config.postgres.outbox()]).await?;
+        let rows =
+            query::read(client, WHAT).all(statement!(definition, joined), &[&settings.postgres.outbox()]).await?;
         Ok(rows.into_iter().map(|(oid, Json(record))| (oid, record)).collect())
     }
 
-    pub(crate) async fn store(&self, client: &Client, config: &Table) -> Result<(), QueryError> {
+    pub(crate) async fn store(&self, client: &Client, table: &Table) -> Result<(), QueryError> {
         let joined = serde_json::json!({ "joined": self }).to_string();
-        let params: Params<'_> = &[&config.postgres.outbox(), &config.listed.oid, &joined];
+        let params: Params<'_> = &[&table.postgres.outbox(), &table.listed.oid, &joined];
         query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)
     }
 }
 
 /// Returns whether the outbox has ever had a table with this OID or this name.
-pub(crate) async fn was_served(client: &Client, config: &Table) -> Result<bool, QueryError> {
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &config.listed.oid];
+pub(crate) async fn was_served(client: &Client, table: &Table) -> Result<bool, QueryError> {
+    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &table.listed.oid];
     query::read(client, WHAT).one(statement!(definition, was_served), params).await
 }
 
-/// Keeps the definition of the table whose name `config` has taken, because the stream may still have its rows.
-pub(crate) async fn retire(client: &Client, config: &Table, earlier_oid: u32) -> Result<(), QueryError> {
-    let params: Params<'_> = &[&config.postgres.outbox(), &config.own.name, &earlier_oid];
+/// Keeps the definition of the table whose name `table` has taken, because the stream may still have its rows.
+pub(crate) async fn retire(client: &Client, table: &Table, earlier_oid: u32) -> Result<(), QueryError> {
+    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &earlier_oid];
     query::write(client, WHAT).execute(statement!(definition, retire), params).await.map(drop)
 }
 
@@ -57,14 +58,14 @@ pub(crate) async fn retire(client: &Client, config: &Table, earlier_oid: u32) ->
 /// added to all tables has the same effect on each. A column that only the new table has is still used.
 pub(super) async fn follow_sibling(
     client: &Client,
-    config: &Table,
+    table: &Table,
     mapping: &mut InferredMapping,
 ) -> Result<(), QueryError> {
-    if !config.is_pattern_match() || config.own.columns.inferred.is_some() {
+    if !table.is_pattern_match() || table.own.columns.inferred.is_some() {
         return Ok(());
     }
-    let tables = config.outbox.list.tables().iter();
-    let mut siblings = tables.filter(|it| it.entry == config.listed.entry && it.state == TableState::Served);
+    let tables = table.outbox.list.tables().iter();
+    let mut siblings = tables.filter(|it| it.entry == table.listed.entry && it.state == TableState::Served);
     let Some((oid, stored)) = siblings.find_map(|it| Some((it.oid, it.columns.inferred.as_ref()?))) else {
         return Ok(());
     };

@@ -20,40 +20,45 @@ const DROPPED_MAX: i64 = 500;
 /// The stored definitions with the OIDs of their tables, by [`TableList::label`].
 type Definitions = HashMap<String, (u32, StoredTableDefinition)>;
 
-async fn read(client: &Client, config: &Settings, labels: &[String], oids: &[u32]) -> Result<Definitions, QueryError> {
+async fn read(
+    client: &Client,
+    settings: &Settings,
+    labels: &[String],
+    oids: &[u32],
+) -> Result<Definitions, QueryError> {
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(Definitions::new());
     }
-    let params: Params<'_> = &[&config.postgres.outbox(), &labels, &oids, &DROPPED_MAX];
+    let params: Params<'_> = &[&settings.postgres.outbox(), &labels, &oids, &DROPPED_MAX];
     match query::read(client, WHAT).all::<DefinitionRow>(statement!(definition, listed), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Definitions::new()),
         rows => Ok(rows?.into_iter().map(|(label, oid, Json(definition))| (label, (oid, definition))).collect()),
     }
 }
 
-pub(super) async fn resolve(client: &Client, config: &Outbox) -> Result<Outbox, QueryError> {
-    Ok(find(client, config, &TableList::default()).await?.unwrap_or_else(|| config.clone()))
+pub(super) async fn resolve(client: &Client, outbox: &Outbox) -> Result<Outbox, QueryError> {
+    Ok(find(client, outbox, &TableList::default()).await?.unwrap_or_else(|| outbox.clone()))
 }
 
 /// Returns the settings with the current tables, or `None` if nothing has changed. An unchanged table keeps its
 /// [`ListedTable`].
-pub(crate) async fn refresh(client: &Client, config: &Outbox) -> Result<Option<Outbox>, QueryError> {
-    find(client, config, &config.list).await
+pub(crate) async fn refresh(client: &Client, outbox: &Outbox) -> Result<Option<Outbox>, QueryError> {
+    find(client, outbox, &outbox.list).await
 }
 
-async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
-    let Some((digest, found)) = members::survey(client, config, &known.digest).await? else { return Ok(None) };
-    let watches = Watches::read(client, config).await?;
-    let list = &config.list;
+async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
+    let Some((digest, found)) = members::survey(client, outbox, &known.digest).await? else { return Ok(None) };
+    let watches = Watches::read(client, outbox).await?;
+    let list = &outbox.list;
     if watches.last_run.is_none() && found.iter().filter(|table| table.entry.is_some()).count() > TABLES_MAX {
         return Err(QueryError::TooManyTables);
     }
     let named = list.entries().iter().map(|entry| entry.settings.name.clone());
     let labels = Vec::from_iter(found.iter().map(|table| table.table_name().to_string()).chain(named));
-    let stored = read(client, config, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
+    let stored = read(client, outbox, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
     let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    let members = members::stored(client, &config.postgres.slot).await?;
+    let members = members::stored(client, &outbox.postgres.slot).await?;
     let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
     let mut tables = Vec::new();
     for table in classify(list, &found, &stored, &watches, &skipped) {
@@ -63,7 +68,7 @@ async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Opt
             continue;
         }
         let mut table = Arc::new(table);
-        let mut completed = config.for_table(&table);
+        let mut completed = outbox.for_table(&table);
         let definition = by_oid.get(&table.oid);
         let has_past = !completed.is_pattern_match() || stored.contains_key(&completed.own.name);
         if completed.own.connect.is_used() || definition.is_none() && has_past {
@@ -72,7 +77,7 @@ async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Opt
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
             completed.own.columns.stored =
                 StoredColumnFacts { validates_json, table: Some(table.name.clone()), ..facts };
-            completed.own.columns.inferred = definition.filter(|_| !config.is_development).map(|it| it.mapping.clone());
+            completed.own.columns.inferred = definition.filter(|_| !outbox.is_development).map(|it| it.mapping.clone());
         }
         Arc::make_mut(&mut table).columns = completed.own.columns;
         tables.push(table);
@@ -86,7 +91,7 @@ async fn find(client: &Client, config: &Outbox, known: &TableList) -> Result<Opt
     // The catalogs do not change when a relay stops skipping a table.
     let is_settled = skipped.iter().all(|oid| list.with_oid(*oid).is_none());
     list.digest = if is_settled { digest } else { String::new() };
-    Ok(Some(config.with_list(list)))
+    Ok(Some(outbox.with_list(list)))
 }
 
 /// Returns the existing tables in the order of their entries, and then those that are gone or missing.
@@ -142,20 +147,20 @@ fn classify(
 /// a pattern.
 pub(crate) async fn store_all(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     tables: &[InspectedTable],
 ) -> Result<Option<Diagnosis>, QueryError> {
     let writer = DefinitionWriter::Relay;
-    let oids = Vec::from_iter(tables.iter().filter(|it| it.config.is_pattern_match()).map(|it| it.facts.oid));
-    let stored = if oids.is_empty() { Definitions::new() } else { read(client, config, &[], &oids).await? };
-    for InspectedTable { config, facts, .. } in tables {
-        let stored = stored.get(&config.own.name).filter(|(oid, _)| *oid == facts.oid && config.is_pattern_match());
-        let is_unchanged = stored.zip(columns::mapping(config, facts).ok()).is_some_and(|((_, old), mapping)| {
-            *old == StoredTableDefinition::new(config, facts, &mapping, writer, stored)
+    let oids = Vec::from_iter(tables.iter().filter(|it| it.table.is_pattern_match()).map(|it| it.facts.oid));
+    let stored = if oids.is_empty() { Definitions::new() } else { read(client, outbox, &[], &oids).await? };
+    for InspectedTable { table, facts, .. } in tables {
+        let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());
+        let is_unchanged = stored.zip(columns::mapping(table, facts).ok()).is_some_and(|((_, old), mapping)| {
+            *old == StoredTableDefinition::new(table, facts, &mapping, writer, stored)
         });
-        if !is_unchanged && let Some(refusal) = super::store(client, config, facts, writer).await? {
+        if !is_unchanged && let Some(refusal) = super::store(client, table, facts, writer).await? {
             return Ok(Some(refusal));
         }
     }
-    super::store_settings(client, config, writer).await.map(|()| None)
+    super::store_settings(client, outbox, writer).await.map(|()| None)
 }

@@ -33,28 +33,30 @@ pub(super) struct StoredSettings {
 /// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
 pub(crate) async fn store_settings(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     writer: DefinitionWriter,
 ) -> Result<(), QueryError> {
-    let own = &config.record_settings;
+    let own = &outbox.record_settings;
     let by_relay = writer == DefinitionWriter::Relay && own.stored_use == StoredSettingsUse::Replace;
     let by_backfill = writer == DefinitionWriter::Backfill;
     // A relay of an earlier release may be running with settings that this process was not given.
     let is_telling = by_backfill || !own.own.is_default();
-    if !by_relay && !is_telling && !config.kind().tables_can_change()
+    if !by_relay && !is_telling && !outbox.kind().tables_can_change()
         || receipts::access(client).await? != ReceiptAccess::Writable
     {
         return Ok(());
     }
-    let (outbox, name) = (config.postgres.outbox(), &config.main.name);
+    let (outbox_name, name) = (outbox.postgres.outbox(), &outbox.main.name);
     let stored: Option<StoredSettings> =
-        query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox, &name]).await?;
-    let pruned = config.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
+        query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox_name, &name]).await?;
+    let pruned = outbox.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
     let pruned = pruned.map(|entry| entry.settings.name.clone()).collect();
     let new = StoredSettings { settings: own.own.clone(), by_relay, by_backfill, pruned };
     if stored.is_none_or(|stored| stored != new && (by_relay || !stored.by_relay && is_telling)) {
         let json = serde_json::json!(new).to_string();
-        query::write(client, WHAT).execute(statement!(definition, write_settings), &[&outbox, &name, &json]).await?;
+        query::write(client, WHAT)
+            .execute(statement!(definition, write_settings), &[&outbox_name, &name, &json])
+            .await?;
     }
     Ok(())
 }
@@ -63,15 +65,15 @@ pub(crate) async fn store_settings(
 /// before the relay stores its definitions. `is_unused` says that nothing has been published from the slot.
 pub(crate) async fn changed_settings(
     client: &Client,
-    config: &Outbox,
+    outbox: &Outbox,
     is_unused: bool,
 ) -> Result<Option<Diagnosis>, QueryError> {
     const SHOWN: usize = 5;
     let rows: Vec<DefinitionRow> =
-        query::read(client, WHAT).all(statement!(definition, all), &[&config.postgres.outbox()]).await?;
+        query::read(client, WHAT).all(statement!(definition, all), &[&outbox.postgres.outbox()]).await?;
     let with_settings = rows.iter().find_map(|(.., Json(it))| Some((it, it.settings.as_ref()?)));
-    let Some((definition, stored)) = with_settings.filter(|_| !config.is_development) else { return Ok(None) };
-    let mut changes = config.changes_since(&stored.settings);
+    let Some((definition, stored)) = with_settings.filter(|_| !outbox.is_development) else { return Ok(None) };
+    let mut changes = outbox.changes_since(&stored.settings);
     changes.retain(|change| !names_inferred_column(change, definition, &rows));
     let whose = match (stored.by_relay, stored.by_backfill) {
         // The user is correcting a relay that has published nothing.
@@ -98,23 +100,23 @@ pub(crate) async fn changed_settings(
 pub(super) type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
 
 /// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
-pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Settings, QueryError> {
-    let state = &config.record_settings;
-    let mut config = config.clone();
+pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Settings, QueryError> {
+    let state = &settings.record_settings;
+    let mut settings = settings.clone();
     if state.stored_use == StoredSettingsUse::Replace || state.comparison.is_some() {
-        return Ok(config);
+        return Ok(settings);
     }
-    Arc::make_mut(&mut config.record_settings).comparison = Some(SettingsComparison::default());
+    Arc::make_mut(&mut settings.record_settings).comparison = Some(SettingsComparison::default());
     if !catalog::has_own_table(client, "definitions").await? {
-        return Ok(config);
+        return Ok(settings);
     }
     let definitions = query::read(client, WHAT);
     let rows: Vec<DefinitionRow> =
-        match definitions.all(statement!(definition, all), &[&config.postgres.outbox()]).await {
-            Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(config),
+        match definitions.all(statement!(definition, all), &[&settings.postgres.outbox()]).await {
+            Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(settings),
             rows => rows?,
         };
-    let Some((name, oid, Json(definition))) = main_table(client, &config, &rows).await? else { return Ok(config) };
+    let Some((name, oid, Json(definition))) = main_table(client, &settings, &rows).await? else { return Ok(settings) };
     let is_following = state.stored_use == StoredSettingsUse::Follow;
     // A relay that a topic check has stopped before its first record sets no precedent.
     let was_refused = definition.refusals.values().any(|when| *when == ProgressWhenCheckFailed::BeforeAnyRecord);
@@ -123,36 +125,36 @@ pub(crate) async fn complete(client: &Client, config: &Settings) -> Result<Setti
         // Earlier releases stored only the columns that no setting named.
         let is_unknown = |field: &Field| {
             *oid != 0
-                && field.configured(&config.main.columns).is_empty()
+                && field.configured(&settings.main.columns).is_empty()
                 && !definition.mapping.fields.contains_key(field.name())
         };
         let unknown = Field::ALL.into_iter().filter(is_unknown).map(|field| format!("columns.{}", field.name()));
-        Arc::make_mut(&mut config.record_settings).comparison =
+        Arc::make_mut(&mut settings.record_settings).comparison =
             Some(SettingsComparison { unknown: unknown.collect(), ..Default::default() });
-        return Ok(config);
+        return Ok(settings);
     };
-    let StoredSettings { mut settings, by_relay, pruned, .. } = stored;
+    let StoredSettings { settings: mut recorded, by_relay, pruned, .. } = stored;
     if !is_following {
         // `setup --adopt` gives the checkpoint the command's own name.
-        settings.remove("name");
+        recorded.remove("name");
     }
-    if !state.names_table && find(client, &config.main.name).await?.is_none() {
-        config.main.name.clone_from(name);
+    if !state.names_table && find(client, &settings.main.name).await?.is_none() {
+        settings.main.name.clone_from(name);
     }
     let publication =
-        config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?.postgres.publication;
-    for (table, values) in std::mem::take(&mut settings.tables) {
+        settings.completed_with(&recorded).map_err(|error| definitions.unreadable(error))?.postgres.publication;
+    for (table, values) in std::mem::take(&mut recorded.tables) {
         let is_given = state.own.of_table(&table).is_some();
         if is_given || TableName::parse(&table).is_err() || is_still_served(client, &table, &publication).await? {
-            settings.tables.push((table, values));
+            recorded.tables.push((table, values));
         }
     }
-    let mut config = config.completed_with(&settings).map_err(|error| definitions.unreadable(error))?;
-    if let Some(comparison) = &mut Arc::make_mut(&mut config.record_settings).comparison {
+    let mut settings = settings.completed_with(&recorded).map_err(|error| definitions.unreadable(error))?;
+    if let Some(comparison) = &mut Arc::make_mut(&mut settings.record_settings).comparison {
         comparison.pruned = pruned;
         comparison.differences.retain(|it| by_relay && !names_inferred_column(it, definition, &rows));
     }
-    Ok(config)
+    Ok(settings)
 }
 
 async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts>, QueryError> {
@@ -164,13 +166,13 @@ async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts
 /// the definition of the relay's main table.
 async fn main_table<'a>(
     client: &Client,
-    config: &Settings,
+    settings: &Settings,
     rows: &'a [DefinitionRow],
 ) -> Result<Option<&'a DefinitionRow>, QueryError> {
-    let table = find(client, &config.main.name).await?;
+    let table = find(client, &settings.main.name).await?;
     let by_oid = rows.iter().find(|(_, oid, _)| table.as_ref().is_some_and(|table| table.oid == *oid));
-    let by_name = || rows.iter().find(|(name, ..)| *name == config.main.name);
-    let may_be_any = table.is_none() && !config.record_settings.names_table;
+    let by_name = || rows.iter().find(|(name, ..)| *name == settings.main.name);
+    let may_be_any = table.is_none() && !settings.record_settings.names_table;
     let main = || rows.iter().find(|(.., Json(definition))| may_be_any && definition.settings.is_some());
     Ok(by_oid.or_else(by_name).or_else(main))
 }

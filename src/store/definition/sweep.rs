@@ -19,29 +19,29 @@ pub(super) struct FinishedSweep {
 }
 
 impl FinishedSweep {
-    fn new(config: &Table, last_id: i64) -> FinishedSweep {
-        let (id, published_at) = (config.own.columns.id.clone(), config.own.columns.published_at.clone());
-        FinishedSweep { last_id, deletes: config.own.after_publish == AfterPublish::Delete, id, published_at }
+    fn new(table: &Table, last_id: i64) -> FinishedSweep {
+        let (id, published_at) = (table.own.columns.id.clone(), table.own.columns.published_at.clone());
+        FinishedSweep { last_id, deletes: table.own.after_publish == AfterPublish::Delete, id, published_at }
     }
 
-    pub(super) fn is_for(&self, config: &Table) -> bool {
-        config.own.after_publish != AfterPublish::Keep && *self == FinishedSweep::new(config, self.last_id)
+    pub(super) fn is_for(&self, table: &Table) -> bool {
+        table.own.after_publish != AfterPublish::Keep && *self == FinishedSweep::new(table, self.last_id)
     }
 }
 
 /// Returns the id up to which the table has been swept with these settings.
-pub(crate) async fn swept_to(client: &Client, config: &Table, table: &TableFacts) -> Result<Option<i64>, QueryError> {
-    let stored = super::read(client, config, Some(table)).await?.filter(|(oid, _)| *oid == table.oid);
-    Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(config)).map(|sweep| sweep.last_id))
+pub(crate) async fn swept_to(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<i64>, QueryError> {
+    let stored = super::read(client, table, Some(facts)).await?.filter(|(oid, _)| *oid == facts.oid);
+    Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(table)).map(|sweep| sweep.last_id))
 }
 
 pub(crate) async fn set_swept_to(
     client: &Client,
-    config: &Table,
-    table: &TableFacts,
+    table: &Table,
+    facts: &TableFacts,
     id: i64,
 ) -> Result<(), QueryError> {
-    let sweep = serde_json::json!({ "sweep": FinishedSweep::new(config, id) }).to_string();
-    let params: Params<'_> = &[&config.postgres.outbox(), &table.oid, &sweep];
+    let sweep = serde_json::json!({ "sweep": FinishedSweep::new(table, id) }).to_string();
+    let params: Params<'_> = &[&table.postgres.outbox(), &facts.oid, &sweep];
     query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)
 }

@@ -48,35 +48,35 @@ pub(crate) async fn of_outbox(client: &Client, outbox: &str) -> Result<Vec<Forme
 }
 
 /// Hands on the messages of all former slots of the outbox.
-pub(crate) async fn inherit(client: &Client, config: &Outbox, outbox: &str) -> Result<(), QueryError> {
-    for FormerSlot { slot, .. } in of_outbox(client, outbox).await? {
-        hand_on(client, config, outbox, &slot).await?;
+pub(crate) async fn inherit(client: &Client, outbox: &Outbox, outbox_name: &str) -> Result<(), QueryError> {
+    for FormerSlot { slot, .. } in of_outbox(client, outbox_name).await? {
+        hand_on(client, outbox, outbox_name, &slot).await?;
     }
     Ok(())
 }
 
 /// Moves each message of slot `from` to the open shard of its key, or to the slot of an unsharded outbox. There it
 /// precedes all rows that the slot has yet to send.
-pub(crate) async fn hand_on(client: &Client, config: &Outbox, outbox: &str, from: &str) -> Result<(), QueryError> {
-    let layout = shard_layout::read(client, outbox).await?;
+pub(crate) async fn hand_on(client: &Client, outbox: &Outbox, outbox_name: &str, from: &str) -> Result<(), QueryError> {
+    let layout = shard_layout::read(client, outbox_name).await?;
     let mut slots: Vec<&str> = layout.in_state(ShardState::Open).map(|shard| shard.slot.as_str()).collect();
     if slots.is_empty() {
-        slots.push(outbox);
+        slots.push(outbox_name);
     }
     if slots.contains(&from) {
         return Ok(());
     }
-    if let (2.., Ok(mut router)) = (slots.len(), Router::new(config)) {
+    if let (2.., Ok(mut router)) = (slots.len(), Router::new(outbox)) {
         // The key of a row that was parked as columns depends on the settings.
         let store = ParkedStore { slot: from.to_owned(), system_identifier: String::new(), epoch: 0, holder: None };
         let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-        store.place(client, &mut 0, |row| reroute::ordering_scope(row, config, &mut router, name)).await?;
+        store.place(client, &mut 0, |row| reroute::ordering_scope(row, outbox, &mut router, name)).await?;
     }
     let keys: Vec<ParkedKey> = read(client).all(statement!(parked_moves, keys), &[&from]).await?;
     if keys.is_empty() {
         return Ok(());
     }
-    let hashes = if slots.len() > 1 { key_hashes(client, config, &keys).await? } else { vec![Some(0); keys.len()] };
+    let hashes = if slots.len() > 1 { key_hashes(client, outbox, &keys).await? } else { vec![Some(0); keys.len()] };
     let mut moves = BTreeMap::<&str, Vec<i64>>::new();
     for ((key, message_id, ids), hash) in keys.into_iter().zip(hashes) {
         if hash.is_none() && key.is_some_and(|key| !key.is_empty()) {
@@ -101,11 +101,11 @@ pub(crate) async fn hand_on(client: &Client, config: &Outbox, outbox: &str, from
 }
 
 /// Returns the hash by which the row filters assign each key to a shard, if it can be determined.
-async fn key_hashes(client: &Client, config: &Outbox, keys: &[ParkedKey]) -> Result<Vec<Option<i32>>, QueryError> {
+async fn key_hashes(client: &Client, outbox: &Outbox, keys: &[ParkedKey]) -> Result<Vec<Option<i32>>, QueryError> {
     let unusable =
         || read(client).unreadable("the outbox table has no key column by which its messages can be sharded");
-    let outbox = MappedOutbox::find(client, &config.first()).await?.ok_or_else(unusable)?;
-    let column = outbox.mapping.column_name(Field::AggregateId).and_then(|name| outbox.table.column(name));
+    let mapped = MappedOutbox::find(client, &outbox.reference_table()).await?.ok_or_else(unusable)?;
+    let column = mapped.mapping.column_name(Field::AggregateId).and_then(|name| mapped.table.column(name));
     let column = column.ok_or_else(unusable)?;
     let value = match column.type_oid {
         BYTEA_OID => "parked_key".to_owned(),
@@ -113,7 +113,7 @@ async fn key_hashes(client: &Client, config: &Outbox, keys: &[ParkedKey]) -> Res
     };
     let hash = shards::hash(&value, column.type_oid).ok_or_else(unusable)?;
     let statement = fill(statement!(parked_moves, key_hashes), &[("key_hash", &hash)]);
-    let value_of = |key: &[u8]| column_value(key, config.first().own.connect.key, column.type_oid);
+    let value_of = |key: &[u8]| column_value(key, outbox.reference_table().own.connect.key, column.type_oid);
     let values: Vec<_> = keys.iter().map(|(key, ..)| value_of(key.as_deref().filter(|key| !key.is_empty())?)).collect();
     // A key that was parked under other settings may not be valid in the column's type.
     let is_invalid = |error: &QueryError| error.sqlstate().is_some_and(|code| code.starts_with("22"));
@@ -131,7 +131,7 @@ async fn key_hashes(client: &Client, config: &Outbox, keys: &[ParkedKey]) -> Res
     let ids: Vec<&str> = unknown.iter().map(|((_, message_id, _), _)| message_id.as_str()).collect();
     if !ids.is_empty()
         && let Some(of_row) = shards::hash(&quote_ident(&column.name), column.type_oid)
-        && let Some(rows) = outbox.evaluate(client, &of_row, &ids).await
+        && let Some(rows) = mapped.evaluate(client, &of_row, &ids).await
     {
         for ((_, message_id, _), hash) in &mut unknown {
             **hash = rows.get(message_id).and_then(common_result).and_then(|hash| hash.parse().ok());

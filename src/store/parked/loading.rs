@@ -77,24 +77,24 @@ impl ParkedStore {
         Ok(LoadedQueues { queues, has_earlier_epoch, refusing_topics })
     }
 
-    /// Moves messages into the queues that `config` gives them, and loads the queues. This must happen before newer rows
+    /// Moves messages into the queues that `outbox` gives them, and loads the queues. This must happen before newer rows
     /// are read, because they would otherwise overtake the parked ones. `called` returns the current name of a table.
     pub async fn load_rerouted(
         &self,
         client: &Client,
         progress: &mut Rerouting,
-        config: &Outbox,
+        outbox: &Outbox,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<LoadedQueues, QueryError> {
         // The caller reports an invalid template.
-        let Ok(mut router) = Router::new(config) else { return self.load(client).await };
-        let scope_of = |row: &str| reroute::ordering_scope(row, config, &mut router, &called);
+        let Ok(mut router) = Router::new(outbox) else { return self.load(client).await };
+        let scope_of = |row: &str| reroute::ordering_scope(row, outbox, &mut router, &called);
         self.place(client, &mut progress.placed, scope_of).await?;
         let loaded = self.load(client).await?;
         if loaded.refusing_topics.is_empty() {
             return Ok(loaded);
         }
-        self.correct_topics(client, &loaded.refusing_topics, &mut progress.topics, config, &mut router, called).await?;
+        self.correct_topics(client, &loaded.refusing_topics, &mut progress.topics, outbox, &mut router, called).await?;
         // Even if this call has moved nothing, the late statement of an abandoned connection may have done so.
         self.load(client).await
     }

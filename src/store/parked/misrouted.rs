@@ -55,11 +55,11 @@ impl ParkedStore {
         client: &Client,
         topics: &[String],
         progress: &mut TopicCorrection,
-        config: &Outbox,
+        outbox: &Outbox,
         router: &mut Router,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<(), QueryError> {
-        let mut lookup = TopicLookup::new(client, config, router).await?;
+        let mut lookup = TopicLookup::new(client, outbox, router).await?;
         loop {
             let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
             let mut batch: Vec<MisroutedMessage> =
@@ -70,9 +70,9 @@ impl ParkedStore {
             for message in batch {
                 let key = message.key.as_deref();
                 let topic = match message.source() {
-                    _ if message.is_dead_letter => Some(config.dead_letter.topic.clone()),
+                    _ if message.is_dead_letter => Some(outbox.dead_letter.topic.clone()),
                     Some(source) => (source.row(message.value.as_deref()))
-                        .and_then(|row| reroute::topic(row, config, router, &called))
+                        .and_then(|row| reroute::topic(row, outbox, router, &called))
                         .map(|topic| topic.to_string()),
                     None => (lookup.constant.as_deref().or_else(|| result_for(&rows, &message.message_id, key)))
                         .map(str::to_owned),
@@ -108,20 +108,20 @@ impl ParkedStore {
 }
 
 impl TopicLookup {
-    async fn new(client: &Client, config: &Outbox, router: &mut Router) -> Result<TopicLookup, QueryError> {
+    async fn new(client: &Client, outbox: &Outbox, router: &mut Router) -> Result<TopicLookup, QueryError> {
         let mut constants = HashSet::new();
         let mut tables = Vec::new();
-        for config in &config.tables() {
-            let Some(outbox) = MappedOutbox::find(client, config).await? else {
+        for table in &outbox.tables() {
+            let Some(mapped) = MappedOutbox::find(client, table).await? else {
                 constants.insert(None);
                 continue;
             };
-            let relation = outbox.table.relation();
-            constants.insert(router.constant_topic(&relation, &outbox.mapping));
-            tables.extend(router.topic_sql(&relation, &outbox.mapping).map(|sql| (outbox, sql)));
+            let relation = mapped.table.relation();
+            constants.insert(router.constant_topic(&relation, &mapped.mapping));
+            tables.extend(router.topic_sql(&relation, &mapped.mapping).map(|sql| (mapped, sql)));
         }
         // A logical message may name its own topic.
-        let is_constant = constants.len() == 1 && config.messages.prefix.is_none();
+        let is_constant = constants.len() == 1 && outbox.messages.prefix.is_none();
         Ok(TopicLookup { constant: constants.into_iter().flatten().next().filter(|_| is_constant), tables })
     }
 

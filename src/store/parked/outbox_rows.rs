@@ -30,10 +30,10 @@ pub(super) type RowsByMessageId = HashMap<String, Vec<EvaluatedRow>>;
 
 impl MappedOutbox {
     /// Returns `None` if the table does not exist or does not match the settings.
-    pub(crate) async fn find(client: &Client, config: &Table) -> Result<Option<MappedOutbox>, QueryError> {
-        let Ok(name) = TableName::parse(&config.own.name) else { return Ok(None) };
-        let Some(table) = catalog::table(client, &name).await?.found().cloned() else { return Ok(None) };
-        Ok(columns::mapping(config, &table).ok().map(|mapping| MappedOutbox { table, mapping }))
+    pub(crate) async fn find(client: &Client, table: &Table) -> Result<Option<MappedOutbox>, QueryError> {
+        let Ok(name) = TableName::parse(&table.own.name) else { return Ok(None) };
+        let Some(facts) = catalog::table(client, &name).await?.found().cloned() else { return Ok(None) };
+        Ok(columns::mapping(table, &facts).ok().map(|mapping| MappedOutbox { table: facts, mapping }))
     }
 
     /// Evaluates `expression` for the rows with these message ids. Returns `None` if they cannot be read.

@@ -84,13 +84,13 @@ pub enum LargeRowReference {
 impl LargeRowReference {
     /// Returns `None` if the row is small enough to be copied, or cannot be found again.
     #[inline]
-    pub fn of(row: &Row, mapping: &Mapping, key: &[usize], config: &Outbox) -> Option<LargeRowReference> {
+    pub fn of(row: &Row, mapping: &Mapping, key: &[usize], outbox: &Outbox) -> Option<LargeRowReference> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
         let locator = IdColumnAndValue::of(row, mapping, key)?;
         // A framed or converted value differs from the contents of the column.
-        let converter = config.of_table(&row.relation.schema, &row.relation.name).own.connect.value;
+        let converter = outbox.of_table(&row.relation.schema, &row.relation.name).own.connect.value;
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {

@@ -14,13 +14,13 @@ use crate::pgoutput::{Relation, Row};
 /// row's table.
 pub fn read(
     columns: &str,
-    config: &Outbox,
+    outbox: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
     let row = Row::from_json(columns)
         .ok_or_else(|| unreadable("the parked row is not valid JSON in the format that walpost writes".into()))?;
-    bind(row, config, router, called)
+    bind(row, outbox, router, called)
 }
 
 fn unreadable(why: String) -> PoisonError {
@@ -29,7 +29,7 @@ fn unreadable(why: String) -> PoisonError {
 
 fn bind(
     row: Row,
-    config: &Outbox,
+    outbox: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
@@ -45,7 +45,7 @@ fn bind(
         };
         (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
     }
-    let table = config.of_row(relation.oid, &relation.schema, &relation.name);
+    let table = outbox.of_row(relation.oid, &relation.schema, &relation.name);
     // The binding for the table's own OID serves the rows of the stream, which may have other columns.
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
@@ -60,14 +60,14 @@ fn bind(
 /// Returns the row's topic and key under the current settings, if both can be determined.
 pub fn ordering_scope(
     columns: &str,
-    config: &Outbox,
+    outbox: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Option<OrderingScope> {
     if injected_bug!(LeavesParkedRowsNowhere) {
         return None;
     }
-    let (row, mapping) = read(columns, config, router, called).ok()?;
+    let (row, mapping) = read(columns, outbox, router, called).ok()?;
     let message = mapping.readable(&row);
     let topic = router.topic(&message, &row).ok()?;
     OrderingScope::of(&topic, router.key(&message, &row).as_ref())
@@ -76,10 +76,10 @@ pub fn ordering_scope(
 /// Returns the topic that the current settings give the row of a parked record.
 pub fn topic(
     row: Row,
-    config: &Outbox,
+    outbox: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Option<Arc<str>> {
-    let (row, mapping) = bind(row, config, router, called).ok()?;
+    let (row, mapping) = bind(row, outbox, router, called).ok()?;
     router.topic(&mapping.readable(&row), &row).ok()
 }

@@ -34,7 +34,7 @@ const CREATED_WITHIN: Duration = Duration::from_secs(3);
 pub struct SimulatedKafkaClient {
     world: SharedWorld,
     process: u32,
-    config: Settings,
+    settings: Settings,
     mailbox: Arc<Mailbox>,
 }
 
@@ -54,16 +54,16 @@ impl SimulatedKafkaClient {
         state.kafka.metadata_workers.push(metadata_worker);
         state.kafka.tails.push(ReadBackWorker::new(mailbox));
         drop(state);
-        SimulatedKafkaClient { world: world.clone(), process, config: config.clone(), mailbox: mailbox.clone() }
+        SimulatedKafkaClient { world: world.clone(), process, settings: config.clone(), mailbox: mailbox.clone() }
     }
 }
 
 impl Client for SimulatedKafkaClient {
     fn producer(&self, kind: ProducerFailureMode, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
         let mut state = self.world.lock();
-        let direct = (self.config.kafka.producer == ProducerKind::Direct).then(|| {
+        let direct = (self.settings.kafka.producer == ProducerKind::Direct).then(|| {
             let seeds = Vec::from_iter((0..state.kafka.brokers.len()).map(|broker| broker.to_string()));
-            DirectProducer::new(Engine::new(Limits::new(&self.config, kind), seeds.iter().map(String::as_str)))
+            DirectProducer::new(Engine::new(Limits::new(&self.settings, kind), seeds.iter().map(String::as_str)))
         });
         let number = state.new_producer(self.process, kind, generation, self.mailbox.clone(), direct);
         self.world.kafka_work.notify_one();

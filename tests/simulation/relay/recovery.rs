@@ -45,7 +45,7 @@ impl RelayProcess {
     }
 
     async fn attempt(&self) -> Result<(), Unfinished> {
-        let (number, mode) = (self.number, self.config.auto_recover);
+        let (number, mode) = (self.number, self.outbox.auto_recover);
         let sql = &SqlConnection::open(&self.world);
         if !sql.lock_recovery() {
             return Err(Unfinished::Pending);

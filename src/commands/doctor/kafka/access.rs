@@ -53,16 +53,16 @@ pub(crate) struct TopicPattern<'a> {
 
 /// Checks the ACLs on existing topics.
 pub(crate) fn of_topics(
-    config: &Settings,
+    settings: &Settings,
     names: &TopicPattern<'_>,
     topics: &[(Arc<str>, TopicAccess)],
 ) -> Vec<CheckResult> {
-    let commands = AdminCommands::new(config);
+    let commands = AdminCommands::new(settings);
     let lacks = |right: &RequiredAcl| {
         let lacking =
             topics.iter().filter(|(_, access)| matches!(access, TopicAccess::Exists(rights) if !(right.has)(rights)));
         let lacking: Vec<&str> = lacking.map(|(topic, _)| &**topic).collect();
-        let needed = right.operation != "Read" || config.read_back;
+        let needed = right.operation != "Read" || settings.read_back;
         (needed && !lacking.is_empty()).then(|| CheckResult {
             name: NAME,
             outcome: right.outcome,
@@ -79,8 +79,8 @@ pub(crate) fn of_topics(
 
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
 /// access to a topic that does not exist.
-pub(crate) fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
-    let template = &config.main.topic;
+pub(crate) fn of_none(settings: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
+    let template = &settings.main.topic;
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         CheckResult::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },
@@ -89,21 +89,21 @@ pub(crate) fn of_none(config: &Settings, names: &TopicPattern<'_>, sample: Topic
                  of them exist"
             ),
             "no row can be published",
-            AdminCommands::new(config).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.is_literal),
+            AdminCommands::new(settings).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.is_literal),
         )
     })
 }
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
-pub(crate) fn to_create(config: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
+pub(crate) fn to_create(settings: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
     let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
         later rows";
-    let asked = matches!(config.topics.create, TopicsCreate::Create { .. });
+    let asked = matches!(settings.topics.create, TopicsCreate::Create { .. });
     let outcome = if asked { CheckSeverity::Fail } else { CheckSeverity::Warn };
     let (saw, remedy) = match is_denied(problem.code) {
         true => (
             "walpost's principal lacks the ACL Create for new topics".to_owned(),
-            AdminCommands::new(config).grant(&["Create"], names.prefix, !names.is_literal),
+            AdminCommands::new(settings).grant(&["Create"], names.prefix, !names.is_literal),
         ),
         false if asked => (
             format!("the brokers refuse to create topics as specified by topics.create: {}", problem.text),

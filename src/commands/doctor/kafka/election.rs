@@ -10,16 +10,16 @@ const WHY: &str = "if the in-sync replicas of a partition fail together, a repli
                    the leader, and those records are lost";
 
 /// A topic reports the brokers' default unless it has its own value.
-pub(crate) fn of_topic(config: &Settings, topic: &str, info: &TopicInfo) -> Option<CheckResult> {
-    let remedy = AdminCommands::new(config).set(topic, &format!("{UNCLEAN_ELECTION}=false"));
+pub(crate) fn of_topic(settings: &Settings, topic: &str, info: &TopicInfo) -> Option<CheckResult> {
+    let remedy = AdminCommands::new(settings).set(topic, &format!("{UNCLEAN_ELECTION}=false"));
     info.unclean_election.then(|| CheckResult::warn(NAME, format!("{topic}: {UNCLEAN_ELECTION} is true"), WHY, remedy))
 }
 
 /// Checks the topics that do not exist yet. `is_default` asks the brokers.
-pub(crate) fn of_future_topics(config: &Settings, is_default: impl FnOnce() -> bool) -> Option<CheckResult> {
-    let (saw, remedy) = match config.topics.create {
+pub(crate) fn of_future_topics(settings: &Settings, is_default: impl FnOnce() -> bool) -> Option<CheckResult> {
+    let (saw, remedy) = match settings.topics.create {
         TopicsCreate::Create { .. } => {
-            config.topics.config.get(UNCLEAN_ELECTION).filter(|value| value.trim().eq_ignore_ascii_case("true"))?;
+            settings.topics.config.get(UNCLEAN_ELECTION).filter(|value| value.trim().eq_ignore_ascii_case("true"))?;
             ("topics.config", "remove it from topics.config".to_owned())
         }
         TopicsCreate::Broker | TopicsCreate::Never => (

@@ -9,7 +9,7 @@ use crate::units::Lsn;
 const HISTORY: &str = "7300000000000000001";
 
 struct SlotCheckFixture {
-    config: Settings,
+    settings: Settings,
     server: ServerFacts,
     slot: Option<SlotFacts>,
     checkpoint: Option<Checkpoint>,
@@ -67,7 +67,7 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
         synchronous: Default::default(),
     };
     let mut case = SlotCheckFixture {
-        config: Settings::default(),
+        settings: Settings::default(),
         server,
         slot: Some(slot()),
         checkpoint: Some(checkpoint()),
@@ -84,8 +84,8 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
     };
     let checks = checks(
         &ResumeFacts {
-            relay: &case.config.name,
-            slot_name: &case.config.postgres.slot,
+            relay: &case.settings.name,
+            slot_name: &case.settings.postgres.slot,
             memory: None,
             was_partitioned: false,
             kafka_cluster_id: None,

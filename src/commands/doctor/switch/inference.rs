@@ -52,7 +52,7 @@ fn header<'a>(pair: &'a Pair<'_>, name: &str) -> Option<&'a [u8]> {
 impl Comparison<'_> {
     /// Returns the first column whose text satisfies `fits` in every pair.
     fn column(&self, fits: impl Fn(&Pair<'_>, Option<&[u8]>) -> bool) -> Option<&str> {
-        let mut columns = self.sample.table.columns.iter().enumerate();
+        let mut columns = self.sample.facts.columns.iter().enumerate();
         let is_it = |index: usize| self.pairs.iter().all(|pair| fits(pair, pair.row.row.text(index).as_deref()));
         columns.find(|(index, _)| is_it(*index)).map(|(_, column)| &*column.name)
     }
@@ -77,7 +77,7 @@ impl Comparison<'_> {
     fn template(&self, needs_whole_word: bool) -> Option<String> {
         type Filter = fn(&str) -> &str;
         let forms: [(&str, Filter); 2] = [("", |text| text), ("|last", last_part)];
-        for index in 0..self.sample.table.columns.len() {
+        for index in 0..self.sample.facts.columns.len() {
             for (filter, apply) in forms {
                 let value = |pair: &Pair<'_>| Some(apply(str::from_utf8(&pair.row.row.text(index)?).ok()?).to_owned());
                 let Some(first) = value(&self.pairs[0]).filter(|it| it.contains(char::is_alphabetic)) else { continue };
@@ -89,7 +89,7 @@ impl Comparison<'_> {
                         value(pair).is_some_and(|it| pair.theirs.topic == [before, &it, after].concat())
                     };
                     if (is_word || !needs_whole_word) && self.pairs.iter().all(fits) {
-                        return Some(format!("{before}{{{}{filter}}}{after}", self.sample.table.columns[index].name));
+                        return Some(format!("{before}{{{}{filter}}}{after}", self.sample.facts.columns[index].name));
                     }
                 }
             }
@@ -117,8 +117,7 @@ impl Comparison<'_> {
         let keyed = || self.pairs.iter().filter_map(|pair| Some((pair, pair.theirs.key.as_deref()?)));
         let is_in = |pair: &Pair<'_>, hash: u32| hash % pair.partitions.max(1) == pair.theirs.partition.cast_unsigned();
         let fits = |partitioner| keyed().all(|(pair, key)| is_in(pair, hash(partitioner, key)));
-        if fits(self.sample.config.route.partitioner) || keyed().all(|(pair, _)| is_in(pair, pair.ours.partition_hash))
-        {
+        if fits(self.sample.table.route.partitioner) || keyed().all(|(pair, _)| is_in(pair, pair.ours.partition_hash)) {
             return;
         }
         let difference = "it would move keys to other partitions".to_owned();
@@ -145,11 +144,11 @@ impl Comparison<'_> {
     }
 
     fn headers(&self, findings: &mut Findings) {
-        let config = &self.sample.config;
+        let table = &self.sample.table;
         let names =
             BTreeSet::from_iter(self.pairs.iter().flat_map(|pair| &pair.theirs.headers).map(|(name, _)| &**name));
-        let mut columns = BTreeMap::from_iter(config.own.header_columns.clone());
-        let mut fixed = BTreeMap::from_iter(config.own.fixed_headers.clone());
+        let mut columns = BTreeMap::from_iter(table.own.header_columns.clone());
+        let mut fixed = BTreeMap::from_iter(table.own.fixed_headers.clone());
         let mut missing = Vec::new();
         for name in names {
             let all = |fits: &dyn Fn(&Pair<'_>, Option<&[u8]>) -> bool| {
@@ -157,7 +156,7 @@ impl Comparison<'_> {
             };
             let is_written = |pair: &Pair<'_>, value: Option<&[u8]>| match pair.row.record() {
                 Some(_) => value.is_none() || pair.ours.header(name).map(|it| &**it) == value,
-                None => name == config.headers.id && value == Some(&pair.message.message_id),
+                None => name == table.headers.id && value == Some(&pair.message.message_id),
             };
             if all(&is_written) {
                 continue;
@@ -174,11 +173,11 @@ impl Comparison<'_> {
                 !findings.settings.contains_key(key) && !self.pairs.iter().all(is_theirs)
             };
             if all(&|pair, value| value == Some(&pair.message.message_id))
-                && can_rename("headers.id", &config.headers.id)
+                && can_rename("headers.id", &table.headers.id)
             {
                 findings.settings.insert("headers.id", json!(name));
             } else if all(&|pair, value| value == pair.message.event_type.as_deref())
-                && can_rename("headers.event_type", &config.headers.event_type)
+                && can_rename("headers.event_type", &table.headers.event_type)
             {
                 findings.settings.insert("headers.event_type", json!(name));
             } else if let Some(column) = self.column(|pair, text| text == header(pair, name)) {
@@ -197,7 +196,7 @@ impl Comparison<'_> {
             missing.push(EscapedText(name).to_string());
         }
         // Two headers cannot have the same name.
-        for (key, own) in [("headers.id", &config.headers.id), ("headers.event_type", &config.headers.event_type)] {
+        for (key, own) in [("headers.id", &table.headers.id), ("headers.event_type", &table.headers.event_type)] {
             if missing.contains(own) {
                 findings.settings.entry(key).or_insert_with(|| json!(format!("walpost_{own}")));
             }

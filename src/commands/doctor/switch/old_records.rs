@@ -44,10 +44,10 @@ struct Sought<'a> {
 
 /// Returns at least one pair, or the reason why there is none.
 pub(super) fn find(sample: &TableSample) -> Result<Vec<Pair<'_>>, Diagnosis> {
-    let config = &sample.config;
+    let table = &sample.table;
     let unknown =
         |why: String, remedy| Diagnosis::new(format!("the records could not be compared, because {why}"), remedy);
-    let existing = sample::partition_counts(config, LIST_TIMEOUT)
+    let existing = sample::partition_counts(table, LIST_TIMEOUT)
         .map_err(|error| unknown(format!("the topics cannot be listed ({error})"), "see the Kafka checks"))?;
     let mut sought = Vec::from_iter(sample.rows.iter().filter(|row| row.is_marked).filter_map(Sought::of));
     let own_topics = BTreeSet::from_iter(sought.iter().map(|it| it.expected.record.topic.to_string()));
@@ -69,11 +69,11 @@ pub(super) fn find(sample: &TableSample) -> Result<Vec<Pair<'_>>, Diagnosis> {
             break;
         }
         let mut read = |size| {
-            let read = sampler.read(config, &topic, size);
+            let read = sampler.read(table, &topic, size);
             let mut read = read
                 .map_err(|error| failure = is_configured.then(|| format!("{topic}: {error}")).or(failure.take()))
                 .ok()?;
-            read.records.retain(|record| !is_own(config, record));
+            read.records.retain(|record| !is_own(table, record));
             Some(read)
         };
         if !is_configured && read(GLANCE).is_none_or(|it| matches(&sought, &it.records).iter().all(Option::is_none)) {

@@ -41,7 +41,7 @@ const UNKNOWN_EPOCHS_MAX: usize = 100;
 
 /// Describes the phantoms of one failover, and where they can be.
 pub(crate) struct PhantomQuery {
-    pub config: Arc<Outbox>,
+    pub outbox: Arc<Outbox>,
     pub cluster_id: Option<String>,
     /// The topics that the settings name, or that the outbox is known to use.
     pub topics: Vec<Regex>,
@@ -125,7 +125,7 @@ impl PhantomQuery {
     }
 
     pub(crate) fn token(&self, record: &ConsumedRecord) -> Option<PositionToken> {
-        record.header(&self.config.headers.token)?.parse().ok()
+        record.header(&self.outbox.headers.token)?.parse().ok()
     }
 
     /// A token has the LSN at which the commit record begins, so a commit at the fork itself is lost.
@@ -133,7 +133,7 @@ impl PhantomQuery {
         self.old_epochs.contains(&token.epoch)
             && token.commit_lsn >= self.fork
             && !record
-                .header(&self.config.headers.id)
+                .header(&self.outbox.headers.id)
                 .is_some_and(|id| self.surviving_ids.contains(id.trim_matches('"')))
     }
 
@@ -146,9 +146,9 @@ impl PhantomQuery {
         caller: &Weak<()>,
         read: impl FnOnce(&mut LimitedReader<'_>) -> Result<(), SearchProblem>,
     ) -> Result<(), SearchProblem> {
-        IdentityHeaders::of(&self.config.headers).ok_or(SearchProblem::NoToken)?;
-        let credentials = Credentials::of(&self.config).map_err(SearchProblem::failed)?;
-        let consumer = credentials.open(properties::tail(&self.config), connecting_consumer);
+        IdentityHeaders::of(&self.outbox.headers).ok_or(SearchProblem::NoToken)?;
+        let credentials = Credentials::of(&self.outbox).map_err(SearchProblem::failed)?;
+        let consumer = credentials.open(properties::tail(&self.outbox), connecting_consumer);
         let consumer = consumer.map_err(SearchProblem::failed)?;
         let result = match self.cluster_id.clone().zip(cluster::reported_id(consumer.client(), TIMEOUT)) {
             Some((known, reached)) if known != reached => Err(SearchProblem::OtherCluster(known, reached)),
@@ -202,7 +202,7 @@ impl PhantomSearch {
             }
         }
         // A timestamp that comes from the row does not show when a record was written.
-        let has_row_times = query.config.sample_tables().iter().any(|table| table.own.connect.timestamp.is_some());
+        let has_row_times = query.outbox.sample_tables().iter().any(|table| table.own.connect.timestamp.is_some());
         let since = Offset::Offset(query.period_ms.start.saturating_sub(CLOCK_ERROR_MS).max(0));
         let since = if has_row_times { Offset::Beginning } else { since };
         let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);
@@ -244,7 +244,7 @@ impl PhantomSearch {
                 self.note_producer(query, &record, token);
                 let Some(token) = token.filter(|token| query.old_epochs.contains(&token.epoch)) else { return };
                 // A parked message is retried later, with its original token.
-                let is_in_order = record.header(&query.config.headers.origin).is_none();
+                let is_in_order = record.header(&query.outbox.headers.origin).is_none();
                 let is_phantom = query.is_phantom(&record, token);
                 let (key, offset) = ((record.topic, record.partition), record.offset);
                 if is_phantom && !query.counts_any_topic && !query.names(&key.0) {
@@ -274,7 +274,7 @@ impl PhantomSearch {
             |it: &PositionToken| query.old_epochs.contains(&it.epoch) || query.new_epochs.contains(&it.epoch);
         let is_own = token.as_ref().is_some_and(is_known);
         // A recovered record does not show which outbox has written it.
-        let is_recovered = record.header(&query.config.headers.origin) == Some("recover");
+        let is_recovered = record.header(&query.outbox.headers.origin) == Some("recover");
         let foreign = self.foreign.entry(record.topic.clone()).or_insert(Some(0));
         *foreign = foreign.filter(|_| !is_own).map(|records| records + u64::from(!is_recovered));
         // An epoch is the second in which it began.

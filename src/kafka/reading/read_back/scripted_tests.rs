@@ -21,7 +21,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 /// A mock broker with a producer that fills its topics.
 struct ReadBackFixture {
     broker: MockBroker,
-    config: Settings,
+    settings: Settings,
     producer: BaseProducer,
     mailbox: Arc<Mailbox>,
 }
@@ -29,11 +29,11 @@ struct ReadBackFixture {
 impl ReadBackFixture {
     fn new() -> ReadBackFixture {
         let broker = MockBroker::start().expect("a mock cluster");
-        let mut config = Settings::default();
-        config.kafka.brokers = Some(broker.brokers());
+        let mut settings = Settings::default();
+        settings.kafka.brokers = Some(broker.brokers());
         let mut client = ClientConfig::new();
         let producer = client.set("bootstrap.servers", broker.brokers()).create().expect("a producer");
-        ReadBackFixture { broker, config, producer, mailbox: Arc::default() }
+        ReadBackFixture { broker, settings, producer, mailbox: Arc::default() }
     }
 
     /// Appends `count` records whose commit LSNs count up from `from`. Without `from`, they look like another
@@ -56,8 +56,8 @@ impl ReadBackFixture {
     fn reader(&self, limits: Option<TailLimits>) -> TailReader {
         let mailbox = self.mailbox.clone();
         match limits {
-            None => TailReader::start(&self.config, Arc::default(), mailbox),
-            Some(limits) => TailReader::start_with(&self.config, Arc::default(), mailbox, limits),
+            None => TailReader::start(&self.settings, Arc::default(), mailbox),
+            Some(limits) => TailReader::start_with(&self.settings, Arc::default(), mailbox, limits),
         }
         .expect("a reader")
     }
@@ -158,8 +158,8 @@ fn a_response_carries_the_id_of_its_request() {
 /// Reads the topics together, and returns for each partition the LSNs below 10,000 that were found.
 fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
-        properties::tail(&fixture.config).create_with_context(LastErrorContext::default()).expect("a client");
-    let names = IdentityHeaders::of(&fixture.config.headers).expect("the token is on");
+        properties::tail(&fixture.settings).create_with_context(LastErrorContext::default()).expect("a client");
+    let names = IdentityHeaders::of(&fixture.settings.headers).expect("the token is on");
     let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
         since_ms: None,
         topic: (*topic).into(),
@@ -228,7 +228,7 @@ fn each_limit_ends_the_scan_and_is_reported() {
 fn a_request_without_a_broker_ends_with_the_reason() {
     let mut fixture = ReadBackFixture::new();
     let down = MockBroker::unreachable();
-    fixture.config.kafka.brokers = Some(down.brokers());
+    fixture.settings.kafka.brokers = Some(down.brokers());
     let reader = fixture.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
     reader.send(TailRequest { since_ms: None, topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
     let error = answer(&fixture.mailbox).tails.expect_err("no tails");
@@ -287,10 +287,10 @@ fn producer_properties_do_not_prevent_the_reader_from_starting() {
         let here = ClientConfig::new().set(name, &value).create_native_config().is_ok();
         let passed_on = kafka::canonical(name) == Some(name) && kafka::refusal(name, &value).is_none();
         if here && passed_on && !value.is_empty() {
-            fixture.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
+            fixture.settings.kafka.properties.insert(name.to_owned(), Secret::new(value));
         }
     }
-    assert!(fixture.config.kafka.properties.len() > 50, "{}", fixture.config.kafka.properties.len());
+    assert!(fixture.settings.kafka.properties.len() > 50, "{}", fixture.settings.kafka.properties.len());
     for (name, value) in [
         ("message.max.bytes", "100000000"),
         ("receive.message.max.bytes", "2000"),
@@ -303,7 +303,7 @@ fn producer_properties_do_not_prevent_the_reader_from_starting() {
         ("socket.timeout.ms", "1000"),
         ("statistics.interval.ms", "50"),
     ] {
-        fixture.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
+        fixture.settings.kafka.properties.insert(name.to_owned(), Secret::new(value));
     }
     let reader = fixture.reader(None);
     assert_eq!(fixture.tails(&reader, "orders", &[0], 0)[0].1.len(), 3);

@@ -56,13 +56,14 @@ pub(crate) struct TopicSearch {
 }
 
 impl TopicSearch {
-    pub(crate) fn connect(config: &Settings) -> Result<TopicSearch, SampleError> {
-        let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
+    pub(crate) fn connect(settings: &Settings) -> Result<TopicSearch, SampleError> {
+        let consumer =
+            Credentials::of(settings)?.open(properties::tail(settings), LastErrorContext::create::<Consumer>)?;
         let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
         let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();
-        let mut settings = properties::tail(config);
-        settings.set("isolation.level", "read_committed");
-        let committed = Credentials::of(config)?.open(settings, LastErrorContext::create::<Consumer>)?;
+        let mut client_config = properties::tail(settings);
+        client_config.set("isolation.level", "read_committed");
+        let committed = Credentials::of(settings)?.open(client_config, LastErrorContext::create::<Consumer>)?;
         Ok(TopicSearch { consumer, committed, topics })
     }
 

@@ -43,10 +43,10 @@ pub(crate) struct Gathering {
 }
 
 impl Gathering {
-    pub(crate) fn new(config: &Settings) -> Gathering {
+    pub(crate) fn new(settings: &Settings) -> Gathering {
         Gathering {
-            window_records: config.window.messages as f64,
-            window_bytes: config.window.bytes as f64,
+            window_records: settings.window.messages as f64,
+            window_bytes: settings.window.bytes as f64,
             mean_bytes: 1.0,
             lag: Duration::ZERO,
             newest: None,

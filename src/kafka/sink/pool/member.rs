@@ -29,13 +29,13 @@ pub(crate) struct MemberSettings {
 }
 
 impl MemberSettings {
-    pub(crate) fn new(config: &Settings, role: PoolRole) -> MemberSettings {
+    pub(crate) fn new(settings: &Settings, role: PoolRole) -> MemberSettings {
         // In a backlog, `linger.ms` keeps a batch together, and a batch that waits in librdkafka needs more memory.
         let spare_turns = if role == PoolRole::Backlog { 0 } else { SPARE_TURNS };
         MemberSettings {
             role,
-            linger: properties::linger(config, role),
-            turns: properties::requests_in_flight(config, role) + spare_turns,
+            linger: properties::linger(settings, role),
+            turns: properties::requests_in_flight(settings, role) + spare_turns,
         }
     }
 }

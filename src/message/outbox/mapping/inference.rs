@@ -133,56 +133,56 @@ impl Mapping {
     }
 
     /// Describes each column that would be chosen for a field today, but that the stored mapping does not use for it.
-    pub fn unused_columns(table: &Relation, config: &Table) -> Vec<String> {
-        let unstored = Columns { inferred: None, ..config.own.columns.clone() };
+    pub fn unused_columns(relation: &Relation, table: &Table) -> Vec<String> {
+        let unstored = Columns { inferred: None, ..table.own.columns.clone() };
         let [Ok(mapping), Ok(new)] =
-            [&config.own.columns, &unstored].map(|it| Mapping::resolve(table, it, config.own.preset))
+            [&table.own.columns, &unstored].map(|it| Mapping::resolve(relation, it, table.own.preset))
         else {
             return Vec::new();
         };
         let unused = |field: Field| {
             let column = new.column_name(field).filter(|column| mapping.column_name(field) != Some(column))?;
-            let table = table_name(table);
+            let table_name = table_name(relation);
             let field = field.name();
             Some(format!(
-                "column {column:?} of {table} is not used as {field}, because the stored mapping is older; to use it, \
+                "column {column:?} of {table_name} is not used as {field}, because the stored mapping is older; to use it, \
                  set columns.{field} = {column:?}"
             ))
         };
         Field::ALL.into_iter().filter_map(unused).collect()
     }
 
-    /// Returns warnings about what the mapping of `table` omits or can only guess. They are not errors, because an
+    /// Returns warnings about what the mapping of `relation` omits or can only guess. They are not errors, because an
     /// upgrade must not stop a relay that already reads the table.
-    pub fn warnings(table: &Relation, config: &Table) -> Vec<Diagnosis> {
-        let Ok(mapping) = Mapping::resolve(table, &config.own.columns, config.own.preset) else { return Vec::new() };
+    pub fn warnings(relation: &Relation, table: &Table) -> Vec<Diagnosis> {
+        let Ok(mapping) = Mapping::resolve(relation, &table.own.columns, table.own.preset) else { return Vec::new() };
         // The stored mapping hides the candidates.
-        let unstored = Columns { inferred: None, ..config.own.columns.clone() };
+        let unstored = Columns { inferred: None, ..table.own.columns.clone() };
         let mut ambiguous =
-            Mapping::resolve(table, &unstored, config.own.preset).map_or(Vec::new(), |new| new.ambiguous);
+            Mapping::resolve(relation, &unstored, table.own.preset).map_or(Vec::new(), |new| new.ambiguous);
         ambiguous.retain(|(field, _)| mapping.found(*field).is_none());
         let warning = |(field, columns): &(Field, Vec<String>)| {
-            let table = table_name(table);
+            let table_name = table_name(relation);
             let field = field.name();
             let columns = columns.join("\" and \"");
             Diagnosis::new(
                 format!(
-                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no \
+                    "table {table_name} has several columns that could be {field}, \"{columns}\", so its records get no \
                      {field}"
                 ),
                 format!("set columns.{field} to the correct column and run `walpost setup`"),
             )
         };
-        let name = table_name(table);
+        let name = table_name(relation);
         let mut warnings = ambiguous.iter().map(warning).collect::<Vec<_>>();
         if mapping.is_by_name(Field::Topic)
             && mapping.found(Field::AggregateType).is_none()
-            && config.own.topic == Settings::default().main.topic
+            && table.own.topic == Settings::default().main.topic
         {
             let reason = format!("a row of {name} cannot be sent unless its JSON has a topic next to the payload");
             warnings.push(Diagnosis::new(reason, "set route.topic, or set columns.topic to that field"));
         }
-        if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&table.columns[index].type_oid)) {
+        if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&relation.columns[index].type_oid)) {
             let reason = format!("the headers of {name} are a Postgres array, and walpost reads only JSON");
             warnings.push(Diagnosis::new(reason, "set columns.headers to a JSON column, which a trigger can fill"));
         }

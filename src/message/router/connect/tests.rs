@@ -8,12 +8,12 @@ use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 fn record(format: ConnectFormat, payload_type: u32, payload: &[u8]) -> Result<Record, String> {
     let on_null_key = OnNullKey::Allow;
     let on_null_payload = OnNullPayload::Convert;
-    let mut config = Settings::default();
-    config.main = TableSettings { connect: format, on_null_key, on_null_payload, ..config.main };
+    let mut settings = Settings::default();
+    settings.main = TableSettings { connect: format, on_null_key, on_null_payload, ..settings.main };
     let mut relation = relation(&DEBEZIUM);
     relation.columns[4].type_oid = payload_type;
-    let mapping = Mapping::resolve(&relation, &config.main.columns, None).unwrap();
-    let mut router = Router::new(&Outbox::declared(&config)).unwrap();
+    let mapping = Mapping::resolve(&relation, &settings.main.columns, None).unwrap();
+    let mut router = Router::new(&Outbox::declared(&settings)).unwrap();
     router.bind(&relation, &mapping).map_err(|error| error.to_string())?;
     let row =
         row(&relation, &[("id", b"m\"1"), ("aggregatetype", b"order"), ("aggregateid", b"7"), ("payload", payload)]);

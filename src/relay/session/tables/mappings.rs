@@ -59,7 +59,7 @@ impl StreamMappings {
     }
 
     /// Replaces the list of tables. `changed` are those that are new or have changed.
-    pub fn update(&mut self, config: Arc<Outbox>, changed: &[TableFacts]) {
+    pub fn update(&mut self, outbox: Arc<Outbox>, changed: &[TableFacts]) {
         self.others.extend(self.current.take().map(|table| (table.relation.oid, table)));
         for table in changed {
             if !self.known.by_oid.contains_key(&table.oid) {
@@ -68,9 +68,9 @@ impl StreamMappings {
             self.known.add(table);
             self.others.remove(&table.oid);
         }
-        self.known.by_oid.retain(|oid, _| config.list.with_oid(*oid).is_some());
+        self.known.by_oid.retain(|oid, _| outbox.list.with_oid(*oid).is_some());
         self.new_tables.retain(|oid| self.known.by_oid.contains_key(oid));
-        self.known.outbox = config;
+        self.known.outbox = outbox;
     }
 
     /// Returns the mapping of an event that has passed [`StreamMappings::renamed`], or None if its mark excludes it.
@@ -197,8 +197,8 @@ impl StreamMappings {
                      and restart walpost; a setting may list several names"
                     .to_owned(),
         };
-        let config = &self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
-        let mapping = Mapping::of_stream(relation, config).map_err(unreadable)?;
+        let table = &self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
+        let mapping = Mapping::of_stream(relation, table).map_err(unreadable)?;
         router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::debug!(table = name, "rows of {name} are read with its current columns");
         if !mapping.lacking().is_empty() {
@@ -210,8 +210,8 @@ impl StreamMappings {
             );
         }
         let known = self.known.table_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
-        let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
-        let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
+        let moving = row_moves::moving_columns_of(known.map_or(&[], |it| &it.moving_columns), table, &mapping);
+        let identifies_moves = !moving.is_empty() && !known.is_some_and(|known| known.new_rows_are_marked);
         let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| identifies_moves);
         if mark.is_none() && !moving.is_empty() || moving.iter().any(|column| *column != MARK) {
             let moving = moving.join(", ");
@@ -221,9 +221,9 @@ impl StreamMappings {
                  remedy"
             );
         }
-        let loaded_mark = PublishedMark::find(relation, &config.own.columns.published_at)
+        let loaded_mark = PublishedMark::find(relation, &table.own.columns.published_at)
             .unwrap_or_default()
-            .filter(|it| it.column != MARK || !known.is_some_and(|table| table.new_rows_are_marked))
+            .filter(|it| it.column != MARK || !known.is_some_and(|known| known.new_rows_are_marked))
             .and_then(|it| Some((relation.columns.iter().position(|column| column.name == it.column)?, it)));
         Ok(MappedTable { relation: relation.clone(), mapping, mark, loaded_mark })
     }

@@ -45,7 +45,7 @@ impl RowMapper {
         publisher: &mut StreamPublisher,
         now: Instant,
     ) {
-        let config = publisher.config();
+        let outbox = publisher.outbox();
         let metrics = publisher.observer().metrics;
         let streamed = row;
         let mut verify = |publisher: &StreamPublisher| {
@@ -55,7 +55,7 @@ impl RowMapper {
         let row = renamed.as_ref().unwrap_or(row);
         if waits_with_table(row, position, publisher) {
             verify(publisher);
-            return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkingCause::Waiting);
+            return publisher.park_with_table(row, position, id_of(row, outbox).as_deref(), ParkingCause::Waiting);
         }
         let mapping = match self.mappings.of(row, position.commit_lsn, publisher.router_mut()) {
             Ok(Some(mapping)) => mapping,
@@ -85,7 +85,7 @@ impl RowMapper {
                 let routed = publisher.router_mut().route(message, row, position.token(self.epoch));
                 routed.map_err(|poison| PoisonRow::unroutable(message, poison))
             }
-            Err(poison) => Err(PoisonRow::unreadable("its fields cannot be read".into(), id_of(row, config), poison)),
+            Err(poison) => Err(PoisonRow::unreadable("its fields cannot be read".into(), id_of(row, outbox), poison)),
         };
         publisher.publish(row, mapping, position, routed, now);
         if self.mappings.marked_rows > 0 {
@@ -103,7 +103,7 @@ impl RowMapper {
         }
         let reason = PoisonReason::BadTable.as_str();
         let state = ParkingCause::because(reason, &problem.to_string());
-        publisher.park_with_table(row, position, id_of(row, publisher.config()).as_deref(), state);
+        publisher.park_with_table(row, position, id_of(row, publisher.outbox()).as_deref(), state);
         publisher.observer_mut().failed(reason);
     }
 
@@ -126,6 +126,6 @@ fn waits_with_table(row: &Row, position: StreamPosition, publisher: &StreamPubli
     }
 }
 
-fn id_of(row: &Row, config: &Outbox) -> Option<Bytes> {
-    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).own.columns)
+fn id_of(row: &Row, outbox: &Outbox) -> Option<Bytes> {
+    row_id(row, &outbox.of_table(&row.relation.schema, &row.relation.name).own.columns)
 }

@@ -14,7 +14,7 @@ fn known(kind: RelationKind, via_root: bool) -> KnownTables {
     let publication = Some(PublicationFacts { via_root, ..PublicationFacts::empty("walpost") });
     KnownTables::published(
         &outbox,
-        &[InspectedTable { config: outbox.first(), facts: outbox_table(kind), publication }],
+        &[InspectedTable { table: outbox.reference_table(), facts: outbox_table(kind), publication }],
     )
 }
 
