@@ -36,6 +36,8 @@ use crate::table::recovery;
 use crate::table::sweep::{CleanupScan, RowVersion};
 use crate::units::{Lsn, counted};
 
+mod polling_relay;
+
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = HoldingCommand::HandBack.as_str();
 
@@ -119,6 +121,7 @@ impl HandBackArgs {
         let connector = Connector::new(&outbox.postgres)?;
         drop(TableReader::connect(&connector, APPLICATION_NAME).await?);
         require_idle(session, outbox).await?;
+        polling_relay::require_not_started(session, &connector, &only, relayed).await?;
         let evidence = &cleaner.outbox.horizon(session, false).await??;
         // Unconfirmed rows are about to be published.
         let rows = DueRowCounts { unconfirmed: 0, ..cleaner.count(session, evidence).await? };

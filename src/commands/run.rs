@@ -93,6 +93,8 @@ pub(crate) async fn run(mut settings: Settings, options: RunOptions, events: Eve
     let credentials = Credentials::of(&outbox).map_err(InvalidKafkaSettings::from)?;
     status.certificates.watch(certificates::in_use(&outbox, &connector, &credentials));
     let admin = start_admin_server(outbox.http.clone(), status.clone()).await?;
+    // A column of the table takes precedence over the default template.
+    let template = Some(&*outbox.main.topic).filter(|topic| *topic != Settings::default().main.topic);
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         postgres = connector.describe(),
@@ -100,7 +102,7 @@ pub(crate) async fn run(mut settings: Settings, options: RunOptions, events: Eve
         table = outbox.main.name,
         slot = outbox.postgres.slot,
         publication = outbox.postgres.publication,
-        topic = outbox.main.topic,
+        topic = template,
         partitioner = ?outbox.route.partitioner,
         producer = ?outbox.kafka.producer,
         "walpost is starting"

@@ -5,13 +5,14 @@
 //! module then yields only what walpost's own publication would have sent.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
 use crate::names::quote_literal;
-use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::{DecodeError, Decoder};
+use crate::pgoutput::{Row, SourceEvent};
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
@@ -210,41 +211,52 @@ impl<'a> CopiedSlot<'a> {
         self.stream.send_status(&StandbyStatusUpdate { reply_requested: !self.is_at_end, ..update }).await
     }
 
+    /// Returns the first row of the section.
+    pub(crate) async fn first_row(mut self, client: &Client) -> Result<Option<Row>, CopiedSlotError> {
+        let mut first = None;
+        self.visit_rows(client, |row, _| {
+            first = Some(row);
+            ControlFlow::Break(())
+        })
+        .await?;
+        self.close().await?;
+        Ok(first)
+    }
+
     /// Returns the commit LSN of each table's first row. It stops reading when it has found `enough` tables.
     pub async fn first_rows(mut self, client: &Client, enough: usize) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
-        let found = self.find_rows(client, enough, Lsn::min).await?;
+        let mut found = BTreeMap::new();
+        self.visit_rows(client, |row, commit_lsn| {
+            found.entry(row.relation.oid).or_insert(commit_lsn);
+            if found.len() < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })
+        .await?;
         self.close().await?;
         Ok(found)
     }
 
     /// Returns the commit LSN of each table's last row, as far as the server can send the section.
     pub(crate) async fn last_rows(mut self, client: &Client) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
-        let found = self.find_rows(client, usize::MAX, Lsn::max).await?;
+        let mut found = BTreeMap::new();
+        self.visit_rows(client, |row, commit_lsn| {
+            found.insert(row.relation.oid, commit_lsn);
+            ControlFlow::Continue(())
+        })
+        .await?;
         let _ = self.close().await;
         Ok(found)
     }
 
-    async fn find_rows(
+    /// Passes each row with its commit LSN to `visit`.
+    async fn visit_rows(
         &mut self,
         client: &Client,
-        enough: usize,
-        choose: fn(Lsn, Lsn) -> Lsn,
-    ) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
+        mut visit: impl FnMut(Row, Lsn) -> ControlFlow<()>,
+    ) -> Result<(), CopiedSlotError> {
         let mut ticks = tokio::time::interval(KEEP_ALIVE_EVERY);
-        let mut found = BTreeMap::new();
         let mut commit_lsn = Lsn::INVALID;
-        while found.len() < enough && !self.is_at_end {
+        while !self.is_at_end {
             let events = self.take(client).await?;
-            for event in &events {
-                match event {
-                    SourceEvent::Begin { final_lsn, .. } => commit_lsn = *final_lsn,
-                    SourceEvent::Row(row) => {
-                        let known = found.entry(row.relation.oid).or_insert(commit_lsn);
-                        *known = choose(*known, commit_lsn);
-                    }
-                    SourceEvent::Commit { .. } | SourceEvent::Ignored(_) => {}
-                }
-            }
             if events.is_empty() && !self.is_at_end {
                 tokio::select! {
                     biased;
@@ -252,8 +264,19 @@ impl<'a> CopiedSlot<'a> {
                     read = self.readable() => read?,
                 }
             }
+            for event in events {
+                match event {
+                    SourceEvent::Begin { final_lsn, .. } => commit_lsn = final_lsn,
+                    SourceEvent::Row(row) => {
+                        if visit(row, commit_lsn).is_break() {
+                            return Ok(());
+                        }
+                    }
+                    SourceEvent::Commit { .. } | SourceEvent::Ignored(_) => {}
+                }
+            }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Ends the stream, so that the server drops the copy before the next one is made. Fails if the server did not send

@@ -164,6 +164,14 @@ impl LastRowWatch {
         Ok(query::read(client, &self.table.sql()).all_with(QUICK, &select, &[]).await?.pop())
     }
 
+    /// Returns whether the table has a row with this key that meets a condition. The table needs a primary key.
+    pub(crate) async fn has_row(&self, client: &Client, key: &RowKey, condition: &str) -> Result<bool, QueryError> {
+        let row = LastRow { key: hex::encode(key.values()), ..LastRow::default() };
+        let select =
+            format!("SELECT EXISTS (SELECT {} AND {condition})", self.sql("FROM outbox_messages WHERE is_row", &row));
+        query::read(client, &self.table.sql()).one_with(QUICK, &select, &[]).await
+    }
+
     /// Returns whether the server has counted a deletion from the table.
     pub(crate) async fn has_deletions(&self, client: &Client) -> Result<bool, QueryError> {
         query::read(client, &self.table.sql()).one(statement!(notes, has_deletions), &[&self.table.oid]).await

@@ -131,7 +131,7 @@ impl DoctorReport {
     /// Writes all checks as text.
     pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         self.sorted().lines(out)?;
-        self.summary(out)
+        self.summary(self, out)
     }
 
     /// Writes only the problems and the verdict, with their sentences wrapped at `width`.
@@ -157,12 +157,14 @@ impl DoctorReport {
             }
             writeln!(out)?;
         }
-        self.summary(out)
+        self.summary(&shown, out)
     }
 
-    fn summary(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-        let [ok, warn, fail, skip] =
-            [CheckSeverity::Ok, CheckSeverity::Warn, CheckSeverity::Fail, CheckSeverity::Skip].map(|o| self.count(o));
+    /// Counts the problems as `shown` has listed them.
+    fn summary(&self, shown: &DoctorReport, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+        let [ok, skip] = [CheckSeverity::Ok, CheckSeverity::Skip].map(|outcome| self.count(outcome));
+        let listed = |outcome| shown.groups().iter().filter(|group| group[0].outcome == outcome).count();
+        let [warn, fail] = [CheckSeverity::Warn, CheckSeverity::Fail].map(listed);
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
     }
 
@@ -287,7 +289,7 @@ warn  topic  a
              why: a disk may fail
              do: add replicas
 fail  slot   lost
-1 ok, 2 warnings, 1 failed, 0 skipped
+1 ok, 1 warning, 1 failed, 0 skipped
 ";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

@@ -296,6 +296,7 @@ fn describe(table: &Table, router: &mut Router, row: &Row, known: TableRowFacts)
     let copy = |bytes: Option<&Bytes>| bytes.map(|bytes| Bytes::copy_from_slice(bytes));
     let mut event = Event {
         time_ms: known.created_ms,
+        lacks_mark: table.own.after_publish == AfterPublish::Mark && known.is_confirmed && !known.is_marked,
         message_id: copy(Some(&readable.message_id)),
         event_type: copy(readable.event_type.as_ref()),
         aggregate_id: copy(readable.aggregate_id.as_ref()),

@@ -64,6 +64,8 @@ pub(super) struct Event {
     pub parked_id: Option<i64>,
     /// The fate that Postgres shows, which applies unless a record is found.
     pub stated: Option<(Fate, Diagnosis)>,
+    /// Whether the row lacks the mark that the relay sets.
+    pub lacks_mark: bool,
     /// The reason why the search may have missed the record.
     pub doubt: Option<Diagnosis>,
 }
@@ -118,6 +120,13 @@ impl Event {
             let reason = "this record has no row, and another relay or service may have written it";
             return (Fate::Unknown, Diagnosis::new(reason, "check which producers write to the topic"));
         }
+        let id = shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
+        let table = shell_word(self.table.as_deref().unwrap_or_default());
+        let replay = format!("stop the relay and run `walpost replay --in-table {table} --message-id {id}`");
+        if !self.places.is_empty() && self.lacks_mark {
+            let reason = "the row is not marked as published. If its mark was cleared, it is not sent or marked again";
+            return (Fate::Published, Diagnosis::new(reason, format!("to send it again, {replay}")));
+        }
         if !self.places.is_empty() {
             return (Fate::Published, Diagnosis::new("", ""));
         }
@@ -125,9 +134,6 @@ impl Event {
             return stated.clone();
         }
         let row = self.row.clone().unwrap_or_default();
-        let id = shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
-        let table = shell_word(self.table.as_deref().unwrap_or_default());
-        let replay = format!("stop the relay and run `walpost replay --in-table {table} --message-id {id}`");
         let if_lacking = &*format!("if the consumers have not received the event, {replay}");
         let is_unread = !row.is_confirmed && relay.stopped_ms.is_some_and(|stopped| self.not_before_ms > stopped);
         let (fate, reason, remedy) = match (&self.similar_record, &self.doubt) {

@@ -163,3 +163,21 @@ fn the_record_of_another_outbox_is_not_published() {
     own.sql.execute(&format!("delete from outbox_messages; update walpost.checkpoint set epoch = {epoch}"));
     assert_eq!(fates(&own, "--key k"), "published@0 unknown@0");
 }
+
+#[test]
+fn a_cleared_mark_is_named_with_the_way_to_send_the_row_again() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("1 2");
+    outbox.wait_in_table("published_at is not null", "1 2");
+    outbox.sql.execute("update outbox_messages set published_at = null where id = 2");
+    outbox.wait_horizon();
+    relay.stop();
+    let found = events(&outbox.run("find --key k --json"));
+    assert_eq!((&found[0]["fate"], &found[0]["remedy"]), (&Value::from("published"), &Value::Null));
+    let remedy = found[1]["remedy"].as_str().expect("a remedy");
+    outbox.run(&format!("{} --yes", remedy.split('`').nth(1).unwrap().trim_start_matches("walpost ")));
+    assert_eq!(outbox.published(), "1 2 2");
+}

@@ -310,3 +310,21 @@ fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
     let said = as_relay("setup");
     assert!(said.contains("could not be counted") && said.contains("walpost backfill"), "{said}");
 }
+
+#[test]
+fn a_hand_back_after_the_polling_relay_has_started_publishes_nothing_again() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (remedy, expected) in [(&["teardown --yes"][..], "1"), (&["run --until-caught-up", "hand-back --yes"], "1 2 3")]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+        outbox.set("AFTER_PUBLISH", "mark").run("setup");
+        outbox.add("1");
+        outbox.catch_up();
+        outbox.add("2 3");
+        outbox.sql.execute("update outbox_messages set published_at = now() where payload = '2'");
+        assert!(outbox.refuses("hand-back --yes", 100).contains("`walpost teardown`"));
+        assert_eq!(outbox.published(), "1");
+        remedy.iter().for_each(|command| _ = outbox.run(command));
+        assert_eq!(outbox.published(), expected);
+    }
+}

@@ -250,14 +250,23 @@ fn the_recovery_of_one_table_names_an_open_transaction_and_passes_a_missing_topi
 #[test]
 fn a_gap_is_closed_although_its_table_has_become_the_only_one() {
     let postgres = Postgres::start_major(MAJOR);
-    let (mut outbox, role) = tenants_without_a_slot(&postgres);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "z"].map(create_tenant).join(";"));
+    let (role, url) = outbox.role(&postgres);
+    outbox.set("TABLE", "tenant_a.outbox").set("AUTO_RECOVER", "always").configure("[tables.\"tenant_z.outbox\"]");
+    outbox.run(&format!("setup --grants {role}"));
+    add(&outbox, "a1");
+    outbox.set("DATABASE_URL", &url).catch_up();
+    outbox.lose_slots();
+    add(&outbox, "a2 z2");
     outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
     outbox.refuses("run --until-caught-up", 77);
     add(&outbox, "a3");
-    outbox.sql.execute(&format!("drop schema tenant_z cascade; grant select on tenant_a.outbox to {role}"));
-    outbox.set("TABLE", "tenant_a.outbox");
+    outbox.sql.execute("drop schema tenant_z cascade");
+    outbox.refuses("run --until-caught-up", 77);
+
+    outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
+    outbox.configure("");
     assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("slot.gaps").outcome, "warn");
-    outbox.run("recover --yes");
     outbox.catch_up();
     outbox.wait_first_arrivals("a1 z2 a2 a3");
     assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 0);
