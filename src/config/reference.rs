@@ -127,7 +127,7 @@ fn write_entry(text: &mut String, setting: &Setting) {
     names.extend(setting.foreign.iter().map(|name| format!("`{name}`")));
     let flag = setting.flag.map(|flag| format!("; `--{flag}`")).unwrap_or_default();
     let _ = writeln!(text, "- **`{}`**{mark}{default} ({}{flag})\\", setting.key, names.join(", "));
-    text.push_str(&wrapped(&description(setting), "  ", WIDTH));
+    text.push_str(&wrapped(&description(setting, ""), "  ", WIDTH));
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ fn property(setting: &Setting) -> Value {
         Kind::List(_) => json!({ "type": ["array", "string"], "items": scalar() }),
         Kind::Map(_) => json!({ "type": ["object", "string"], "additionalProperties": scalar() }),
     };
-    schema["description"] = format!("{} {}", description(setting), names(setting)).into();
+    schema["description"] = format!("{} {}", description(setting, ""), names(setting)).into();
     if setting.empty.is_none() && schema.get("pattern").is_none() && schema.get("enum").is_none() {
         schema["minLength"] = 1.into();
     }

@@ -54,7 +54,7 @@ macro_rules! header {
 }
 
 // These modules use the macros above, so they must be declared after them.
-mod columns;
+pub(super) mod columns;
 mod connect;
 mod failover;
 mod monitoring;

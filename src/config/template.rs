@@ -7,6 +7,7 @@ use super::amounts::{duration_text, size_text};
 use super::defaults::default_text;
 use super::kafka::PROPERTIES;
 use super::problem::alternatives;
+use super::settings::columns::DETECTED;
 use super::settings::{Kind, SETTINGS, Setting};
 use super::{Settings, kafka};
 
@@ -15,8 +16,10 @@ const HEAD: &str = "This file lists every setting of walpost. All settings are o
     Each setting is shown with its default, or with an example if it has none. Remove the `#` in front of a setting to \
     use it. Pass this file with --config or WALPOST_CONFIG, and validate it with `walpost config check`.\n\
     To read a secret from a file, append `_file` to its key. Relative paths are relative to the directory of this \
-    file. A setting in [columns] can list several columns. For each row, walpost then uses the first one that exists \
-    and is not NULL.";
+    file.";
+
+const COLUMNS_HELP: &str = "Unless a description says otherwise, walpost detects each column that is not named here. A \
+    setting can list several columns. For each row, walpost then uses the first one that exists and is not NULL.";
 
 const PROPERTIES_HELP: &str = "This section accepts any librdkafka property that does not break walpost's guarantees. \
     You can also set a property with a variable such as WALPOST_KAFKA_LINGER_MS, or with a flag such as --kafka \
@@ -40,9 +43,13 @@ pub(crate) fn template() -> String {
             }
             section = own_section;
             let _ = write!(text, "\n[{section}]\n");
+            if section == "columns" {
+                text.push('\n');
+                comment(&mut text, COLUMNS_HELP);
+            }
         }
         text.push('\n');
-        comment(&mut text, &description(setting));
+        comment(&mut text, &description(setting, DETECTED));
         comment(&mut text, &names(setting));
         let value = default_toml(setting).unwrap_or_else(|| setting.example.to_owned());
         let _ = writeln!(text, "#{leaf} = {value}");
@@ -67,7 +74,8 @@ fn properties(text: &mut String) {
 }
 
 /// Returns the full description of a setting, including its allowed values and the meaning of an unset or empty value.
-pub(super) fn description(setting: &Setting) -> String {
+/// It omits the meaning of an unset value if that is `implied` by the context.
+pub(super) fn description(setting: &Setting, implied: &str) -> String {
     let mut text = format!("{}.", setting.help);
     match &setting.kind {
         Kind::Integer { min, max, .. } => text.push_str(&format!(" The range is {min} to {max}.")),
@@ -86,7 +94,7 @@ pub(super) fn description(setting: &Setting) -> String {
         }
         _ => {}
     }
-    if !setting.unset.is_empty() {
+    if !setting.unset.is_empty() && setting.unset != implied {
         text.push_str(&format!(" By default, {}.", setting.unset));
     }
     if let Some(empty) = setting.empty.filter(|empty| *empty != setting.unset) {

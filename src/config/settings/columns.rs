@@ -2,6 +2,9 @@
 
 use super::{Kind, Setting};
 
+/// The default of most settings in this section.
+pub(in crate::config) const DETECTED: &str = "the column is detected";
+
 /// Defines the setting `columns.<field>`.
 macro_rules! column {
     ($field:ident, $help:literal) => {
@@ -10,8 +13,8 @@ macro_rules! column {
             Kind::List(|c, names| c.main.columns.$field = names),
             $help,
         )
-        .unset("the column is detected", concat!("[\"", stringify!($field), "\"]"))
-        .empty("the column is detected")
+        .unset(DETECTED, concat!("[\"", stringify!($field), "\"]"))
+        .empty(DETECTED)
     };
 }
 
