@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Config, NoTls};
 use walpost::catalog::slot;
 use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
@@ -67,6 +68,21 @@ impl TestDatabase {
 
     pub async fn one(&self, sql: &str) -> String {
         self.client.query_one(sql, &[]).await.unwrap_or_else(|error| panic!("{sql}: {error:?}")).get(0)
+    }
+
+    /// Returns the first column of a query as texts that are separated by spaces.
+    pub async fn list(&self, query: &str, params: &[&(dyn ToSql + Sync)]) -> String {
+        let sql = format!("SELECT value::text FROM ({query}\n) listed (value)");
+        let rows = self.client.query(&sql, params).await.unwrap_or_else(|error| panic!("{query}: {error:?}"));
+        Vec::from_iter(rows.iter().map(|row| row.get::<_, Option<&str>>(0).unwrap_or("null"))).join(" ")
+    }
+
+    /// Waits for the end of every transaction that has begun so far, which may be an autovacuum in any database.
+    pub async fn wait_for_older_transactions(&self) {
+        let own = self.one("SELECT pg_current_xact_id()::text").await;
+        let have_ended = format!("SELECT (pg_snapshot_xmin(pg_current_snapshot()) > '{own}')::text");
+        let wait = async { while self.one(&have_ended).await != "true" {} };
+        tokio::time::timeout(WITHIN, wait).await.expect("the older transactions end");
     }
 
     pub async fn as_role(&self, role: &str) -> Client {
@@ -197,6 +213,12 @@ impl TestDatabase {
     pub async fn clean_up(self) {
         slot::drop(&self.client, &self.slot).await.unwrap();
     }
+}
+
+/// Returns a statement of `sql/statements/`. This is for those that walpost runs only beside a connection to Kafka.
+pub fn statement(file: &str, name: &str) -> String {
+    let path = format!("{}/statements/{file}.{name}.sql", env!("OUT_DIR"));
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 pub fn create_table() -> SetupArgs {
