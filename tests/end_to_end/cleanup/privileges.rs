@@ -134,6 +134,8 @@ fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
     let relay = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
     outbox.add("confidential");
     relay.wait_log("violates check constraint", seconds(40));
+    // Doctor reads the error from the status, not from the log.
+    relay.wait_status(seconds(40), "the failure of cleanup", |status| status["cleanup_error"].as_str().map(drop));
     let doctor =
         outbox.walpost("doctor --json").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(60));
     assert_eq!(doctor.check("after_publish").outcome, "fail");

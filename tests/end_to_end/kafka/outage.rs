@@ -38,11 +38,12 @@ fn outage_under_load(duration: Duration) {
     kafka.stop();
     wait_count(seconds(30), "committed rows", relay.published() + 2 * WINDOW, || load.committed());
     postgres.wait_feedback(&fixture.name, duration);
-    relay.wait_state("stalled", seconds(20));
+    // The relay can be stalled before its client has reported the lost connection.
+    let status = relay.wait_status(seconds(20), "a stall without a connection to Kafka", |status| {
+        (status["state"] == "stalled" && status["kafka"]["connected"] == false).then(|| status.clone())
+    });
     let (ready, why) = relay.readyz();
     assert!(!ready && why.contains("Kafka"), "the probe does not say why: {why}");
-    let status = relay.status();
-    assert_eq!(status["kafka"]["connected"], false, "{status}");
     assert_eq!(status["postgres"]["connected"], true, "{status}");
     assert!(status["slot"]["retained_wal_bytes"].as_u64().is_some_and(|bytes| bytes > 0), "{status}");
     assert!(status["in_flight"]["messages"].as_u64().is_some_and(|rows| (1..=WINDOW).contains(&rows)), "{status}");

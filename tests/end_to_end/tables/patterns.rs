@@ -119,8 +119,10 @@ fn the_owner_lets_tables_join_for_a_relay_that_cannot_and_a_recovery_finds_their
     let as_relay = |arguments| outbox.walpost(arguments).env("WALPOST_DATABASE_URL", &url);
     let relay = as_relay("run").spawn();
     sql.execute(&(tenant("tenant_b", "b1") + &insert("tenant_a", "a1")));
-    relay.wait_state("stalled", seconds(40));
-    assert!(relay.status()["reason"].to_string().contains("tenant_b.outbox"), "{}", relay.status());
+    // A slow delivery of a1 also stalls the relay, and that reason takes precedence.
+    relay.wait_status(seconds(40), "a stall that names the table", |status| {
+        (status["state"] == "stalled" && status["reason"].as_str()?.contains("tenant_b.outbox")).then_some(())
+    });
     assert!(as_relay("doctor").output(seconds(60)).stdout.contains("waiting to join the publication: tenant_b.outbox"));
     outbox.wait_published("a1");
     outbox.run(&setup);

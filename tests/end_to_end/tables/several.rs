@@ -169,8 +169,9 @@ fn tables_in_one_slot_have_their_own_settings_and_fail_independently() {
         shared.insert(number, "body");
     }
     shared.wait_arrived([&[1, 2, 3, 4], &[1, 2, 3, 4], &[1]]);
-    wait_for(seconds(40), "the parked rows", || relay.metric("walpost_parked_messages", "") == Some(3.0));
-    assert_eq!(relay.state(), "streaming");
+    wait_for(seconds(40), "streaming beside the parked rows", || {
+        relay.metric("walpost_parked_messages", "") == Some(3.0) && relay.state() == "streaming"
+    });
     // Later rows wait behind the parked ones, even once they are readable again.
     sql.execute("alter table odd rename body to payload");
     shared.insert(5, "payload");
