@@ -74,6 +74,25 @@ fn a_private_broker_survives_kills_freezes_and_restarts() {
     kafka.delete_topic("kit.own");
 }
 
+/// A test that fails or is killed ends its turn in the same way, without resuming the broker.
+#[test]
+fn a_turn_begins_with_a_working_broker_without_topics() {
+    let first = Kafka::turn_on_one_broker();
+    first.create_topic("kit.turn", 1, &[]);
+    let address = first.bootstrap();
+    first.pause();
+    // The controller fences a broker after nine seconds without a heartbeat.
+    pace(Instant::now() + seconds(10));
+    // SAFETY: a plain system call. The kernel makes the same one when the parent of a frozen process group exits.
+    assert_eq!(unsafe { libc::kill(first.brokers()[0].pid(), libc::SIGHUP) }, 0);
+    drop(first);
+
+    let second = Kafka::turn_on_one_broker();
+    assert_eq!((second.bootstrap(), second.topics()), (address, Vec::new()));
+    second.create_topic("kit.turn", 2, &[]);
+    assert_eq!(second.partition_count("kit.turn"), 2);
+}
+
 /// A client that bootstraps from the proxies reaches every broker through them, even if one of the three brokers is
 /// down.
 #[test]

@@ -2,13 +2,18 @@
 //! manages the topics.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 
+use super::clock::watch_shared_server;
 use super::jvm::{JvmProfile, java_as};
 use super::proxy::Proxy;
 use super::run::{self, Process, free_port};
 use super::wait::{seconds, wait_for};
+
+/// The file in which a shared broker has its pid and its ports.
+const ADDRESS: &str = "address";
 
 /// One Kafka broker process with its ports and its data directory.
 pub struct Broker {
@@ -30,6 +35,8 @@ pub struct Broker {
     /// The number of starts that the broker's log showed before the latest start.
     starts: usize,
     process: Option<Process>,
+    /// The pid of a broker that belongs to the whole run, and that this test must neither stop nor remove.
+    shared_pid: Option<i32>,
 }
 
 impl Broker {
@@ -48,6 +55,7 @@ impl Broker {
             class_archive: None,
             starts: 0,
             process: None,
+            shared_pid: None,
         }
     }
 
@@ -82,6 +90,14 @@ impl Broker {
         let mut command = java_as(self.jvm, &self.heap, &self.classpath);
         command.args(&self.class_archive).arg("kafka.Kafka").arg(self.properties_path());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a log")).stderr(log);
+        // The kernel sends SIGHUP to a frozen broker when the test that started it ends, and a shared one must survive that.
+        // SAFETY: signal is async-signal-safe.
+        unsafe {
+            command.pre_exec(|| {
+                libc::signal(libc::SIGHUP, libc::SIG_IGN);
+                Ok(())
+            });
+        }
         self.process = Some(Process::spawn("Kafka", &mut command));
     }
 
@@ -109,19 +125,40 @@ impl Broker {
     }
 
     pub fn pid(&self) -> i32 {
-        self.process.as_ref().expect("a running Kafka").pid()
+        self.shared_pid.or(self.process.as_ref().map(Process::pid)).expect("a running Kafka")
     }
 
     /// Keeps the broker running until the end of the test run, so that other tests can use it.
     pub(super) fn share(mut self) {
+        let mut address = format!("{} {} {}", self.pid(), self.port, self.secure_port);
+        if let Some(proxy) = self.proxy.take() {
+            address += &format!(" {} {}", proxy.port, proxy.upstream);
+        }
+        self.write(ADDRESS, &address);
         self.process.take().expect("a running Kafka").share();
         // Dropping the broker would remove its directory.
         std::mem::forget(self);
     }
 
+    /// Returns the broker that was [shared](Broker::share) in this directory. If it had a proxy, this process starts one
+    /// on the port that the broker advertises.
+    pub(super) fn shared_in(id: usize, home: PathBuf, classpath: &str) -> Broker {
+        let address = fs::read_to_string(home.join(ADDRESS)).expect("the shared broker's address");
+        let (pid, ports) = address.split_once(' ').expect("a pid and ports");
+        let pid = pid.parse().expect("a pid");
+        let ports = Vec::from_iter(ports.split(' ').map(|port| port.parse().expect("a port")));
+        watch_shared_server(pid);
+        let mut broker = Broker::new(id, home, "", JvmProfile::Quick, false, classpath);
+        (broker.shared_pid, broker.port, broker.secure_port) = (Some(pid), ports[0], ports[1]);
+        if let [port, upstream] = ports[2..] {
+            broker.proxy = Some(Proxy::on_port(port, upstream));
+        }
+        broker
+    }
+
     /// Requests a graceful shutdown, and returns without waiting for it.
     pub fn ask_to_stop(&self) {
-        self.signal(libc::SIGTERM);
+        self.process.as_ref().expect("a running Kafka of this test").signal(libc::SIGTERM);
     }
 
     pub fn stop(&mut self) {
@@ -143,7 +180,11 @@ impl Broker {
     }
 
     fn signal(&self, signal: i32) {
-        self.process.as_ref().expect("a running Kafka").signal(signal);
+        match self.shared_pid {
+            // SAFETY: a plain system call, for a process that runs until the end of the test run.
+            Some(pid) => assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "the shared Kafka has ended"),
+            None => self.process.as_ref().expect("a running Kafka").signal(signal),
+        }
     }
 }
 
@@ -151,6 +192,8 @@ impl Drop for Broker {
     fn drop(&mut self) {
         run::print_log_after_failure(&format!("Kafka {}", self.id), &self.log_path(), 25);
         self.process = None;
-        let _ = fs::remove_dir_all(&self.home);
+        if self.shared_pid.is_none() {
+            let _ = fs::remove_dir_all(&self.home);
+        }
     }
 }

@@ -1,6 +1,7 @@
-//! A real Apache Kafka cluster, and the administrative requests that tests make of it. A test that harms the brokers
-//! starts its own cluster, and all others share one.
+//! A real Apache Kafka cluster, and the administrative requests that tests make of it. A test that stops or
+//! reconfigures the brokers starts its own cluster. One that freezes or delays them takes a turn, and all others share one.
 
+use std::fs::File;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::audit;
 use super::broker::Broker;
 use super::certs::CertificateAuthority;
 use super::jvm::{JvmProfile, java};
-use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX};
+use super::kafka_builder::{AUTHORIZER, KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
 use super::run::new_dir;
 use super::sql::block_on;
 use super::wait::{seconds, wait_for, wait_some};
@@ -25,6 +26,8 @@ use super::wait::{seconds, wait_for, wait_some};
 mod acls;
 mod clients;
 pub(super) mod leftovers;
+mod turns;
+mod users;
 
 const SHARED: &str = "kafka";
 const WITHOUT_AUTO_CREATE: &str = "kafka-without-auto-create";
@@ -42,6 +45,8 @@ const SHARED_BROKERS: [(&str, SharedBroker); 3] = [
 /// A running Kafka cluster.
 pub struct Kafka {
     pub(super) brokers: Vec<Broker>,
+    /// The lock on a cluster on which tests take turns. It is released after the brokers' proxies have stopped.
+    _turn: Option<File>,
 }
 
 impl Kafka {
@@ -66,12 +71,14 @@ impl Kafka {
         &BROKER
     }
 
-    /// Returns a shared broker with TLS and SCRAM, but without ACLs. Its CA is [`CertificateAuthority::shared`].
+    /// Returns a shared broker with TLS and SCRAM, whose CA is [`CertificateAuthority::shared`]. [`SCRAM_USER`] may do
+    /// everything, and a user from [`Kafka::add_user`] only what was granted.
     pub fn shared_with_scram() -> &'static Kafka {
         static BROKER: LazyLock<Kafka> = LazyLock::new(|| {
             let authority = CertificateAuthority::shared();
             let builder = Kafka::builder().secure(authority.issue(&["localhost"]), &authority);
-            builder.start_shared(WITH_SCRAM).keeping_clients()
+            let authorizer = format!("{AUTHORIZER};User:{SCRAM_USER}");
+            builder.property(&authorizer).start_shared(WITH_SCRAM).keeping_clients()
         });
         &BROKER
     }
@@ -85,7 +92,11 @@ impl Kafka {
     pub(super) fn at(port: u16) -> Kafka {
         let mut broker = Broker::new(1, new_dir("client"), "", JvmProfile::Quick, false, "");
         broker.port = port;
-        Kafka { brokers: vec![broker] }
+        Kafka::of(vec![broker])
+    }
+
+    pub(super) fn of(brokers: Vec<Broker>) -> Kafka {
+        Kafka { brokers, _turn: None }
     }
 
     pub fn builder() -> KafkaBuilder {

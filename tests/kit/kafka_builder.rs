@@ -6,7 +6,6 @@ use std::process::Command;
 
 use super::broker::Broker;
 use super::certs::{Certificate, CertificateAuthority};
-use super::clock::watch_shared_server;
 use super::jvm::{JvmProfile, installation_id, java_as};
 use super::kafka::Kafka;
 use super::postgres::checked;
@@ -146,33 +145,30 @@ impl KafkaBuilder {
     }
 
     pub fn start(self) -> Kafka {
-        let mut kafka = self.configure(|| new_dir("kafka"));
+        let mut kafka = self.configure(|_| new_dir("kafka"));
         self.use_class_archive(&mut kafka);
         kafka.start();
         kafka
     }
 
-    /// Returns a broker that all tests of the run share. The first test that asks for `name` starts it.
+    /// Returns a cluster that all tests of the run share. The first test that asks for `name` starts it.
     pub(super) fn start_shared(self, name: &str) -> Kafka {
-        let home = shared::once_per_run(name, |home| {
-            let mut kafka = self.configure(|| home.to_owned());
+        let dir = shared::once_per_run(name, |dir| {
+            let mut kafka = self.configure(|id| {
+                let home = dir.join(id.to_string());
+                fs::create_dir(&home).expect("a new folder");
+                home
+            });
             self.use_class_archive(&mut kafka);
             kafka.start();
-            let broker = kafka.brokers.remove(0);
-            broker.write("address", &format!("{} {} {}", broker.port, broker.secure_port, broker.pid()));
-            broker.share();
+            kafka.brokers.into_iter().for_each(Broker::share);
         });
-        let address = fs::read_to_string(home.join("address")).expect("the shared broker's address");
-        let [port, secure_port, pid] = Vec::from_iter(address.split(' '))[..] else { panic!("two ports and a pid") };
-        watch_shared_server(pid.parse().expect("a pid"));
-        let mut broker = Broker::new(1, home, self.heap, self.jvm, false, &self.classpath);
-        broker.port = port.parse().expect("a port");
-        broker.secure_port = secure_port.parse().expect("a port");
-        Kafka { brokers: vec![broker] }
+        let broker = |id: usize| Broker::shared_in(id, dir.join(id.to_string()), &self.classpath);
+        Kafka::of((1..=self.brokers).map(broker).collect())
     }
 
-    fn configure(&self, home: impl Fn() -> PathBuf) -> Kafka {
-        let broker = |id| Broker::new(id, home(), self.heap, self.jvm, self.proxied, &self.classpath);
+    fn configure(&self, home: impl Fn(usize) -> PathBuf) -> Kafka {
+        let broker = |id| Broker::new(id, home(id), self.heap, self.jvm, self.proxied, &self.classpath);
         let brokers: Vec<Broker> = (1..=self.brokers).map(broker).collect();
         for broker in &brokers {
             let properties = self.server_properties(broker, &brokers);
@@ -183,7 +179,7 @@ impl KafkaBuilder {
             let data = properties.lines().rev().find_map(|line| line.strip_prefix("log.dirs=")).expect("log.dirs");
             checked(Command::new("cp").arg("-r").arg(self.formatted_storage(broker, &properties)).arg(data));
         }
-        Kafka { brokers }
+        Kafka::of(brokers)
     }
 
     /// Formatting the storage starts a JVM, and its result depends on few settings, so brokers begin with a copy.
@@ -211,7 +207,7 @@ impl KafkaBuilder {
             return;
         }
         let dir = shared::cached(&format!("kafka-classes-{:x}", installation_id(&self.classpath)), |dir| {
-            let mut first = KafkaBuilder::default().configure(|| new_dir("kafka"));
+            let mut first = KafkaBuilder::default().configure(|_| new_dir("kafka"));
             first.brokers[0].class_archive = Some(format!("-XX:ArchiveClassesAtExit={}/classes.jsa", dir.display()));
             first.start();
             first.create_topic("warm-up", 1, &[]);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::wait::pace;
+use super::wait::{pace, seconds, wait_some};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// A delayed connection holds this many reads in each direction. Beyond that, the sender has to wait.
@@ -48,8 +48,12 @@ struct FaultsAndConnections {
 impl Proxy {
     /// Starts a proxy in front of the loopback port `upstream`, on which the server need not be listening yet.
     pub fn before(upstream: u16) -> Proxy {
-        let listener = TcpListener::bind(("127.0.0.1", super::run::free_port())).expect("a free port");
-        let port = listener.local_addr().expect("an address").port();
+        Proxy::on_port(super::run::free_port(), upstream)
+    }
+
+    /// Starts a proxy on a port that an earlier proxy may still be releasing.
+    pub(super) fn on_port(port: u16, upstream: u16) -> Proxy {
+        let listener = wait_some(seconds(60), "the proxy's port", || TcpListener::bind(("127.0.0.1", port)).ok());
         let shared = Arc::new(ProxyState::default());
         shared.lock().upstream = upstream;
         let accepting = Arc::clone(&shared);

@@ -56,7 +56,7 @@ fn runner() -> u64 {
 }
 
 /// Waits for the exclusive lock on `path`, which is held until the file is dropped.
-fn lock(path: &Path) -> File {
+pub fn lock(path: &Path) -> File {
     let file = File::create(path.with_extension("lock")).expect("a lock file");
     // SAFETY: a system call on a descriptor that is open.
     assert_eq!(unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) }, 0, "locking {}", path.display());

@@ -137,6 +137,12 @@ impl WalpostCommand {
             .env("WALPOST_KAFKA_SSL_CA_LOCATION", authority.path.to_str().expect("a plain path"))
     }
 
+    /// Logs in to [`Kafka::shared_with_scram`] as a user from [`Kafka::add_user`].
+    pub fn kafka_user(self, user: &str) -> Self {
+        let command = self.scram_user(Kafka::shared_with_scram(), &CertificateAuthority::shared());
+        command.env("WALPOST_KAFKA_SASL_USERNAME", user)
+    }
+
     /// Selects the producer, whichever one the test run uses otherwise.
     pub fn producer(self, producer: Producer) -> Self {
         self.env(PRODUCER_VARIABLE, producer.name())

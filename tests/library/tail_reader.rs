@@ -354,24 +354,26 @@ fn measured<T>(work: impl FnOnce() -> T) -> (T, Duration, i64) {
 
 #[test]
 fn reading_needs_the_read_acl_and_no_consumer_group() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
-    for topic in ["orders", "empty", "hidden"] {
+    let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
+    let user = kafka.add_user();
+    let names = ["orders", "empty", "hidden"].map(|name| format!("{name}-{}", unique()));
+    let [orders, empty, hidden] = &names;
+    for topic in &names {
         kafka.create_topic(topic, 2, &[]);
     }
-    RecordWriter::new(&kafka).own("orders", 0, 0..10);
+    RecordWriter::new(kafka).own(orders, 0, 0..10);
     let mut config = config(kafka.secure_bootstrap());
     for (name, value) in [
         ("security.protocol", "SASL_SSL"),
         ("sasl.mechanism", "SCRAM-SHA-256"),
-        ("sasl.username", SCRAM_USER),
+        ("sasl.username", user.as_str()),
         ("sasl.password", SCRAM_PASSWORD),
         ("ssl.ca.location", authority.path.to_str().expect("a plain path")),
     ] {
         config.kafka.properties.insert(name.into(), Secret::new(value));
     }
-    kafka.allow("Write", "orders");
-    kafka.allow("Write", "empty");
+    kafka.grant(&user, "Write", orders);
+    kafka.grant(&user, "Write", empty);
     let client = ReadBackClient::new(&config);
     let refused = |topic: &str| {
         let begun = IdleOnlyStopwatch::start();
@@ -380,17 +382,17 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
         assert!(error.to_string().contains("READ") && matches!(error, TailError::NotAllowed { .. }), "{error}");
         assert!(begun.elapsed() < seconds(5), "{:?}", begun.elapsed());
     };
-    refused("orders");
-    refused("hidden");
-    assert_eq!(client.tails("empty", 2, 1), [PartitionTailHashes::default(), PartitionTailHashes::default()]);
-    refused("orders");
-    kafka.allow("Read", "orders");
-    assert_eq!(held(&client.tails("orders", 2, 5)[0], 10), Vec::from_iter(5..10));
+    refused(orders);
+    refused(hidden);
+    assert_eq!(client.tails(empty, 2, 1), [PartitionTailHashes::default(), PartitionTailHashes::default()]);
+    refused(orders);
+    kafka.grant(&user, "Read", orders);
+    assert_eq!(held(&client.tails(orders, 2, 5)[0], 10), Vec::from_iter(5..10));
 }
 
 #[test]
 fn a_frozen_broker_blocks_the_reader_for_a_bounded_time() {
-    let kafka = Kafka::start_own();
+    let kafka = Kafka::turn_on_one_broker();
     kafka.create_topic("orders", 1, &[]);
     RecordWriter::new(&kafka).own("orders", 0, 0..50_000);
     let client = ReadBackClient::plain(&kafka);

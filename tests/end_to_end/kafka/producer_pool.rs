@@ -20,7 +20,7 @@ fn producers(relay: &Walpost) -> u64 {
 
 #[test]
 fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
-    let kafka = delayed(Kafka::builder().brokers(2).heap("256m").proxied().start());
+    let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();
@@ -61,7 +61,7 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
 
 #[test]
 fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
-    let kafka = Kafka::builder().brokers(2).heap("256m").start();
+    let kafka = Kafka::turn_on_two_brokers();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(60_000).largest_transaction(1_000);
@@ -81,7 +81,7 @@ fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
 
 #[test]
 fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message() {
-    let kafka = Kafka::builder().brokers(2).heap("256m").start();
+    let kafka = Kafka::turn_on_two_brokers();
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     kafka.create_topic(&outbox.name, PARTITIONS, &[("max.message.bytes", "300000")]);
@@ -122,7 +122,7 @@ fn unreplicated_topics_get_one_producer() {
 
 #[test]
 fn shards_recovery_and_replay_deliver_every_row_to_replicated_topics() {
-    let kafka = delayed(Kafka::builder().brokers(2).heap("256m").proxied().start());
+    let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::without_setup(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();

@@ -6,7 +6,7 @@ use kit::*;
 /// a kill.
 #[test]
 fn nothing_is_confirmed_while_the_broker_is_frozen() {
-    let kafka = Kafka::start_own();
+    let kafka = Kafka::turn_on_one_broker();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let outbox = NumberedOutbox::new(&postgres, &kafka);
     let relay = outbox.fixture.walpost("run").env("WALPOST_FEEDBACK_INTERVAL", "200ms").spawn();
@@ -75,22 +75,23 @@ fn every_row_arrives_if_kafka_starts_after_the_relay() {
 /// in order.
 #[test]
 fn a_revoked_acl_is_named_and_waited_for() {
-    let authorizer = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
-    let kafka = Kafka::builder().property(authorizer).property("allow.everyone.if.no.acl.found=true").start();
-    let postgres = Postgres::start_major(MAJOR);
-    let outbox = NumberedOutbox::new(&postgres, &kafka);
-    let relay = outbox.fixture.walpost("run").spawn();
+    let (kafka, postgres) = (Kafka::shared_with_scram(), Postgres::start_major(MAJOR));
+    let (outbox, user) = (NumberedOutbox::new(&postgres, kafka), kafka.add_user());
+    kafka.grant(&user, "Read DescribeConfigs", &format!("{}*", outbox.topic));
+    kafka.grant(&user, "Write", &outbox.topic);
+    // A user who may not write to any topic gets no producer id, which causes a different error.
+    kafka.grant(&user, "Write", "another");
+    let relay = outbox.fixture.walpost("run").kafka_user(&user).spawn();
     outbox.insert([0]);
     outbox.wait_arrived(&[0]);
-    // As soon as a topic has any ACL, the operations that no ACL allows are denied.
-    kafka.grant("*", "Read Describe", &outbox.topic);
+    kafka.revoke(&user, &outbox.topic);
     outbox.insert(1..=50);
     relay.wait_state("waiting_for_topic", seconds(60));
     let (ready, said) = relay.readyz();
     assert!(!ready && said.contains(&outbox.topic) && said.to_lowercase().contains("authori"), "{said}");
     assert_eq!(outbox.arrived(), [0]);
     assert!(!outbox.is_confirmed(&outbox.end_of_wal()));
-    kafka.revoke("*", &outbox.topic);
+    kafka.grant(&user, "Write", &outbox.topic);
     outbox.insert([51]);
     outbox.wait_arrived(&Vec::from_iter(0..=51));
     relay.wait_streaming();

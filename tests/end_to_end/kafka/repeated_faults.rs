@@ -194,7 +194,7 @@ fn a_topic_that_comes_late_is_waited_for() {
 /// not used before.
 #[test]
 fn repeated_freezes_of_the_broker_lose_nothing() {
-    let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(20);
     let load = workload.start();
@@ -230,7 +230,7 @@ fn repeated_freezes_of_the_broker_lose_nothing() {
 #[test]
 #[ignore = "slow: freezes a broker many times"]
 fn freezes_while_records_are_sent_singly_lose_nothing() {
-    let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(200).filler_bytes(300);
     let relay = fixture.walpost("run").spawn();

@@ -45,7 +45,7 @@ fn a_second_signal_ends_the_relay_at_once() {
 /// Frozen servers keep their connections open, but do not respond. The rows that were in flight are sent again.
 #[test]
 fn the_shutdown_timeout_holds_while_the_servers_are_frozen() {
-    let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
     let mut expected = Vec::new();

@@ -16,12 +16,14 @@ fn documented(start: &str) -> Vec<String> {
 
 #[test]
 fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let kafka = Kafka::shared_with_scram();
+    let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);
-    let fixture = OutboxFixture::without_setup(&postgres, &kafka, TablePreset::Laravel);
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Laravel);
     let (sql, name) = (fixture.sql(), &fixture.name);
-    let topic = format!("outbox.event.{name}");
+    // Other tests have topics with the document's prefix on this broker.
+    let prefix = format!("{user}.");
+    let (template, topic) = (format!("{prefix}{{aggregate_type}}"), format!("{prefix}{name}"));
     kafka.create_topic(&topic, 2, &[("max.message.bytes", "2000")]);
 
     // The application owns the table and runs the migration. The relay gets only the documented privileges.
@@ -30,15 +32,19 @@ fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery() {
     let roles = documented("CREATE ROLE relay ");
     assert_eq!(roles.len(), 1, "{roles:?}");
     sql.execute(&format!("CREATE ROLE relay {}", roles[0]));
-    let setup = fixture.walpost("setup --grants relay").env("WALPOST_AFTER_PUBLISH", "mark");
+    let setup =
+        fixture.walpost("setup --grants relay").env("WALPOST_AFTER_PUBLISH", "mark").env("WALPOST_TOPIC", &template);
     setup.env("WALPOST_DATABASE_URL", postgres.url_as("app", name)).succeeds(seconds(30));
     let acls = documented("kafka-acls.sh --bootstrap-server \"$KAFKA_BOOTSTRAP_SERVERS\" ");
+    let own = |acl: &String| acl.replace("User:relay", &format!("User:{user}")).replace("outbox.event.", &prefix);
+    let acls = Vec::from_iter(acls.iter().map(own));
     let [on_topics, to_create] = acls.as_slice() else { panic!("{acls:?}") };
     kafka.acl(on_topics);
 
     let walpost = |arguments: &str| {
         let command = fixture.walpost(arguments).env("WALPOST_DATABASE_URL", postgres.url_as("relay", name));
-        command.scram_user(&kafka, &authority).env("WALPOST_AFTER_PUBLISH", "mark")
+        let command = command.env("WALPOST_TOPIC", &template);
+        command.kafka_user(&user).env("WALPOST_AFTER_PUBLISH", "mark")
     };
     let insert = |aggregate: &str, key: &str, bytes: usize| {
         sql.execute(&format!(
@@ -92,7 +98,7 @@ fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery() {
     insert(&made, "1", 10);
     let relay = walpost("run --topics-create partitions=3,replication=1").spawn();
     relay.wait_published(1, seconds(60));
-    assert_eq!(kafka.partition_count(&format!("outbox.event.{made}")), 3);
+    assert_eq!(kafka.partition_count(&format!("{prefix}{made}")), 3);
     let keys: Vec<_> = kafka.read(&[&topic]).into_iter().filter_map(|record| record.key).collect();
     assert!(keys.iter().any(|key| key == b"lost"), "what the slot lost was not published from the table");
     marked(25);
@@ -110,11 +116,11 @@ fn grant(remedy: &str) -> &str {
 
 #[test]
 fn each_missing_acl_is_named_with_the_command_that_grants_it() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let kafka = Kafka::shared_with_scram();
+    let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);
-    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
-    let walpost = |arguments: &str| fixture.walpost(arguments).scram_user(&kafka, &authority);
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let walpost = |arguments: &str| fixture.walpost(arguments).kafka_user(&user);
     let lacking = |template: &str, remedies: &mut Vec<String>| {
         let output = walpost("doctor --json").env("WALPOST_TOPIC", template).output(seconds(60));
         let report: Value = serde_json::from_str(&output.stdout).expect("JSON");
@@ -131,20 +137,22 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
             .collect::<Vec<String>>()
     };
 
+    let [none, reads, writes] = ["none", "reads", "writes"].map(|name| format!("{name}-{}.", unique()));
+    let template = |prefix: &str| format!("{prefix}{{aggregate_type}}");
     let check = |prefix: &str, operations: &str, expected: &[&str]| {
         kafka.create_topic(&format!("{prefix}order"), 1, &[]);
-        kafka.allow(operations, &format!("{prefix}*"));
+        kafka.grant(&user, operations, &format!("{prefix}*"));
         let mut remedies = Vec::new();
         // A broker that is still warming up may not respond within doctor's timeout, and doctor then names no ACL.
         let found = wait_some(seconds(60), "doctor to name a missing ACL", || {
-            Some(lacking(&format!("{prefix}{{aggregate_type}}"), &mut remedies)).filter(|found| !found.is_empty())
+            Some(lacking(&template(prefix), &mut remedies)).filter(|found| !found.is_empty())
         });
         assert_eq!(found, expected, "{prefix}: {remedies:?}");
-        assert!(remedies.iter().all(|remedy| remedy.contains(SCRAM_USER) && remedy.contains(prefix)), "{remedies:?}");
+        assert!(remedies.iter().all(|remedy| remedy.contains(&user) && remedy.contains(prefix)), "{remedies:?}");
     };
-    check("none.", "", &["fail Describe"]);
+    check(&none, "", &["fail Describe"]);
     // A user who may not write to any topic gets no producer id, which causes a different error.
-    check("reads.", "Read DescribeConfigs", &["fail Write", "warn Create"]);
+    check(&reads, "Read DescribeConfigs", &["fail Write", "warn Create"]);
 
     let insert = |aggregate: &str| {
         fixture.sql().execute(&format!(
@@ -157,40 +165,39 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
             remedy.contains(&format!("--operation {operation} ")).then(|| remedy.to_owned())
         })
     };
-    let relay = walpost("run").env("WALPOST_TOPIC", "reads.{aggregate_type}").spawn();
+    let relay = walpost("run").env("WALPOST_TOPIC", template(&reads)).spawn();
     insert("order");
     let remedy = waits_for(&relay, "Write");
     hold(seconds(8), "there is a pause between attempts", || {
         relay.metric("walpost_retries_total", "kafka").unwrap_or_default() < 10.0
     });
     let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
-    assert!(find("none.{aggregate_type}").contains("an ACL does not allow reading"));
+    assert!(find(&template(&none)).contains("an ACL does not allow reading"));
     kafka.acl(grant(&remedy));
     relay.wait_published(1, seconds(40));
-    assert!(find("reads.{aggregate_type}").contains("published: "));
+    assert!(find(&template(&reads)).contains("published: "));
     insert("made-by-the-broker");
     let remedy = waits_for(&relay, "Create");
     relay.stop();
     // The same ACL is needed if walpost creates the topic itself.
-    let relay = walpost("run --topics-create partitions=3,replication=1")
-        .env("WALPOST_TOPIC", "reads.{aggregate_type}")
-        .spawn();
+    let relay =
+        walpost("run --topics-create partitions=3,replication=1").env("WALPOST_TOPIC", template(&reads)).spawn();
     assert_eq!(waits_for(&relay, "Create"), remedy);
     kafka.acl(grant(&remedy));
     // The Write ACL has not been granted for that topic.
     let remedy = waits_for(&relay, "Write");
     kafka.acl(grant(&remedy));
     relay.wait_published(1, seconds(40));
-    assert_eq!(kafka.partition_count("reads.made-by-the-broker"), 3);
+    assert_eq!(kafka.partition_count(&format!("{reads}made-by-the-broker")), 3);
     relay.stop();
     // Doctor follows the last relay, which was told to create its topics.
-    check("writes.", "Write", &["warn Read", "warn DescribeConfigs", "fail Create"]);
+    check(&writes, "Write", &["warn Read", "warn DescribeConfigs", "fail Create"]);
 
     // A new relay that may not read an existing topic says so, and publishes.
     for is_written in [false, true] {
-        let new = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+        let new = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
         new.sql().execute("insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', '1', 'E', '1')");
-        let run = new.walpost("run --until-caught-up --topic writes.order").scram_user(&kafka, &authority);
+        let run = new.walpost(&format!("run --until-caught-up --topic {writes}order")).kafka_user(&user);
         let log = run.succeeds(seconds(60)).stderr;
         assert_eq!(log.contains("could not check") && log.contains("lacks the Read privilege"), is_written, "{log}");
     }
@@ -198,18 +205,19 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
 
 #[test]
 fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
-    let authority = CertificateAuthority::new("walpost tests");
-    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let kafka = Kafka::shared_with_scram();
+    let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);
-    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
-    let topic = "outbox.event.small";
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let aggregate_type = format!("small{}", unique());
+    let topic = &format!("outbox.event.{aggregate_type}");
     kafka.create_topic(topic, 1, &[("max.message.bytes", "100000")]);
-    kafka.allow("Write Read", topic);
-    fixture.sql().execute(
+    kafka.grant(&user, "Write Read", topic);
+    fixture.sql().execute(&format!(
         "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
-         select 'small', n, 'e', to_jsonb(repeat('x', 1000)) from generate_series(1, 3000) n",
-    );
-    let relay = fixture.walpost("run -X linger.ms=500").scram_user(&kafka, &authority).spawn();
+         select '{aggregate_type}', n, 'e', to_jsonb(repeat('x', 1000)) from generate_series(1, 3000) n"
+    ));
+    let relay = fixture.walpost("run -X linger.ms=500").kafka_user(&user).spawn();
     relay.wait_published(3000, seconds(120));
     relay.wait_log("batch.size is lowered to 64000", seconds(10));
     // Each rejected batch is followed by a thousand single records.

@@ -12,7 +12,7 @@ use rdkafka::types::RDKafkaErrorCode;
 use super::Kafka;
 use crate::{SCRAM_USER, seconds, wait_for};
 
-const ANSWER_WITHIN_MS: i32 = 120_000;
+pub(super) const ANSWER_WITHIN_MS: i32 = 120_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Request {

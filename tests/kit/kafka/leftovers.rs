@@ -78,12 +78,16 @@ pub(crate) fn delete_released() {
     let is_released = |topic: &String| topic.split(|c: char| !c.is_ascii_digit()).any(|part| released.contains(part));
     for (_, kafka) in SHARED_BROKERS.iter().filter(|(name, _)| shared::has_run(name)) {
         let kafka: &Kafka = kafka();
-        let topics = Vec::from_iter(kafka.topics().into_iter().filter(is_released));
-        if !topics.is_empty() {
-            let names = Vec::from_iter(topics.iter().map(String::as_str));
-            block_on(kafka.admin().delete_topics(&names, &options())).expect("an answer from Kafka");
-            wait_for(seconds(30), "the topics to be gone", || !kafka.topics().iter().any(|it| topics.contains(it)));
-        }
+        delete(kafka, &Vec::from_iter(kafka.topics().into_iter().filter(is_released)));
+    }
+}
+
+/// Deletes topics, and waits until the broker no longer lists them.
+pub(super) fn delete(kafka: &Kafka, topics: &[String]) {
+    if !topics.is_empty() {
+        let names = Vec::from_iter(topics.iter().map(String::as_str));
+        block_on(kafka.admin().delete_topics(&names, &options())).expect("an answer from Kafka");
+        wait_for(seconds(30), "the topics to be gone", || !kafka.topics().iter().any(|it| topics.contains(it)));
     }
 }
 
