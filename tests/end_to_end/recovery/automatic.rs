@@ -181,7 +181,7 @@ fn a_recovery_yields_to_any_number_of_migrations_but_a_crash_loop_ends() {
 
 #[test]
 fn no_slot_is_created_while_kafka_is_unreachable() {
-    let kafka = Kafka::builder().start();
+    let kafka = Kafka::turn_on_one_broker();
     let postgres = Postgres::start_major(17);
     let outbox = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let relay = outbox.walpost("run").env("WALPOST_AUTO_RECOVER", "always").spawn();

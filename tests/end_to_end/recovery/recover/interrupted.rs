@@ -197,7 +197,7 @@ fn a_restart_of_postgres_during_a_recovery_loses_nothing() {
 /// A Kafka outage does not abort a recovery. It waits, and reports the reason.
 #[test]
 fn a_recovery_waits_out_a_kafka_outage() {
-    let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let (fixture, workload, expected) = lost(&postgres, &kafka);
     simulate_killed_relay(&fixture);
     let recover = fixture.walpost("recover --yes").spawn();
