@@ -23,7 +23,7 @@ nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(
 target = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # These targets run the binary under test.
-with_binary := quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade torture
+with_binary := quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade old-postgres torture
 $(with_binary): programs binary
 $(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 
@@ -190,7 +190,7 @@ upgrade: ## upgrades from earlier releases, both side by side, and rollbacks; bu
 # The walsender of this version can go on using a publication that has changed.
 old_minor := 17.4
 old-postgres: ## the tests of publication changes on an old minor version of Postgres; needs micromamba
-	bindir=$$(scripts/tools postgres $(old_minor)) && $(MAKE) --no-print-directory binary && \
+	bindir=$$(scripts/tools postgres $(old_minor)) && \
 	  WALPOST_TEST_MAJOR_BINDIR=$$bindir $(cargo_test) --test end_to_end -- --test-threads $(jobs) \
 	  postgres::publication:: omitted_rows:: readable_slot:: tables::foreign:: tables::added::
 

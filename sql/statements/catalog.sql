@@ -69,6 +69,7 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 'default_partitions', (
     SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
     FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
+'has_had_children', c.relkind = 'r' AND c.relhassubclass,
 'children', (
     WITH RECURSIVE heirs AS (
         SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
@@ -186,16 +187,23 @@ EXISTS (
         WHERE s.pnpubid = p.oid AND n.nspname = $2::text)
 
 -- name: lineage
--- $1 the oid of a relation that may no longer exist. A system column's catalog row is written once, whereas DETACH
--- PARTITION and NO INHERIT write those of all other columns.
+-- $1 the oid of a relation that may no longer exist, $2 the publications that are read. A system column's catalog row is
+-- written once, whereas DETACH PARTITION and NO INHERIT write those of the inherited columns. A change from before every
+-- slot's position concerns no streamed row, and a published ancestor explains why the relation is streamed.
 WITH RECURSIVE ancestors AS (
     SELECT inhparent FROM pg_inherits WHERE inhrelid = $1::oid
     UNION SELECT i.inhparent FROM ancestors JOIN pg_inherits i ON i.inhrelid = ancestors.inhparent)
 SELECT json_build_object(
     'ancestors', ARRAY(SELECT inhparent::int8 FROM ancestors),
-    'is_orphan', NOT EXISTS (TABLE ancestors) AND NOT EXISTS (
+    'is_orphan', NOT EXISTS (SELECT FROM pg_class WHERE oid = $1::oid) OR EXISTS (
         SELECT FROM pg_attribute creation JOIN pg_attribute a USING (attrelid)
-        WHERE attrelid = $1::oid AND creation.attnum = -1 AND a.attnum > 0 AND a.xmin = creation.xmin))::text
+        WHERE attrelid IN (TABLE ancestors UNION SELECT $1::oid) AND creation.attnum = -1 AND a.attnum > 0
+        GROUP BY attrelid
+        HAVING count(*) < 2 * count(*) FILTER (WHERE a.xmin <> creation.xmin AND age(a.xmin) <= (
+            SELECT max(age(catalog_xmin)) FROM pg_replication_slots WHERE database = current_database()))
+    ) AND NOT EXISTS (
+        SELECT FROM ancestors JOIN pg_publication_rel r ON r.prrelid = inhparent JOIN pg_publication p ON p.oid = r.prpubid
+        WHERE p.pubname = ANY ($2::text[])))::text
 
 -- name: identity
 -- Identifies the WAL history that this connection sees, as IDENTIFY_SYSTEM does.

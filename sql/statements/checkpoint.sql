@@ -141,11 +141,14 @@ WHERE slot_name = $1::text AND fingerprint = $2::text AND state <> 'recovering'
 
 -- name: request_recovery
 -- $1 slot, $2 the holder, $3 the holder if no relay has streamed, and so none would recover by itself. A recovery that
--- has already begun keeps its holder and its cause, but starts over, because its own slot may have omitted rows.
-UPDATE walpost.checkpoint
+-- has already begun keeps its holder and its cause, but starts over, because its own slot may have omitted rows. If
+-- the slot is lost or has been advanced, that remains the cause, and `auto_recover` decides as usual.
+UPDATE walpost.checkpoint c
 SET holder = CASE WHEN state = 'recovering' THEN holder WHEN notes ? 'recovery' THEN $2::text ELSE $3::text END,
     notes = CASE WHEN state = 'recovering' THEN notes - 'progress'
-                 ELSE jsonb_set(notes, '{recovery,attempts}', '["publication_changed", 0]') END,
+                 WHEN EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name = c.slot_name
+                              AND s.wal_status <> 'lost' AND s.confirmed_flush_lsn <= c.confirmed_lsn)
+                 THEN jsonb_set(notes, '{recovery,attempts}', '["publication_changed", 0]') ELSE notes END,
     state = 'recovering', updated_at = clock_timestamp()
 WHERE slot_name = $1::text
 

@@ -5,16 +5,23 @@ SELECT 'publication=' || p.oid || '/' || p.xmin::text || ' ' AS version, p.pubow
        EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND to_jsonb(r) ->> 'prqual' IS NOT NULL) AS filters
 FROM pg_publication p WHERE p.pubname = $2::text
 
+-- name: note
+-- The note for the checkpoint c. A row filter counts until the epoch ends, because the horizon passes the rows that it
+-- has excluded.
+to_jsonb(live) || jsonb_build_object('epoch', c.epoch, 'filters', live.filters
+    OR (c.notes -> 'publication' @> jsonb_build_object('epoch', c.epoch, 'filters', true)) IS TRUE)
+
 -- name: remember
 -- Stores the publication in the notes of slot $1, if it is the one in the checkpoint's fingerprint.
-UPDATE walpost.checkpoint c SET notes = coalesce(notes, '{}') || jsonb_build_object('publication', to_jsonb(live))
+UPDATE walpost.checkpoint c SET notes = coalesce(notes, '{}') || jsonb_build_object('publication', {note})
 FROM ({current}) live
 WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, live.version)
-  AND c.notes -> 'publication' IS DISTINCT FROM to_jsonb(live)
+  AND c.notes -> 'publication' IS DISTINCT FROM {note}
 
 -- name: change
 -- Returns a row if the publication differs from the stored one only in its owner.
-SELECT stored ->> 'version' AS old_version, live.version, to_jsonb(live) AS note
+SELECT stored ->> 'version' AS old_version, live.version,
+       stored || jsonb_build_object('version', live.version, 'owner', live.owner) AS note
 FROM walpost.checkpoint c, jsonb_extract_path(c.notes, 'publication') stored, ({current}) live
 WHERE c.slot_name = $1::text AND starts_with(c.fingerprint, stored ->> 'version') AND c.fingerprint NOT LIKE '% changed'
   AND stored ->> 'owner' <> live.owner AND stored -> 'options' = live.options

@@ -10,12 +10,12 @@ use crate::postgres::{Client, QueryError};
 pub struct Lineage {
     /// The OIDs of the tables of which it is a partition or a child, at any depth.
     pub ancestors: Vec<u32>,
-    /// Whether it was dropped or seems to have been detached, so that its former ancestors are unknown.
+    /// Whether it was dropped, or it or an ancestor seems to have been detached, so that its former ancestors are unknown.
     pub is_orphan: bool,
 }
 
-pub(crate) async fn read(client: &Client, oid: u32) -> Result<Lineage, QueryError> {
-    Ok(query::read(client, "the table").one::<Json<_>>(statement!(catalog, lineage), &[&oid]).await?.0)
+pub(crate) async fn read(client: &Client, oid: u32, publications: &[String]) -> Result<Lineage, QueryError> {
+    Ok(query::read(client, "the table").one::<Json<_>>(statement!(catalog, lineage), &[&oid, &publications]).await?.0)
 }
 
 /// Recognizes the partitions and children of one table.
@@ -30,7 +30,7 @@ pub struct TableParts {
 impl TableParts {
     /// `is_via_root` says whether the rows of partitions are streamed as rows of the table itself.
     pub fn of(table: &TableFacts, is_via_root: bool) -> TableParts {
-        let are_streamed = table.kind == RelationKind::Partitioned && !is_via_root || !table.children.is_empty();
+        let are_streamed = table.kind == RelationKind::Partitioned && !is_via_root || table.has_had_children;
         let columns = table.columns.iter().filter(|_| are_streamed).map(|column| column.name.clone());
         TableParts { table_oid: table.oid, columns: columns.collect() }
     }

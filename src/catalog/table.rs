@@ -41,6 +41,9 @@ pub struct TableFacts {
     /// Tables that inherit from this one without being partitions, as time-series extensions create them.
     #[serde(default)]
     pub children: Vec<RelationName>,
+    /// This stays true after the last child has left, until the table is analyzed.
+    #[serde(default)]
+    pub has_had_children: bool,
     /// The partition key columns that may be updated. See `catalog::row_moves`.
     #[serde(default)]
     pub moving_columns: Vec<String>,

@@ -241,7 +241,8 @@ impl TailSession {
         loop {
             let drained = self.process(args)?;
             if let Some((row, oid)) = self.unidentified.take() {
-                self.previewer.known().learn(oid, lineage::read(control, oid).await?);
+                let publications = [self.previewer.known().outbox().postgres.publication.clone()];
+                self.previewer.known().learn(oid, lineage::read(control, oid, &publications).await?);
                 self.show(row, args)?;
                 continue;
             }

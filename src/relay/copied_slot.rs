@@ -146,7 +146,7 @@ impl<'a> CopiedSlot<'a> {
         Ok(CopiedSlot {
             stream: open.await.map_err(Box::new)?,
             decoder: Decoder::with_messages(section.messages),
-            selector: RowSelector::new(section.tables.clone()),
+            selector: RowSelector::new(section.tables.clone(), section.publications),
             to: section.to,
             is_in_transaction: false,
             is_at_end: false,

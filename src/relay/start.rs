@@ -118,7 +118,7 @@ pub(crate) struct SessionStarter {
     joiner: Option<Joiner>,
     /// The tables whose rows a run that ends by itself could not publish.
     pub(super) table_problem: TableProblem,
-    /// Whether a table had a gap when the last session began.
+    /// Whether a table had a gap that this relay can close when the last session began.
     pub(super) has_gaps: bool,
     /// The time of the last full inspection, if it found another relay streaming.
     standby_since: Option<Instant>,

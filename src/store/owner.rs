@@ -6,10 +6,13 @@ use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
 
 fn sql(statement: &str) -> String {
-    statement.replace("{change}", statement!(owner, change)).replace("{current}", statement!(owner, current))
+    statement
+        .replace("{change}", statement!(owner, change))
+        .replace("{note}", statement!(owner, note))
+        .replace("{current}", statement!(owner, current))
 }
 
-/// Stores the owner and the options, if the publication matches the checkpoint.
+/// Stores the owner, the options and the use of row filters, if the publication matches the checkpoint.
 pub(crate) async fn remember(client: &Client, settings: &Settings) -> Result<(), QueryError> {
     if notes::is_available(client).await? {
         let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];

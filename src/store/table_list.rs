@@ -223,6 +223,8 @@ pub(crate) async fn follow(
             &[&outbox.postgres.slot, &&*change.recorded, &change.current, &first.oid, &members, &change.dropped];
         let statement = if stores_members { statement!(table_list, follow_with_members) } else { "{follow}" };
         if checkpoint::execute(client, &statement.replace("{follow}", statement!(table_list, follow)), params).await? {
+            // A table may have joined with a row filter.
+            super::owner::remember(client, outbox).await?;
             for table in change.dropped.iter().filter_map(|oid| outbox.list.with_oid(*oid)) {
                 tracing::info!("table {} was dropped, and the others continue", table.name);
             }

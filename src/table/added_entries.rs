@@ -127,6 +127,8 @@ async fn accept_change(
             continue;
         }
         if let Some(rows) = rows {
+            // If the table was served earlier, its interval says nothing about the rows since then.
+            interval::end(client, outbox.postgres.outbox(), Some(facts.oid)).await?;
             gaps::open(client, table, facts, rows, confirmed).await?;
         } else if let Ok(mapping) = columns::mapping(table, facts) {
             interval::begin_with_all_rows(client, table, facts, &mapping).await?;

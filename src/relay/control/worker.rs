@@ -284,7 +284,8 @@ impl ControlWorker {
                     self.check(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
                 }
                 (ControlConnectionRequest::Identify(oid), _) => {
-                    ControlConnectionEvent::Identified(*oid, within(lineage::read(session, *oid)).await?)
+                    let publications = std::slice::from_ref(&self.outbox.postgres.publication);
+                    ControlConnectionEvent::Identified(*oid, within(lineage::read(session, *oid, publications)).await?)
                 }
                 (ControlConnectionRequest::RecordAncestor(name), _) => {
                     within(record_ancestor(session, &self.slot, name)).await?

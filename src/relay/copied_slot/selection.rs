@@ -117,14 +117,15 @@ struct Conversion {
 /// Selects the rows of the wanted tables from one stream.
 pub(super) struct RowSelector<'a> {
     tables: Vec<&'a WantedTable>,
+    publications: &'a [String],
     commit_lsn: Lsn,
     /// The latest form of each streamed relation, and its conversion if it belongs to a wanted table.
     relations: HashMap<u32, (Arc<Relation>, Option<Arc<Conversion>>)>,
 }
 
 impl<'a> RowSelector<'a> {
-    pub(super) fn new(tables: Vec<&'a WantedTable>) -> RowSelector<'a> {
-        RowSelector { tables, commit_lsn: Lsn::INVALID, relations: HashMap::new() }
+    pub(super) fn new(tables: Vec<&'a WantedTable>, publications: &'a [String]) -> RowSelector<'a> {
+        RowSelector { tables, publications, commit_lsn: Lsn::INVALID, relations: HashMap::new() }
     }
 
     /// Removes the unwanted rows from `events`, and converts the others.
@@ -202,7 +203,7 @@ impl<'a> RowSelector<'a> {
         if let index @ Some(_) = by_oid.or_else(|| self.tables.iter().position(has_name)) {
             return Ok(index);
         }
-        let lineage = lineage::read(client, relation.oid).await?;
+        let lineage = lineage::read(client, relation.oid, self.publications).await?;
         let owners = self.tables.iter().enumerate().filter(|(_, table)| table.parts.include(relation, &lineage));
         let is_prefix = |table: &WantedTable| relation.name.starts_with(&table.facts.name);
         let Some((index, table)) = owners.max_by_key(|(_, table)| (is_prefix(table), table.facts.name.len())) else {

@@ -48,7 +48,7 @@ impl SessionStarter {
         let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
         let can_have_gaps = checkpoint_error.is_none() && gaps::are_available(&control).await?;
         let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
-        self.has_gaps = gaps.as_ref().is_some_and(|gaps| !gaps.is_empty());
+        self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);

@@ -123,3 +123,43 @@ fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery()
         assert_eq!(outbox.in_table("true"), "history", "{setup} {table}");
     }
 }
+
+#[test]
+fn the_rows_that_a_removed_filter_has_excluded_are_kept() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns =
+        format!("id bigserial primary key, message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS}");
+    for joins_later in [true, false] {
+        let mut outbox = ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({columns})"));
+        let (create, section) = (format!("create table billing ({columns})"), "[tables.\"public.billing\"]\n");
+        if !joins_later {
+            outbox.sql.execute(&create);
+            outbox.configure(&format!("{section}route.row_filter = \"payload <> 'excluded'\""));
+        }
+        outbox.run("setup");
+        let relay =
+            outbox.configure(&format!("{section}route.row_filter = \"payload <> 'excluded'\"")).walpost("run").spawn();
+        if joins_later {
+            relay.wait_state("stalled", seconds(60));
+            outbox.sql.execute(&create);
+            wait_for(seconds(60), "the table to join", || {
+                outbox.sql.number("select count(*) from pg_publication_rel") == 2
+            });
+        }
+        outbox.sql.execute("insert into billing (payload) values ('excluded'), ('1')");
+        outbox.wait_published("1");
+        outbox.wait_horizon();
+        relay.stop();
+        outbox.configure(section).alter_publications("set table outbox_messages, billing");
+        if !joins_later {
+            outbox.alter_publications("owner to pg_monitor");
+            outbox.refuses("run --until-caught-up", 100);
+        }
+        outbox.run("recover --yes");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.stop();
+        outbox.run("prune --in-table public.billing --older-than 1d --yes");
+        assert_eq!(outbox.sql.number("select count(*) from billing where payload = 'excluded'"), 1, "{joins_later}");
+    }
+}

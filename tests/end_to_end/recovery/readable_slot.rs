@@ -196,3 +196,18 @@ fn the_slot_keeps_the_rows_of_a_dropped_partition_and_not_those_of_another_table
     outbox.run("recover --yes");
     outbox.wait_first_arrivals("1 2 3");
 }
+
+#[test]
+fn a_new_owner_does_not_excuse_a_slot_that_was_advanced() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    outbox.add("2");
+    outbox.sql.execute("select pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) from pg_replication_slots");
+    outbox.alter_publications("owner to pg_monitor");
+    assert!(outbox.refuses("run --until-caught-up", 100).contains("on purpose"));
+    outbox.run("recover --yes");
+    outbox.wait_first_arrivals("1 2");
+}

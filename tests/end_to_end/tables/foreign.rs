@@ -98,17 +98,42 @@ fn partitions_that_are_streamed_under_their_own_names_have_events_even_after_the
         ),
     );
     outbox.run("setup");
-    for (index, name) in ["dropped", "detached", "attached"].into_iter().enumerate() {
+    for (index, name) in ["dropped", "detached", "archived", "attached"].into_iter().enumerate() {
         let (from, to) = (index + 1, index + 2);
         outbox
             .sql
             .execute(&format!("create table {name} partition of outbox_messages for values from ({from}) to ({to})"));
         outbox.add(name);
     }
-    outbox.sql.execute("drop table dropped; alter table outbox_messages detach partition detached");
+    outbox.sql.execute(
+        "create table middle partition of outbox_messages for values from (5) to (6) partition by range (id);
+         create table nested partition of middle default",
+    );
+    outbox.add("nested");
+    outbox.sql.execute(
+        "drop table dropped; alter table outbox_messages detach partition detached;
+         alter table outbox_messages detach partition middle; alter table outbox_messages detach partition archived;
+         create table archive (like outbox_messages) partition by range (id);
+         alter table archive attach partition archived default;
+         create table other (like outbox_messages) partition by range (id); create table other_1 (like other);
+         alter table other attach partition other_1 default; alter publication walpost add table other;
+         insert into other values (9, 'k', 'foreign', now())",
+    );
     outbox.sql.execute(&format!("{ADD}; {}; {DROP}", insert("billing", "foreign")));
     outbox.catch_up();
-    assert_eq!(outbox.published(), "dropped detached attached");
+    assert_eq!(outbox.published(), "dropped detached archived attached nested");
+}
+
+#[test]
+fn the_waiting_rows_of_a_former_child_are_events() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.sql.execute("create table child (own int) inherits (outbox_messages)");
+    outbox.run("setup");
+    outbox.sql.execute(&insert("child", "1"));
+    outbox.sql.execute("alter table child no inherit outbox_messages");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1");
 }
 
 #[test]
@@ -261,4 +286,28 @@ fn a_relay_whose_settings_omit_a_served_table_does_not_start() {
     outbox.add("2");
     outbox.catch_up();
     outbox.wait_published("bill 1 2");
+}
+
+#[test]
+fn a_table_that_returns_keeps_the_rows_from_its_absence() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+    outbox.sql.execute(&format!("{}; {}", create("other"), create("billing")));
+    outbox.configure(&format!("{OTHER}{SECTION}")).run("setup");
+    outbox.sql.execute(&insert("billing", "served"));
+    outbox.catch_up();
+    outbox.sql.execute(DROP);
+    outbox.configure(OTHER).catch_up();
+    outbox.sql.execute(&insert("billing", "absent"));
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    outbox.sql.execute(&format!("{ADD}; {}", insert("billing", "skipped")));
+    outbox.wait_horizon();
+    relay.stop();
+    let relay = outbox.configure(&format!("{OTHER}{SECTION}")).walpost("run").spawn();
+    outbox.wait_first_arrivals("served skipped");
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --in-table public.billing --older-than 1d --yes");
+    assert_eq!(outbox.sql.number("select count(*) from billing where payload = 'absent'"), 1);
 }

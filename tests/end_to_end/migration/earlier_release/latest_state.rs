@@ -47,7 +47,9 @@ fn with_held_table(postgres: &Postgres) -> ShortPayloadOutbox {
 fn the_rows_of_a_held_table_arrive_once_the_settings_name_it() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = with_held_table(&postgres);
-    let _relay = outbox.configure("[tables.\"public.billing\"]\n").walpost("run").spawn();
+    outbox.sql.execute(&format!("create table other (id bigserial primary key, {UUID}, {EVENT_COLUMNS})"));
+    outbox.configure("[tables.\"public.other\"]\n").catch_up();
+    let _relay = outbox.configure("[tables.\"public.other\"]\n[tables.\"public.billing\"]\n").walpost("run").spawn();
     wait_for(seconds(60), "the parked rows", || outbox.published().ends_with("deleted later"));
     outbox.sql.execute("insert into billing (payload) values ('streamed')");
     outbox.wait_published("1 2 held deleted later streamed");
