@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::catalog::slot;
 use crate::commands::Console;
-use crate::config::{Outbox, Settings};
+use crate::config::{AutoRecover, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::{connect, shards};
 use crate::relay::session::slot_status;
@@ -102,7 +102,11 @@ fn without_relay(settings: &Settings, error: &RequestError, found: Option<(SlotS
     let remedy = match (error, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => {
             reason += ". The slot is lost";
-            "Run `walpost recover`, which publishes the missing rows from the table. Then start the relay with `walpost run`."
+            if settings.auto_recover == AutoRecover::Never {
+                "Run `walpost recover`, which publishes the missing rows from the table. Then start the relay with `walpost run`."
+            } else {
+                "Start the relay with `walpost run`. It recovers the missing rows from the table, or says why you must run `walpost recover`."
+            }
         }
         (
             RequestError::Unauthorized(_)
@@ -333,12 +337,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn recovery_is_the_first_remedy_for_a_lost_slot() {
+    async fn the_remedy_for_a_lost_slot_depends_on_auto_recover() {
         let settings = settings_with(None);
         let error = request_status(&settings.http, TIMEOUT).await.err().unwrap();
-        let slot = SlotStatus { wal_status: Some(WalStatus::Lost), ..SlotStatus::default() };
-        let remedy = without_relay(&settings, &error, Some((slot, None))).remedy.unwrap();
-        assert!(remedy.starts_with("Run `walpost recover`"), "{remedy}");
+        for (auto_recover, first) in
+            [(AutoRecover::Safe, "Start the relay"), (AutoRecover::Never, "Run `walpost recover`")]
+        {
+            let slot = SlotStatus { wal_status: Some(WalStatus::Lost), ..SlotStatus::default() };
+            let settings = Settings { auto_recover, ..settings.clone() };
+            let remedy = without_relay(&settings, &error, Some((slot, None))).remedy.unwrap();
+            assert!(remedy.starts_with(first), "{remedy}");
+        }
     }
 
     #[tokio::test]

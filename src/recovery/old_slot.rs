@@ -103,8 +103,9 @@ impl Recovery<'_> {
         };
         let reader = CopiedSlot::open_original(&self.connector, &section).await.map_err(|error| failed(name, error))?;
         let result = publisher.publish(reader, &section, async |_| Ok(())).await;
-        let events = counted(publisher.telemetry.metrics.messages_published.get(), "event");
-        tracing::info!("slot {name}: published {events} that the tables may lack");
+        if let events @ 1.. = publisher.telemetry.metrics.messages_published.get() {
+            tracing::info!("slot {name}: published {} that the tables may lack", counted(events, "event"));
+        }
         let why = match result {
             Ok(()) if database.has_readable_slot() => {
                 self.free_slot(plan).await?;

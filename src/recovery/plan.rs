@@ -97,6 +97,9 @@ impl Recovery<'_> {
             let situation = self.situation(&database).await?;
             let reason = match situation.work(self.kind)? {
                 Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
+                Work::Rows(_) if situation.was_interrupted() && self.was_requested(&database).await? => {
+                    format!("a change of the publication may have made slot {slot} omit rows")
+                }
                 Work::Rows(reason) => reason,
             };
             // After an interrupted recovery, the step that drops the slot waits for that recovery's session.

@@ -22,6 +22,7 @@ fn table() -> TableFacts {
         foreign_partitions: Vec::new(),
         default_partitions: Vec::new(),
         children: Vec::new(),
+        has_had_children: false,
         moving_columns: Vec::new(),
         columns: columns.map(|name| column(name, "text")).into(),
     }

@@ -83,11 +83,12 @@ impl RecoveryCommand {
         tally: &RowCounts,
         out: &mut dyn Write,
     ) -> Fallible {
+        // The queries are long, so they come first, and the result stays on the screen.
+        for rows in plan.tables() {
+            writeln!(out, "this query selects the rows of {}:\n  {}\n", rows.facts.sql(), rows.select)?;
+        }
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
-        for rows in plan.tables() {
-            writeln!(out, "  {}", rows.select)?;
-        }
         if let Some(first) = &tally.first_unsendable {
             let effect = match settings.on_poison {
                 OnPoison::Park => {
