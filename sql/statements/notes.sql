@@ -46,8 +46,8 @@ SELECT (SELECT floor(extract(epoch FROM row_created_at))::int8 + $1::int8 FROM o
 -- Returns whether a last row still exists, or cleanup was due to delete it. $1 the table's oid, $2 the file that it had,
 -- $3 the row's due time, $4 whether keys are never reused. After TRUNCATE, the table has another file, and a newer row
 -- may have the same key. VACUUM FULL also changes the file, and marking makes the row look newer. A rewrite does both,
--- in a transaction that alters a column.
-SELECT (is_same_file OR was_altered IS TRUE) AND ($3::int8 <= extract(epoch FROM now())) IS TRUE
+-- in a transaction that alters a column. A change from before the horizon of slot $5 has removed only published rows.
+SELECT (is_same_file OR was_altered IS TRUE OR is_passed IS TRUE) AND ($3::int8 <= extract(epoch FROM now())) IS TRUE
     OR EXISTS (SELECT FROM outbox_messages WHERE is_row AND (
         storage.is_same_file OR $4::bool OR NOT (is_newer) OR has_own_mark
         OR xmin IN (SELECT a.xmin FROM pg_attribute a WHERE a.attrelid = $1::oid AND a.attnum > 0)))
@@ -55,8 +55,9 @@ FROM (WITH RECURSIVE tree AS (SELECT $1::oid AS oid
           UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
       SELECT bool_or(pg_relation_filenode(c.oid) = $2::oid) IS TRUE,
              bool_and((SELECT bool_and(a.attnum > 0) FROM pg_attribute a WHERE a.attrelid = c.oid AND a.xmin = c.xmin) IS TRUE)
-                 FILTER (WHERE c.relkind = 'r')
-      FROM tree JOIN pg_class c USING (oid)) storage (is_same_file, was_altered)
+                 FILTER (WHERE c.relkind = 'r'),
+             bool_and(age(c.xmin) > (SELECT age(horizon::text::xid8::xid) FROM walpost.checkpoint WHERE slot_name = $5::text))
+      FROM tree JOIN pg_class c USING (oid)) storage (is_same_file, was_altered, is_passed)
 
 -- name: has_deletions
 -- Returns whether the server has counted a deletion from a table. $1 the table's oid.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::execute::Recovered;
 use super::plan::RecoveryPlan;
 use super::selection::changing_columns;
-use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink};
+use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink, try_again};
 use crate::catalog::history::auto_recovery::{self, RecoveryCause, RecoveryNote, RecoveryRefusal, Surroundings};
 use crate::catalog::history::{ResumeVerdict, timelines};
 use crate::catalog::{Inspection, columns};
@@ -28,7 +28,7 @@ use crate::relay::table_publisher::PublishError;
 use crate::status::{ConnectionStatus, State, Target, Telemetry};
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::{self, ChangeCounts};
-use crate::store::{definition, notes};
+use crate::store::{definition, notes, owner};
 use crate::table::last_row::LastRowWatch;
 use crate::table::recovery;
 use crate::units::counted;
@@ -194,7 +194,13 @@ async fn find_cause(
 ) -> Fallible<Option<(RecoveryCause, RecoveryNote)>> {
     let note: Option<RecoveryNote> = notes::read(client, &outbox.postgres.slot, RecoveryNote::KEY).await?;
     let resume_facts = database.slot_history(outbox, None);
-    Ok(auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.address_digest()?)?.zip(note))
+    match auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.address_digest()?) {
+        // The owner has changed since the relay looked, and its next attempt to start accepts that.
+        Err(RecoveryRefusal::OtherOutbox) if owner::has_changed(client, outbox).await? => {
+            try_again("the publication has a new owner")
+        }
+        cause => Ok(cause?.zip(note)),
+    }
 }
 
 /// Returns the reason to doubt that a recovery would find every unpublished event in the tables.

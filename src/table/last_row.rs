@@ -179,7 +179,7 @@ impl LastRowWatch {
 
     /// Returns the reason to doubt that the table has all of its unpublished rows, if there is one.
     pub(crate) async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
-        self.missing_rows_after(client, &self.read(client).await?).await
+        self.missing_rows_since(client, &self.read(client).await?, Some(&self.slot)).await
     }
 
     /// Does the same for the rows after an earlier result of [`LastRowWatch::read`].
@@ -187,6 +187,16 @@ impl LastRowWatch {
         &self,
         client: &Client,
         stored: &serde_json::Value,
+    ) -> Result<Option<String>, QueryError> {
+        self.missing_rows_since(client, stored, None).await
+    }
+
+    /// `horizon_of` names the slot whose horizon has passed only settled rows of this table.
+    async fn missing_rows_since(
+        &self,
+        client: &Client,
+        stored: &serde_json::Value,
+        horizon_of: Option<&str>,
     ) -> Result<Option<String>, QueryError> {
         let name = self.table.sql();
         let table = query::read(client, &name);
@@ -196,7 +206,7 @@ impl LastRowWatch {
         };
         let statement = self.sql(statement!(notes, is_accounted_for), &row);
         let key_is_unique_forever = self.identity.columns.iter().any(|column| column.type_oid == UUID);
-        let params: Params<'_> = &[&self.table.oid, &row.file, &row.due_at, &key_is_unique_forever];
+        let params: Params<'_> = &[&self.table.oid, &row.file, &row.due_at, &key_is_unique_forever, &horizon_of];
         let mut is_accounted_for: bool = table.one_with(QUICK, &statement, params).await?;
         if !is_accounted_for && let Some(column) = InsertedBy::read(client, &self.table).await? {
             let is_same_row = format!("({} < {}) IS TRUE", column.sql(), row.stored_by);

@@ -96,7 +96,8 @@ impl Run<'_> {
         relay.pause();
         self.outbox.sql.execute(
             "select pg_terminate_backend(pid, 60000) from pg_stat_activity
-             where backend_type = 'client backend' and application_name like 'walpost%'",
+             where backend_type = 'client backend' and application_name like 'walpost%'
+               and application_name <> current_setting('application_name')",
         );
         let url = self.postgres.url(&self.outbox.name);
         let leaked = Vec::from_iter(std::iter::from_fn(|| Sql::try_connect(&url).ok()));

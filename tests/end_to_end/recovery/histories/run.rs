@@ -144,9 +144,7 @@ impl Run<'_> {
                     .execute("insert into tenant_3.outbox (payload) values (0); drop schema tenant_3 cascade");
                 self.owes_warning = self.loses_slot && self.relay.is_none();
             }
-            Step::Maintain(statement, table) => {
-                self.outbox.sql.execute(&statement.replace('#', &format!("{}.outbox", self.schemas[index(table)])));
-            }
+            Step::Maintain(statement, table) => self.maintain(statement, index(table)),
             Step::CreateTenant | Step::Suspend(_) | Step::DropTenant => {}
             Step::Rewrite(table) => self.rewrite(index(table)),
             Step::CopyRow => self.copy_row(),
@@ -200,6 +198,19 @@ impl Run<'_> {
         }
     }
 
+    fn maintain(&self, statement: &str, table: usize) {
+        let statement = statement.replace('#', &format!("{}.outbox", self.schemas[table]));
+        if !(statement.starts_with("vacuum full") && self.history.cleanup.1 == "delete") {
+            return self.outbox.sql.execute(&statement);
+        }
+        // Until a relay has passed it, this looks like TRUNCATE, as the manual says.
+        if self.relay.is_some() {
+            self.settle();
+            self.outbox.sql.execute(&statement);
+            self.settle();
+        }
+    }
+
     pub fn key_column(&self) -> &'static str {
         if self.history.is_debezium { "aggregateid" } else { "aggregate_id" }
     }
@@ -238,6 +249,8 @@ impl Run<'_> {
     fn discard(&mut self) {
         let Some(number) = self.too_large.take() else { return };
         self.wait("a parked message", || self.outbox.sql.is_true(HAS_PARKED));
+        // A crash before the next checkpoint would park the message again, as the manual says.
+        self.settle();
         self.outbox.run("parked discard --all --yes");
         self.wait("empty queues", || self.outbox.sql.is_true("select count(*) = 0 from walpost.parked_messages"));
         self.owed.remove(&number);
