@@ -80,7 +80,8 @@ clean_rows WHERE has_receipt AND is_candidate AND is_due AND is_unlocked
 SELECT row_witness FROM outbox_messages WHERE has_receipt AND is_candidate
 
 -- name: marked
-SELECT count(*) FROM outbox_messages WHERE has_receipt AND NOT (is_candidate)
+-- Counts the rows with these receipts that are marked. is_recent restricts the transactions that have marked them.
+SELECT count(*) FROM outbox_messages WHERE has_receipt AND NOT (is_candidate) AND is_recent
 
 -- name: are_young
 -- Returns whether 10 of the rows with these keys exist, of which none is due. A row that has no age is not counted.

@@ -29,7 +29,7 @@ const YOUNG_BATCHES: u32 = 2;
 const ROTATING_BATCHES: u32 = 10;
 
 /// Rows that are already marked are reported if this many passes find any, with at most this time between two of them. A
-/// restart, a replay or a recovery repeats rows only once.
+/// restart, a replay or a sweep also leaves such rows, so after the first pass, only marks that follow this job's count.
 const MARKS_WARNING: (u32, Duration) = (3, Duration::from_secs(300));
 
 /// The pause between two passes of pruning, if each lookup reads all of a large table.
@@ -91,6 +91,8 @@ pub(super) struct AfterPublishJob {
     trusts_receipts: bool,
     /// The number of passes that have found rows that were already marked, and the time of the last one.
     passes_with_marks: Option<(u32, Instant)>,
+    /// A transaction id above those of this job's marks, while `passes_with_marks` is recent.
+    own_marks_end: Option<u64>,
     /// The [`parked::changes`] before the parked messages were last counted.
     parked_changes: Option<parked::ChangeCounts>,
     /// The end of the pause after a pass that was expensive or futile.
@@ -107,7 +109,9 @@ impl AfterPublishJob {
             self.start_over(context, cleaner).await?;
         }
         let evidence = context.evidence().await?;
-        let mut pass = ReceiptScan::default();
+        self.passes_with_marks.take_if(|(_, last)| last.elapsed() >= MARKS_WARNING.1);
+        self.own_marks_end.take_if(|_| self.passes_with_marks.is_none());
+        let mut pass = ReceiptScan::counting_marks_since(self.own_marks_end);
         let (started, mut changed) = (Instant::now(), 0);
         while !pass.is_over() {
             let rows = pass.step(session, outbox, Some(cleaner)).await?;
@@ -115,8 +119,7 @@ impl AfterPublishJob {
             context.on_changed(cleaner.mode, rows).await;
         }
         if pass.marked_before > 0 {
-            let recent = self.passes_with_marks.filter(|(_, last)| last.elapsed() < MARKS_WARNING.1);
-            let passes = recent.map_or(1, |(passes, _)| passes.saturating_add(1));
+            let passes = self.passes_with_marks.map_or(1, |(passes, _)| passes.saturating_add(1));
             self.passes_with_marks = Some((passes, Instant::now()));
             if passes >= MARKS_WARNING.0 {
                 context.status.warn(WarningKind::PollingRelay, &polling_relay::still_running(&outbox.table.sql()));
@@ -124,17 +127,22 @@ impl AfterPublishJob {
         }
         let pause = pause_after_receipts(changed, pass.has_left_rows, started.elapsed(), context.lacks_index);
         self.next_at = pause.map(|pause| Instant::now() + pause);
+        let mut has_marked = changed > 0;
         if evidence.covers.is_some() {
             self.count_parked(session).await?;
             let gets_receipts = outbox.receipts == ReceiptAccess::Writable;
             let started = Instant::now();
             if self.sweeps.is_due(evidence.progress, gets_receipts, started) || is_last && self.sweeps.owes_id() {
                 let sweep = context.sweep(cleaner, &evidence, self.sweeps.begins_after()).await?;
+                has_marked = true;
                 if let Some(id) = self.sweeps.on_swept(&sweep, evidence.progress, started..Instant::now()) {
                     definition::set_swept_to(session, context.table, &outbox.table, id).await?;
                     self.sweeps.on_first_id_stored(Instant::now());
                 }
             }
+        }
+        if self.passes_with_marks.is_some() && (has_marked || self.own_marks_end.is_none()) {
+            self.own_marks_end = Some(recovery::next_transaction(session).await?);
         }
         if changed > 0 && cleaner.mode == CleanupMode::Mark && !context.lacks_index {
             self.sweeps.on_rows_marked();

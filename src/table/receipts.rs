@@ -59,10 +59,16 @@ pub struct ReceiptScan {
     pub has_left_rows: bool,
     /// The number of newly published rows that were found to be marked already.
     pub marked_before: u64,
+    /// If this is set, only the marks of this and later transactions count.
+    marks_since: Option<u64>,
     is_sampling: bool,
 }
 
 impl ReceiptScan {
+    pub(crate) fn counting_marks_since(transaction: Option<u64>) -> ReceiptScan {
+        ReceiptScan { marks_since: transaction, ..ReceiptScan::default() }
+    }
+
     /// Starts a pass that leaves a batch alone if a small sample of its rows exists and is too young to be deleted. Such
     /// a pass is cheap enough to be repeated.
     pub fn sampling() -> ReceiptScan {
@@ -105,7 +111,7 @@ impl ReceiptScan {
         for batch in
             receipts.chunk_by(|a, b| (&a.key_columns, &a.witness_columns) == (&b.key_columns, &b.witness_columns))
         {
-            let result = apply(client, outbox, cleaner, batch, self.is_sampling).await?;
+            let result = apply(client, outbox, cleaner, batch, self).await?;
             changed += result.changed;
             remaining += result.remaining;
             self.marked_before += if stage == Some(&"new") { result.marked_before } else { 0 };
@@ -139,7 +145,7 @@ async fn apply(
     outbox: &InspectedOutbox,
     cleaner: Option<&Cleaner>,
     receipts: &[StoredReceipt],
-    is_sampling: bool,
+    scan: &ReceiptScan,
 ) -> Result<AppliedRows, QueryError> {
     let table = outbox.table.sql();
     let mode = cleaner.map(|cleaner| cleaner.mode);
@@ -166,7 +172,7 @@ async fn apply(
         let are_young = || sql(statement!(cleanup, are_young), "");
         let samples = Vec::from_iter([&witnesses].into_iter().chain(&key_columns).map(|values| sample(values)));
         let samples: Vec<&dyn Param> = samples.iter().map(|array| array as _).collect();
-        if is_sampling && rows.one_with(BY_INDEX, &are_young(), &samples).await? {
+        if scan.is_sampling && rows.one_with(BY_INDEX, &are_young(), &samples).await? {
             return Ok(AppliedRows { remaining: witnesses.len(), ..AppliedRows::default() });
         }
         let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);
@@ -178,7 +184,10 @@ async fn apply(
             remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), ""), &params).await?);
         }
         if mode == Some(CleanupMode::Mark) && changed + (remaining.len() as u64) < witnesses.len() as u64 {
-            let marked: i64 = rows.one(&sql(statement!(cleanup, marked), ""), &params).await?;
+            let is_recent =
+                scan.marks_since.map_or("true".to_owned(), |id| format!("age(xmin) <= age('{id}'::xid8::xid)"));
+            let statement = fill(statement!(cleanup, marked), &[("is_recent", &is_recent)]);
+            let marked: i64 = rows.one(&sql(&statement, ""), &params).await?;
             marked_before = marked.unsigned_abs().saturating_sub(changed);
         }
     } else {

@@ -124,7 +124,7 @@ impl Event {
         let table = shell_word(self.table.as_deref().unwrap_or_default());
         let replay = format!("stop the relay and run `walpost replay --in-table {table} --message-id {id}`");
         if !self.places.is_empty() && self.lacks_mark {
-            let reason = "the row is not marked as published. If its mark was cleared, it is not sent or marked again";
+            let reason = "the row is not marked as published. Clearing a mark does not send the row again";
             return (Fate::Published, Diagnosis::new(reason, format!("to send it again, {replay}")));
         }
         if !self.places.is_empty() {

@@ -172,7 +172,10 @@ fn a_cleared_mark_is_named_with_the_way_to_send_the_row_again() {
     let relay = outbox.walpost("run").spawn();
     outbox.add("1 2");
     outbox.wait_in_table("published_at is not null", "1 2");
+    relay.stop();
     outbox.sql.execute("update outbox_messages set published_at = null where id = 2");
+    // A sweep of a marking relay could find the row.
+    let relay = outbox.walpost("run").env("WALPOST_AFTER_PUBLISH", "keep").spawn();
     outbox.wait_horizon();
     relay.stop();
     let found = events(&outbox.run("find --key k --json"));

@@ -89,3 +89,26 @@ fn other_updates_are_not_blamed_on_a_polling_relay_and_an_early_row_is_reported(
     warning(&relay, "early_rows");
     assert_eq!(relay.status()["warnings"].as_array().map(Vec::len), Some(1), "{}", relay.status());
 }
+
+#[test]
+fn the_marks_of_replayed_rows_are_not_blamed_on_a_polling_relay() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("1");
+    outbox.wait_in_table("published_at is not null", "1");
+    let receipts = "select count(*) from walpost.receipts";
+    wait_for(seconds(60), "the receipt to be applied", || outbox.sql.number(receipts) == 0);
+    // These are the receipts that replays leave. Each is applied in a pass of its own.
+    relay.stop();
+    outbox.run("replay --key k --yes");
+    outbox.sql.execute("create table replayed as table walpost.receipts; delete from walpost.receipts");
+    assert_eq!(outbox.sql.number("select count(*) from replayed"), 1);
+    let relay = outbox.walpost("run").spawn();
+    for _ in 0..4 {
+        outbox.sql.execute("insert into walpost.receipts overriding user value table replayed");
+        wait_for(seconds(60), "the receipt to be applied", || outbox.sql.number(receipts) == 0);
+    }
+    assert_eq!(reason(&relay.status(), "polling_relay"), None);
+}
