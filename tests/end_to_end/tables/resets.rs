@@ -91,6 +91,7 @@ fn the_first_remedy_for_a_replaced_table_works_with_and_without_shards() {
         let relay = outbox.walpost("run").spawn();
         outbox.add("old");
         outbox.wait_published("old");
+        outbox.wait_horizon();
         migrate(&outbox, "seed");
         relay.wait_state("publication_changed", seconds(40));
         let remedy = relay.status()["remedy"].to_string();
