@@ -10,7 +10,7 @@ use crate::catalog::{InspectedTable, TableFacts, columns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
 use crate::kafka::Ticket;
 use crate::message::identity::{IdentityColumns, IdentityReader, RowIdentity, RowKey};
-use crate::message::outbox::column_bytes;
+use crate::message::outbox::{Mapping, column_bytes};
 use crate::message::receipt::{Receipt, ReceiptPlan, ReceiptReader};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
@@ -28,7 +28,7 @@ const EARLY_RECEIPTS_MAX: u64 = 250_000;
 pub struct ReceiptPolicy {
     identity: Arc<IdentityColumns>,
     /// `None` if no row gets a receipt.
-    plan: Option<ReceiptPlan>,
+    plan: Option<TableReceiptPlan>,
     /// Whether `after_publish` uses the receipts to mark or delete rows.
     is_for_after_publish: bool,
     /// Whether receipts are the only evidence, because the horizon does not cover new rows. This can become true during
@@ -37,6 +37,28 @@ pub struct ReceiptPolicy {
     early_rows: Option<RowsOutsideHorizon>,
     /// Whether the table is served, but gets no receipts because the role may not read it.
     pub(super) lacks_select: bool,
+}
+
+/// Determines the columns of a table's receipts.
+#[derive(Debug)]
+enum TableReceiptPlan {
+    FromCatalog(ReceiptPlan),
+    /// The table's columns did not match the settings when the policy was read. Rows from before the change or after its
+    /// repair are still published, so each relation in the stream gets its own plan.
+    FromStream(Box<Table>, Box<TableFacts>),
+}
+
+impl TableReceiptPlan {
+    fn reader(&self, identity: Option<&IdentityReader>, relation: &Relation) -> Option<ReceiptReader> {
+        match self {
+            TableReceiptPlan::FromCatalog(plan) => Some(ReceiptReader::new(plan, identity, relation)),
+            TableReceiptPlan::FromStream(table, facts) => {
+                let mapping = Mapping::of_stream(relation, table).ok()?;
+                let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.clone()));
+                Some(ReceiptReader::new(&columns::receipt_plan(table, facts, &mapping, &names), identity, relation))
+            }
+        }
+    }
 }
 
 /// The streamed rows of a plain table whose ids are below its first row, so that the horizon does not cover them. They
@@ -72,18 +94,25 @@ impl ReceiptPolicy {
             early_rows: None,
             lacks_select: false,
         };
-        let (Ok(mapping), Ok(mapped)) = (columns::mapping(table, facts), columns::mapped_columns(table, facts)) else {
+        let is_served = table.listed.state == TableState::Served;
+        let matching = columns::mapping(table, facts).ok().zip(columns::mapped_columns(table, facts).ok());
+        if matching.is_none() && !is_served {
             return Ok(without_receipts);
-        };
+        }
         // Without SELECT, the role could never remove the receipts of rows that the application deletes. A record that
         // differs from the relay's is no evidence.
         let privileges = query::read(client, "the table's privileges");
         if !privileges.one::<bool>(statement!(cleanup, right), &[&facts.oid, &"SELECT"]).await? {
-            return Ok(ReceiptPolicy { lacks_select: table.listed.state == TableState::Served, ..without_receipts });
+            return Ok(ReceiptPolicy { lacks_select: is_served, ..without_receipts });
         }
         if !table.differences_from_relay().is_empty() {
             return Ok(without_receipts);
         }
+        let Some((mapping, mapped)) = matching else {
+            // Without a mapping, it is unknown whether the horizon will cover these rows.
+            let plan = TableReceiptPlan::FromStream(Box::new(table.clone()), Box::new(facts.clone()));
+            return Ok(ReceiptPolicy { plan: Some(plan), is_only_evidence: AtomicBool::new(true), ..without_receipts });
+        };
         let HorizonScope { not_plain, first_id, .. } =
             HorizonScope::read(client, table, facts, &mapping, row_filter).await?;
         if let Some(why) = not_plain {
@@ -94,7 +123,7 @@ impl ReceiptPolicy {
             RowsOutsideHorizon { id_column, first_row, receipts_left: AtomicU64::new(limit) }
         });
         Ok(ReceiptPolicy {
-            plan: Some(columns::receipt_plan(table, facts, &mapping, &mapped)),
+            plan: Some(TableReceiptPlan::FromCatalog(columns::receipt_plan(table, facts, &mapping, &mapped))),
             is_only_evidence: AtomicBool::new(not_plain.is_some()),
             early_rows,
             ..without_receipts
@@ -115,6 +144,14 @@ impl ReceiptPolicy {
 
     pub fn table_oid(&self) -> u32 {
         self.identity.table_oid
+    }
+
+    /// Returns the table if its columns did not match the settings when the policy was read.
+    pub(super) fn mismatched_table(&self) -> Option<&Table> {
+        match &self.plan {
+            Some(TableReceiptPlan::FromStream(table, _)) => Some(table),
+            Some(TableReceiptPlan::FromCatalog(_)) | None => None,
+        }
     }
 
     /// Gives every later row a receipt that lasts until the row is deleted.
@@ -209,9 +246,8 @@ impl ReceiptIssuer {
                 if self.has_one_table { self.policies.values().next() } else { self.policies.get(&relation.oid) };
             let policy = policy.filter(|_| relation.oid != MESSAGES_OID);
             let identity = policy.and_then(|policy| IdentityReader::new(&policy.identity, relation));
-            let receipts = policy.and_then(|policy| {
-                Some((policy.clone(), ReceiptReader::new(policy.plan.as_ref()?, identity.as_ref(), relation)))
-            });
+            let receipts = policy
+                .and_then(|policy| Some((policy.clone(), policy.plan.as_ref()?.reader(identity.as_ref(), relation)?)));
             let early_rows = policy.and_then(|policy| policy.early_rows.as_ref());
             let id = early_rows.and_then(|rows| relation.columns.iter().position(|it| it.name == rows.id_column));
             RelationReceiptPlan { relation: relation.clone(), identity, receipts, id }

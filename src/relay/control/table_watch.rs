@@ -1,5 +1,6 @@
 //! Uses the catalog and the statistics to detect changes to the outbox tables that do not appear in the stream.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +89,24 @@ impl TableWatch {
         {
             return Ok(Some(format!("the role may now read {table}")));
         }
+        if let Some(table) = self.repaired_table(client).await? {
+            return Ok(Some(format!("the columns of {table} match the settings again")));
+        }
         self.replaced_key(client).await
+    }
+
+    /// Returns the name of a table whose columns did not match the settings at first, and now do.
+    async fn repaired_table(&self, client: &Client) -> Result<Option<String>, QueryError> {
+        let mismatched: BTreeMap<u32, &Table> =
+            self.tables.iter().filter_map(|it| Some((it.oid, it.policy.as_ref()?.mismatched_table()?))).collect();
+        if mismatched.is_empty() {
+            return Ok(None);
+        }
+        let current = catalog::tables_with_oids(client, &Vec::from_iter(mismatched.keys().copied())).await?;
+        let matches = |facts: &&TableFacts| {
+            mismatched.get(&facts.oid).is_some_and(|table| columns::mapped_columns(table, facts).is_ok())
+        };
+        Ok(current.iter().find(matches).map(TableFacts::sql))
     }
 
     /// Describes a column of a table's key that was dropped or renamed, as when a shadow column takes its place.

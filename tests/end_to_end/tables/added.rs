@@ -149,3 +149,33 @@ fn setup_lets_a_tenant_join_beside_an_unreadable_one_and_promises_no_retry() {
     let output = outbox.run("setup").stdout;
     assert!(output.contains("t_a.outbox are parked") && output.contains("t_c.outbox: joined"), "{output}");
 }
+
+#[test]
+fn the_rows_of_a_tenant_that_is_unreadable_at_the_start_are_pruned_once_they_are_published() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = format!("{UUID} primary key, {EVENT_COLUMNS}");
+    let tenants = ["t_a", "t_b"].map(|it| format!("create schema {it}; create table {it}.outbox ({columns})"));
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &tenants.join(";"));
+    outbox.set("TABLE", "t_*.outbox").run("setup");
+    outbox.catch_up();
+    insert(&outbox, "t_a.outbox", "before");
+    outbox.sql.execute("alter table t_a.outbox rename payload to old_format");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_published("before");
+    outbox.sql.execute("alter table t_a.outbox rename old_format to payload");
+    insert(&outbox, "t_a.outbox", "repaired");
+    outbox.wait_horizon();
+    relay.stop();
+
+    insert(&outbox, "t_a.outbox", "unpublished");
+    outbox.run("prune --older-than 0s --pause 0s --yes");
+    assert_eq!(outbox.sql.value("select string_agg(payload, ' ') from t_a.outbox"), "unpublished");
+
+    // The relay stops issuing receipts by the stream's columns as soon as the table is repaired.
+    outbox.sql.execute("alter table t_a.outbox rename payload to old_format");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    outbox.sql.execute("alter table t_a.outbox rename old_format to payload");
+    relay.wait_log("the columns of t_a.outbox match the settings again", seconds(40));
+    relay.stop();
+}
