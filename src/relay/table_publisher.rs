@@ -78,8 +78,14 @@ impl From<PublishError> for Failure {
 /// Whether a row from the table was routed, must be queued behind its parked table, or is omitted.
 enum TableRowRouting {
     Routed(Result<PublishOrSkip, Box<PoisonRow>>),
-    WaitsWithTable { message_id: Bytes },
+    WaitsWithTable {
+        message_id: Bytes,
+    },
     LeftOut,
+    /// The row is left out because its message is parked, but that message has no receipt yet.
+    LacksReceipt {
+        parked_as: String,
+    },
 }
 
 /// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
@@ -218,7 +224,7 @@ impl<'a> TablePublisher<'a> {
                         tally.first_unsendable.get_or_insert_with(|| poison.to_string());
                     }
                     TableRowRouting::WaitsWithTable { .. } => tally.waiting += 1,
-                    TableRowRouting::LeftOut => {}
+                    TableRowRouting::LacksReceipt { .. } | TableRowRouting::LeftOut => {}
                 }
             }
         }
@@ -333,13 +339,8 @@ impl<'a> TablePublisher<'a> {
             TableRowRouting::WaitsWithTable { message_id } => {
                 publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
             }
-            TableRowRouting::LeftOut => {
-                if self.missing_receipts.front().is_some_and(|(row, _)| *row == self.rows_read)
-                    && let Some((_, parked_as)) = self.missing_receipts.pop_front()
-                {
-                    publisher.issue_parked_receipt(&read.row, parked_as);
-                }
-            }
+            TableRowRouting::LacksReceipt { parked_as } => publisher.issue_parked_receipt(&read.row, parked_as),
+            TableRowRouting::LeftOut => {}
         }
     }
 
@@ -367,10 +368,16 @@ impl<'a> TablePublisher<'a> {
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // The row is published from the parked table after the messages that are ahead of it.
-        if self.rows_read > self.last_wanted || self.parked_rows.take(&id, || layout.describe(row, router, self.origin))
-        {
+        let parked = if self.rows_read > self.last_wanted {
+            let lacks_receipt = self.missing_receipts.front().is_some_and(|(row, _)| *row == self.rows_read);
+            Some(lacks_receipt.then(|| self.missing_receipts.pop_front()).flatten().map(|(_, parked_as)| parked_as))
+        } else {
+            self.parked_rows.take(&id, || layout.describe(row, router, self.origin))
+        };
+        if let Some(missing_receipt) = parked {
             tally.parked += 1;
-            return TableRowRouting::LeftOut;
+            return missing_receipt
+                .map_or(TableRowRouting::LeftOut, |parked_as| TableRowRouting::LacksReceipt { parked_as });
         }
         if queues.has(&layout.scope) {
             return TableRowRouting::WaitsWithTable { message_id: id };

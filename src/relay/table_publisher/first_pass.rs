@@ -59,7 +59,7 @@ impl TablePublisher<'_> {
             while let Some(TableRow { row, .. }) = reader.row().await? {
                 number += 1;
                 let describe = || source.layout.describe(&row, &mut source.router, self.origin);
-                match streamed.take_for_receipt(&source.layout.message_id(&row), describe) {
+                match streamed.take(&source.layout.message_id(&row), describe) {
                     Some(parked_as) => self.missing_receipts.extend(parked_as.map(|name| (number, name))),
                     None => {
                         self.last_wanted = number;

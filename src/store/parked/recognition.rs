@@ -13,6 +13,7 @@ use crate::postgres::QueryError;
 use crate::postgres::query::Json;
 use crate::store::gaps::Gap;
 use crate::store::parked_queues::OrderingScope;
+use crate::store::receipts::{self, ReceiptAccess};
 use crate::units::Lsn;
 
 /// The parked messages of some slots, by their message ids.
@@ -27,7 +28,8 @@ struct Candidate {
     content: Option<Vec<u8>>,
     /// The queue that begins with this message.
     head_of: Option<Box<OrderingScope>>,
-    /// The name for its receipt, if it was parked behind a gap while the relay did not know or could not read its table.
+    /// The name for its receipt, if it has none. A crash can come between a message and its receipt, and a relay
+    /// issues none for a table that it does not know.
     needs_receipt: Option<String>,
 }
 
@@ -69,7 +71,8 @@ impl ParkedRows {
         from: Lsn,
     ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        let receipt = if topic.is_some() { statement!(parked, missing_receipt) } else { "NULL::text" };
+        let has_receipts = receipts::access(client).await? == ReceiptAccess::Writable;
+        let receipt = if has_receipts { statement!(parked, missing_receipt) } else { "NULL::text" };
         let statement = statement!(parked, contents).replace("missing_receipt", receipt);
         let messages = super::read(client).all(&statement, &[&slots, &topic, &from]).await?;
         for (id, content, Json(identity), topic, key, needs_receipt) in messages {
@@ -95,13 +98,9 @@ impl ParkedRows {
         candidates.iter().rfind(|parked| parked.matches(&row))?.head_of.as_deref()
     }
 
-    /// Returns whether a row is parked. A parked message without an identity stands for only one row.
-    pub(crate) fn take(&mut self, message_id: &[u8], describe: impl FnOnce() -> RowDescription) -> bool {
-        self.take_for_receipt(message_id, describe).is_some()
-    }
-
-    /// Like [`ParkedRows::take`], but a parked row comes with the name for the receipt that it lacks, if it lacks one.
-    pub(crate) fn take_for_receipt(
+    /// Returns `None` unless the row is parked, and otherwise the name for the receipt that it lacks, if it lacks one. A
+    /// parked message without an identity stands for only one row.
+    pub(crate) fn take(
         &mut self,
         message_id: &[u8],
         describe: impl FnOnce() -> RowDescription,

@@ -239,3 +239,26 @@ fn a_published_row_is_not_queued_behind_its_successor_and_a_discarded_one_stays_
     outbox.run("recover --all-rows --yes");
     assert_eq!(outbox.published(), "1 1 2 3 1 2 3");
 }
+
+#[test]
+fn a_recovery_supplies_the_receipt_that_a_crash_has_cost_a_parked_message() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = format!("message_id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS}");
+    let outbox = ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages ({columns})"));
+    outbox.run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add_too_large();
+    outbox.wait_horizon();
+    relay.stop();
+    let receipts = "select count(*) from walpost.receipts where stage = 'parked'";
+    assert_eq!(outbox.sql.value(receipts), "1");
+
+    // A parked message commits before its receipt, so a crash can leave this state.
+    outbox.sql.execute("delete from walpost.receipts");
+    for _ in 0..2 {
+        outbox.lose_slots();
+        outbox.run("recover --all-rows --yes");
+        assert_eq!(outbox.sql.value(receipts), "1");
+    }
+    assert_eq!(outbox.sql.value("select count(*) from walpost.parked_messages"), "1");
+}
