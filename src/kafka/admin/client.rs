@@ -1,6 +1,7 @@
 //! Sends blocking requests to the cluster, to read its identity and to describe, create and delete topics. The metadata
 //! worker and the commands use it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::str::FromStr;
@@ -29,8 +30,8 @@ use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new topic may take to get its leaders before it counts as missing.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for reading the settings of topics. It is short, because the settings are optional and not every
-/// compatible broker reports them.
+/// The relay's timeout for reading the settings of topics. It is short, because rows wait for it, and not every
+/// compatible broker reports the settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
@@ -57,6 +58,7 @@ pub(crate) struct AdminClient {
     /// Once this is known, a request to another cluster fails.
     cluster: Arc<KnownCluster>,
     runtime: tokio::runtime::Runtime,
+    settings_timeout: Cell<Duration>,
 }
 
 impl AdminClient {
@@ -64,12 +66,19 @@ impl AdminClient {
         let client = Credentials::of(settings)?.open(properties::admin(settings), LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
-        Ok(AdminClient { client, settings: settings.clone(), cluster, runtime })
+        Ok(AdminClient {
+            client,
+            settings: settings.clone(),
+            cluster,
+            runtime,
+            settings_timeout: SETTINGS_TIMEOUT.into(),
+        })
     }
 
     /// Creates a client for a command. This does not wait for a broker.
     pub(crate) fn alone(settings: &Settings) -> Result<AdminClient, InvalidKafkaSettings> {
-        Ok(AdminClient::open(settings, Arc::default())?)
+        // A slow broker must not hide an unsafe setting from `doctor`.
+        Ok(AdminClient { settings_timeout: REQUEST_TIMEOUT.into(), ..AdminClient::open(settings, Arc::default())? })
     }
 
     /// Replaces the client and its connections. A client can hang forever once a broker has frozen.
@@ -177,7 +186,12 @@ impl AdminClient {
         if resources.is_empty() {
             return Vec::new();
         }
-        let described = self.runtime.block_on(self.client.describe_configs(resources, &options(SETTINGS_TIMEOUT)));
+        let request = self.client.describe_configs(resources, &options(self.settings_timeout.get()));
+        let described = self.runtime.block_on(request);
+        if described.is_err() {
+            // A broker that never responds costs a longer timeout only once.
+            self.settings_timeout.set(SETTINGS_TIMEOUT);
+        }
         described.unwrap_or_default().into_iter().flatten().collect()
     }
 
