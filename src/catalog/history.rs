@@ -384,13 +384,22 @@ pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
         [OtherTable] => return format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
         [.., TableDropped] => return format!("once the table exists again, {RECOVER_ALL}"),
         _ if changes.contains(&TableReplaced) => return RECOVER_ALL.to_owned(),
-        [PublicationDropped | NoTables, ..] => "first fix the publication with `walpost setup`, as its owner; then ",
+        [PublicationDropped | NoTables, ..] => REPAIR_FIRST,
         [Children, ..] => "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then ",
         [Ancestor, ..] => "first remove that table from the publication; then ",
         [OtherTable | Persistence | Undone, ..] => "",
-        _ => "if the publication omits the table's rows, first fix it with `walpost setup`; then ",
+        _ => REPAIR_FIRST_IF_NEEDED,
     };
     format!("{first}{RECOVER}")
+}
+
+const REPAIR_FIRST: &str = "first fix the publication with `walpost setup`, as its owner; then ";
+const REPAIR_FIRST_IF_NEEDED: &str =
+    "if the publication omits the table's rows, first fix it with `walpost setup`; then ";
+
+/// Returns the steps of [`remedy_for`] that remain when `setup` has repaired the publication.
+pub(crate) fn remedy_after_repair(remedy: &str) -> String {
+    remedy.replace(REPAIR_FIRST, "").replace(REPAIR_FIRST_IF_NEEDED, "")
 }
 
 fn at_risk(confirmed: Option<Lsn>) -> String {

@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use super::Console;
+use crate::catalog::history::remedy_after_repair;
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
@@ -305,6 +306,7 @@ impl Setup<'_> {
             } else if inspect(self.client, outbox).await?.fingerprint != database.fingerprint {
                 let repaired = "the publication was repaired, and the next step is `walpost recover`";
                 diagnosis.reason = format!("{repaired}. Before the repair, {}", diagnosis.reason);
+                diagnosis.remedy = remedy_after_repair(&diagnosis.remedy);
             }
             return Err(gap::decision_required(diagnosis));
         }

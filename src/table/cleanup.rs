@@ -125,7 +125,7 @@ impl fmt::Display for DueRowCounts {
             (self.parked, "parked (`walpost parked list`)"),
             (self.unsent, "skipped or sent as a dead letter, so the row may be the only complete copy"),
             (self.filtered, "excluded by the publication"),
-            (self.unconfirmed, "inserted or updated after the checkpoint's horizon"),
+            (self.unconfirmed, "inserted or updated after the last transaction that the relay has confirmed"),
             (self.unknown, "from before walpost, an accepted gap or a new owner, or otherwise without a receipt"),
         ];
         let mut reasons = reasons.into_iter().filter(|(rows, _)| *rows > 0);

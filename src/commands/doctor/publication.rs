@@ -193,7 +193,7 @@ fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
     }
     CheckResult::fail(
         check,
-        format!("{name} publishes no inserts"),
+        format!("the publication {name} publishes no inserts"),
         "Postgres sends no new rows, and reports no error",
         remedy(input, "run `walpost setup`"),
     )

@@ -84,7 +84,7 @@ impl RecoveryCommand {
         out: &mut dyn Write,
     ) -> Fallible {
         // The queries are long, so they come first, and the result stays on the screen.
-        for rows in plan.tables() {
+        for rows in plan.tables().filter(|_| self.dry_run) {
             writeln!(out, "this query selects the rows of {}:\n  {}\n", rows.facts.sql(), rows.select)?;
         }
         writeln!(out, "{}", plan.reason)?;

@@ -192,7 +192,8 @@ impl KnownTables {
             let name = some_of(&[TableName::qualified(&relation.schema, &relation.name).to_string()]);
             tracing::warn!(
                 "the rows of {name} are skipped, because that table is not in the settings. If it is an outbox, add the \
-                 section [{}], and its rows are published from the table. Otherwise, remove it from the publication",
+                 section [{}], and its rows are published from the table. Otherwise, remove it from the publication \
+                 if it is still there",
                 table_section(&name)
             );
         }

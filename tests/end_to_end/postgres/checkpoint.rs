@@ -154,6 +154,7 @@ fn setup_repairs_a_publication_and_hides_no_gap() {
     for repairs in [true, false] {
         let refused = outbox.fixture.walpost("setup").output(seconds(30));
         assert_eq!(refused.stderr.contains("the publication was repaired"), repairs, "{}", refused.stderr);
+        assert!(!repairs || !refused.stderr.contains("with `walpost setup`"), "{}", refused.stderr);
         assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
         assert!(refused.stderr.contains("walpost recover"), "{}", refused.stderr);
         assert_eq!(outbox.sql.number("select count(*) from pg_publication_tables where pubname = 'walpost'"), 1);
