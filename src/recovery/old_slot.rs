@@ -5,10 +5,12 @@
 
 use std::sync::Arc;
 
-use super::{Recovery, RecoveryPlan, start_sink};
+use super::{Recovery, RecoveryPlan};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
+use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
+use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::names::quote_ident;
 use crate::postgres::StreamError;
@@ -95,7 +97,8 @@ impl Recovery<'_> {
             outbox: &Arc::new(self.outbox.clone()),
             tables: KnownTables::of(self.outbox, tables.iter().map(|table| &table.facts)),
             router: Router::new(self.outbox)?,
-            sink: start_sink(self.outbox)?,
+            // Unlike the rows from a table, these have tokens, so read-back skips those that are already published.
+            sink: KafkaSink::start(Arc::new(Settings::clone(self.outbox)))?,
             // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
             parked: ParkedStore { epoch: checkpoint.epoch + i64::from(!is_same_wal), ..self.parked_store(plan) },
             topic_gate: None,

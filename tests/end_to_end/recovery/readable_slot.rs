@@ -41,6 +41,29 @@ fn recover_publishes_the_events_that_no_table_has() {
 }
 
 #[test]
+fn a_recovery_skips_the_events_of_the_slot_that_were_published_after_the_checkpoint() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+    outbox.set("MESSAGES_PREFIX", "outbox").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    let blocker = postgres.sql(&outbox.name);
+    blocker.execute("begin; select 1 from walpost.checkpoint for update");
+    emit(&outbox, "1");
+    outbox.wait_first_arrivals("1");
+    relay.kill9();
+    outbox.sql.execute(
+        "select pg_terminate_backend(pid, 60000) from pg_stat_activity \
+         where backend_type = 'walsender' or pg_blocking_pids(pid) <> '{}'",
+    );
+    blocker.execute("rollback");
+    outbox.alter_publications("set (publish = 'insert')");
+    emit(&outbox, "2");
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "1 2");
+}
+
+#[test]
 fn the_deletion_of_published_rows_does_not_prevent_a_recovery() {
     let postgres = Postgres::start_major(MAJOR);
     for after_publish in ["delete", "keep"] {
