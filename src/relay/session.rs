@@ -18,8 +18,8 @@
 //! - The previous relay did not shut down cleanly. The new relay then waits for 5 seconds, so that the previous relay's
 //!   last requests can reach the brokers first.
 //! - Postgres has sent a Relation message, so the relay is checking whether the publication has changed. A changed
-//!   publication may have left rows out of the stream, and later rows must not overtake them. The pause lasts at most 5
-//!   seconds.
+//!   publication may have left rows out of the stream, and later rows must not overtake them. If the control connection is
+//!   failing, the pause ends after 5 seconds.
 //! - A row belongs to an unknown relation, which may be a new partition of the outbox.
 //! - The next transaction is not visible yet, and `postgres.wait_until_visible` applies.
 //! - The relay is about to change the protocol version, and waits for the delivery reports of the records in flight.
@@ -314,7 +314,7 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::PublicationChanged(diagnosis) => {
                 return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
             }
-            ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_until = None,
+            ControlConnectionEvent::PublicationUnchanged => self.read_state.checks.on_unchanged(),
             ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
                 (self.read_state.checked_to, self.reporter.tables) = (checked_to, problem);
                 if let Some(ListChange { outbox, tables, policies }) = change {
@@ -354,6 +354,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 publisher.on_retries_settled(gone, &empty, now);
             }
             ControlConnectionEvent::Slot(slot) => {
+                self.read_state.checks.is_connection_failing = false;
                 show_slot(self.telemetry, slot.as_deref());
                 self.checkpoint_tracker.on_safe_wal_size(slot.as_ref().and_then(|slot| slot.safe_wal_size));
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
@@ -380,6 +381,7 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
             ControlConnectionEvent::Connected | ControlConnectionEvent::SlotReserved => {}
             ControlConnectionEvent::Disconnected(error) => {
+                self.read_state.checks.is_connection_failing = true;
                 tracing::warn!(
                     error,
                     "the control connection to Postgres is lost; checkpoints are delayed, but rows are still published"

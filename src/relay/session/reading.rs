@@ -17,7 +17,6 @@ use crate::postgres::{ServerError, StreamError};
 use crate::relay::control::{ControlConnectionRequest, TransactionQuestion};
 use crate::relay::ending::Ending;
 use crate::relay::protocol::FallbackCause;
-use crate::relay::read_state::PUBLICATION_CHECK_WITHIN;
 use crate::status::Activity;
 use crate::store::parked_queues::StreamPosition;
 
@@ -103,7 +102,7 @@ impl<S: Transport> Session<'_, S> {
         }
         if is_announced && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to) {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
-            self.read_state.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
+            self.read_state.checks.on_request(now);
             self.control.request(ControlConnectionRequest::CheckPublication);
         }
         if let Some(undecided) = self.decoder.undecided() {
