@@ -25,7 +25,6 @@ fn check(seed: u64) {
     });
     assert!(!streamed.is_empty(), "seed {seed} writes no row");
     for (key, arrivals) in &streamed {
-        assert!(arrivals.first.is_sorted(), "seed {seed}, key {key}: {arrivals:?}");
         assert_eq!(recovered.get(key), Some(arrivals), "seed {seed}, key {key}");
     }
     assert_eq!(recovered.len(), streamed.len(), "seed {seed}");

@@ -13,7 +13,7 @@ const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where
 /// The numbers of one key's events.
 #[derive(Debug, Default, PartialEq)]
 pub struct Arrivals {
-    pub first: Vec<u64>,
+    first: Vec<u64>,
     last: u64,
 }
 
@@ -291,7 +291,7 @@ impl Run<'_> {
             if self.has_operator {
                 let remedy = relay.try_status().map(|status| status["remedy"].to_string());
                 if remedy.is_some_and(|remedy| remedy.contains("`walpost recover")) {
-                    self.outbox.run("recover --yes");
+                    println!("{:?}: {}", thread::current().name(), self.outbox.run("recover --yes").stderr);
                 }
             } else {
                 let log = relay.log();
@@ -328,6 +328,10 @@ impl Run<'_> {
         self.relay.as_ref().expect("a relay").stop();
         let arrivals = self.read();
         assert!(!arrivals.contains_key("foreign"), "a row of another table was published");
+        // The relay and the server still exist here, so a failure prints their logs.
+        for (key, arrivals) in &arrivals {
+            assert!(arrivals.first.is_sorted(), "key {key}: {arrivals:?}");
+        }
         self.check_pruning();
         arrivals
     }
