@@ -199,15 +199,15 @@ torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (defa
 
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --
-form ?= usual
+form ?= short
 baseline ?= $$(scripts/previous-release $(latest_release) --release)
-bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
+bench: programs ## compare walpost with its peers and update the manual; needs root, and over an hour (form=usual or long: more)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report
 	$(comparison) costs
 	$(comparison) tenants
 
-bench-short: ## only the goals and the production conditions, with shorter runs
+bench-short: ## an alias for `make bench form=short`
 	@$(MAKE) --no-print-directory bench form=short
 
 bench-rows: ## the cost of a row in each stage, without servers, compared with the previous commit (base=COMMIT)

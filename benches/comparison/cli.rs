@@ -57,7 +57,7 @@ pub enum Task {
 
 #[derive(Args)]
 pub struct PlanArgs {
-    #[arg(long, value_enum, default_value = "usual")]
+    #[arg(long, value_enum, default_value = "short")]
     pub form: Form,
     /// Run only these groups
     #[arg(long, value_enum, value_delimiter = ',')]

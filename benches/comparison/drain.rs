@@ -120,7 +120,7 @@ fn watch(servers: &Servers, spec: &Spec, topics: &Topics, relay: &Relay, start: 
         let all: Option<Vec<f64>> = walsenders.iter().copied().map(cpu_s).collect();
         let each = all.filter(|all| !all.is_empty()).map(|all| all.iter().sum::<f64>() / all.len() as f64);
         walsender_cpu = each.or(walsender_cpu);
-        relay_cpu = cpu_s(relay.pid()).unwrap_or(0.0).max(relay_cpu);
+        relay_cpu = relay.cpu_s().unwrap_or(0.0).max(relay_cpu);
         rss = peak_rss_mb(relay.pid()).unwrap_or(rss);
         let now = now_s();
         if delivered > 0 {

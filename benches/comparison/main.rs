@@ -7,6 +7,7 @@
 mod cli;
 mod cluster;
 mod costs;
+mod debezium;
 mod drain;
 mod events;
 mod goals;

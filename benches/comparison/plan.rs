@@ -10,16 +10,15 @@ pub const PARTITIONS: [u64; 3] = [12, 240, 600];
 pub const BACKLOG_PARTITIONS: [u64; 2] = [12, 240];
 /// The commits per second on the replicated cluster.
 pub const RATES: [u64; 2] = [500, 2000];
-/// The sizes of the pools of librdkafka alone.
-pub const POOLS: [u64; 4] = [1, 4, 8, 16];
 /// The rows per commit of the backlogs across the link.
 pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
 /// The commits per second of the group `Application`. With 0, the writers are not throttled.
 pub const APPLICATION_RATES: [u64; 2] = [500, 0];
-pub const APPLICATION_PEERS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::None];
+pub const APPLICATION_PEERS: [Peer; 4] = [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::None];
 
-pub const RELAYS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::DebeziumTuned];
+/// The relays of the published tables.
+pub const RELAYS: [Peer; 4] = [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::DebeziumTuned];
 
 const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
 
@@ -81,7 +80,6 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         across_link(form),
         visibility(form),
         application(form),
-        vec![for_each(&[Peer::Walpost, Peer::Baseline], &small_commits())],
         vec![beside_transaction(form)],
         single_broker,
     ]
@@ -112,55 +110,48 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
     let mut comparisons = Vec::new();
     for partitions in PARTITIONS.into_iter().filter(|count| !is_short || BACKLOG_PARTITIONS.contains(count)) {
         let rates = if is_short { &RATES[..1] } else { &RATES };
-        comparisons.extend(rates.iter().map(|rate| replicated_rate(is_short, partitions, *rate)));
-        if BACKLOG_PARTITIONS.contains(&partitions) {
-            let backlog = replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions);
-            let peers = for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog);
-            comparisons.push([peers, vec![client_alone(&backlog)]].concat());
-        }
+        let seconds = if is_short { 10 } else { 30 };
+        comparisons
+            .extend(rates.iter().map(|&rate| all_relays(&Spec { seconds, ..replicated_rate(rate, partitions) })));
         for load in volumes().into_iter().filter(|load| load.all_partitions() == partitions) {
-            let mut specs = for_each(&[Peer::Walpost, Peer::PollingNotify], &load);
+            let short_seconds = if load.old_snapshot { 60 } else { 15 };
+            let mut specs = all_relays(&Spec { seconds: if is_short { short_seconds } else { load.seconds }, ..load });
             // A snapshot does not affect the readers of the WAL differently.
-            if !load.old_snapshot {
-                let seconds = if is_short { load.seconds.min(60) } else { load.seconds };
-                specs.push(Spec { seconds, warm_up: 90, ..load.with(Peer::DebeziumTuned) });
-                specs.push(Spec { seconds: 10, warm_up: 5, ..client_alone(&load) });
-            }
+            specs.retain(|spec| !spec.old_snapshot || !matches!(spec.peer, Peer::Baseline | Peer::DebeziumTuned));
             comparisons.push(specs);
+        }
+        if BACKLOG_PARTITIONS.contains(&partitions) {
+            comparisons.push(all_relays(&replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions)));
         }
     }
     comparisons
 }
 
-/// The same load for librdkafka alone, with as many producers as walpost uses at most.
-pub fn client_alone(load: &Spec) -> Spec {
-    Spec { producers: 8, ..load.with(Peer::Producer) }
+/// Returns a load on the replicated cluster for each relay, and for the baseline.
+fn all_relays(load: &Spec) -> Vec<Spec> {
+    let of_peer = |peer| {
+        let warm_up = match peer {
+            _ if load.workload == Workload::Drain => 0,
+            // The pool of producers has to grow, and a new connector makes the JVM compile some code again.
+            Peer::Walpost | Peer::Baseline | Peer::DebeziumTuned => 8,
+            _ => 3,
+        };
+        Spec { warm_up, ..for_relay(load, peer) }
+    };
+    [Peer::Baseline].into_iter().chain(RELAYS).map(of_peer).collect()
+}
+
+/// Returns the same load for another relay. The poller needs no notifications in a backlog.
+pub fn for_relay(load: &Spec, peer: Peer) -> Spec {
+    load.with(if peer.polls() && load.workload == Workload::Drain { Peer::Polling } else { peer })
 }
 
 pub fn replicated_backlog(rows: u64, partitions: u64) -> Spec {
     Spec::drain(Peer::Walpost, rows, 100).replicated(partitions)
 }
 
-fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
-    let steady = |peer| {
-        let warm_up = match peer {
-            // Its JVM starts cold.
-            Peer::DebeziumTuned => 60,
-            // It has to open the partitions, and its pool of producers has to grow.
-            Peer::Walpost | Peer::Baseline => 10,
-            _ => 3,
-        };
-        let (seconds, warm_up) = if is_short { (10, warm_up) } else { (30, 2 * warm_up) };
-        Spec::steady(peer, rate, seconds, warm_up).replicated(partitions)
-    };
-    let mut specs = Vec::from([Peer::Walpost, Peer::DebeziumTuned, Peer::Baseline, Peer::PollingNotify].map(steady));
-    let pools = POOLS.into_iter().filter(|producers| !is_short || [4, 16].contains(producers));
-    specs.extend(pools.map(|producers| Spec { producers, ..steady(Peer::Producer) }));
-    // The latency of Postgres does not depend on the partitions.
-    if partitions == PARTITIONS[0] {
-        specs.push(steady(Peer::PgRecvlogical));
-    }
-    specs
+pub fn replicated_rate(rate: u64, partitions: u64) -> Spec {
+    Spec::steady(Peer::Walpost, rate, 0, 0).replicated(partitions)
 }
 
 fn across_link(form: Form) -> Vec<Vec<Spec>> {
@@ -201,12 +192,8 @@ fn application(form: Form) -> Vec<Vec<Spec>> {
 pub fn volumes() -> [Spec; 3] {
     let [few, many] = BACKLOG_PARTITIONS;
     let load =
-        |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 15) };
+        |seconds| Spec { per_commit: 10, prune_after: Some(60), ..Spec::steady(Peer::Walpost, 5000, seconds, 0) };
     [load(300).replicated(few), Spec { old_snapshot: true, ..load(300).replicated(few) }, load(30).replicated(many)]
-}
-
-pub fn small_commits() -> Spec {
-    Spec { per_commit: 20, ..Spec::steady(Peer::Walpost, 10_000, 10, 3) }
 }
 
 fn beside_transaction(form: Form) -> Vec<Spec> {

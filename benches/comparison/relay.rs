@@ -11,8 +11,9 @@ use std::thread;
 
 use ::walpost::config::Settings;
 
+use super::debezium::Connector;
 use super::latency::Arrival;
-use super::meter::now_s;
+use super::meter::{cpu_s, now_s};
 use super::servers::{FULL_PUBLICATION, Servers};
 use super::spec::{Peer, Spec, Workload};
 use kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
@@ -54,6 +55,7 @@ pub struct Relay {
 
 enum Program {
     Walpost(Walpost),
+    Debezium(Connector),
     Other { process: Process, log: PathBuf },
 }
 
@@ -63,7 +65,7 @@ impl Relay {
         let (peer, started_s) = (spec.peer, now_s());
         let printed = Arc::default();
         let program = match peer {
-            Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline => {
+            Peer::Walpost | Peer::WalpostDirect | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline => {
                 Program::Walpost(run(servers, spec, slot))
             }
             Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => {
@@ -95,7 +97,7 @@ impl Relay {
                 other(peer, command, None)
             }
             Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest => {
-                other(peer, debezium(servers, spec, slot), None)
+                Program::Debezium(Connector::start(servers, spec, slot))
             }
             Peer::None => panic!("the peer `none` has no process to start"),
         };
@@ -115,13 +117,21 @@ impl Relay {
     pub fn pid(&self) -> i32 {
         match &self.program {
             Program::Walpost(walpost) => walpost.pid(),
+            Program::Debezium(connector) => connector.worker.process.pid(),
             Program::Other { process, .. } => process.pid(),
         }
+    }
+
+    /// Returns the CPU seconds that the peer has used since it was started on its slot.
+    pub fn cpu_s(&self) -> Option<f64> {
+        let before = if let Program::Debezium(connector) = &self.program { connector.cpu_before_s } else { 0.0 };
+        Some(cpu_s(self.pid())? - before)
     }
 
     pub fn exit_code(&self) -> Option<i32> {
         match &self.program {
             Program::Walpost(walpost) => walpost.exit_code(),
+            Program::Debezium(connector) => connector.worker.process.exit_code(),
             Program::Other { process, .. } => process.exit_code(),
         }
     }
@@ -136,6 +146,7 @@ impl Relay {
     pub fn log_tail(&self) -> String {
         match &self.program {
             Program::Walpost(walpost) => walpost.log_tail(),
+            Program::Debezium(connector) => connector.worker.log_tail(),
             Program::Other { log, .. } => log_tail(&self.peer.name(), log, 40),
         }
     }
@@ -144,13 +155,13 @@ impl Relay {
     pub fn wait_reading(&self, servers: &Servers) {
         match &self.program {
             Program::Walpost(walpost) => walpost.wait_streaming(),
-            Program::Other { .. } if self.peer.reads_slot() => {
+            _ if self.peer.reads_slot() => {
                 wait_for(seconds(90), "the relay to hold its slot", || {
                     self.check();
                     servers.walsender(&self.slot).is_some()
                 });
             }
-            Program::Other { .. } => {}
+            _ => {}
         }
     }
 
@@ -164,12 +175,16 @@ impl Relay {
     pub fn signal(&self, signal: i32) {
         match &self.program {
             Program::Walpost(walpost) => walpost.signal(signal),
+            Program::Debezium(connector) => connector.worker.process.signal(signal),
             Program::Other { process, .. } => process.signal(signal),
         }
     }
 
-    /// Sends SIGTERM, and then SIGKILL if the peer has not exited within a minute.
+    /// Sends SIGTERM, and then SIGKILL if the peer has not exited within a minute. Debezium's JVM stays.
     pub fn stop(self) {
+        if let Program::Debezium(connector) = self.program {
+            return connector.stop();
+        }
         self.signal(libc::SIGTERM);
         let deadline = now_s() + 60.0;
         wait_for(seconds(90), "the relay to exit", || {
@@ -185,6 +200,7 @@ fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
     let mut run = servers.walpost("run", slot).env("WALPOST_DATABASE_URL", servers.peer_url(spec));
     match spec.peer {
         Peer::Baseline => run = run.installed_at(servers.binaries.baseline.as_ref().expect("a baseline binary")),
+        Peer::WalpostDirect => run = run.env("WALPOST_KAFKA_PRODUCER", "direct"),
         Peer::WalpostProtocol1 => run = run.env("WALPOST_POSTGRES_STREAMING", "false"),
         _ => {}
     }
@@ -219,77 +235,6 @@ fn other(peer: Peer, mut command: Command, stdout: Option<Stdio>) -> Program {
     Program::Other { process: Process::spawn(&peer.name(), &mut command), log }
 }
 
-/// These settings give Debezium larger batches, a larger queue and a shorter poll interval. They also enable idempotence
-/// and five requests in flight, both of which Kafka Connect turns off. They do not weaken the delivery guarantee.
-const TUNED: &str = "\
-max.batch.size=16384
-max.queue.size=65536
-poll.interval.ms=5
-extended.headers.enabled=false
-producer.override.acks=all
-producer.override.enable.idempotence=true
-producer.override.max.in.flight.requests.per.connection=5
-producer.override.buffer.memory=134217728
-producer.override.compression.type=lz4
-";
-
-/// The part of `buffer.memory` that one batch of every partition may take. The rest is for the requests in flight.
-const OPEN_BATCHES_BYTES: u64 = 16 << 20;
-
-/// Returns the command for a standalone Kafka Connect worker with one connector. Unless the peer is tuned, the
-/// configuration contains only the settings that have no usable default.
-fn debezium(servers: &Servers, spec: &Spec, slot: &str) -> Command {
-    let (host, sslmode) = Servers::route(spec);
-    let work = new_dir("debezium");
-    let tuned = spec.peer != Peer::DebeziumDefault;
-    let mut worker = format!(
-        "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
-         key.converter=org.apache.kafka.connect.storage.StringConverter\n\
-         value.converter=org.apache.kafka.connect.storage.StringConverter\n",
-        servers.cluster.bootstrap(),
-        work.join("offsets").display()
-    );
-    let mut connector = format!(
-        "name=outbox\nconnector.class=io.debezium.connector.postgresql.PostgresConnector\ntasks.max=1\n\
-         topic.prefix=walpost\ndatabase.hostname={host}\ndatabase.port={}\ndatabase.sslmode={sslmode}\n\
-         database.user=postgres\ndatabase.password=unused\ndatabase.dbname=bench\nplugin.name=pgoutput\n\
-         slot.name={slot}\n\
-         publication.name={FULL_PUBLICATION}\npublication.autocreate.mode=disabled\n\
-         table.include.list=public.outbox_messages\nsnapshot.mode=no_data\ntransforms=outbox\n\
-         transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\
-         transforms.outbox.table.field.event.id=message_id\ntransforms.outbox.table.field.event.key=aggregate_id\n\
-         transforms.outbox.table.field.event.payload=payload\n\
-         transforms.outbox.table.fields.additional.placement=event_type:header:eventType\n\
-         transforms.outbox.route.by.field=aggregate_type\n",
-        servers.postgres.port
-    );
-    if tuned {
-        worker += "connector.client.config.override.policy=All\n";
-        connector += TUNED;
-        // The producer reserves a whole batch for each partition, and blocks when these fill `buffer.memory`.
-        let batch_size = (OPEN_BATCHES_BYTES / spec.all_partitions()).clamp(16 << 10, 512 << 10);
-        // Above a low rate, small requests make replicating brokers take the CPU time that the connector needs.
-        let linger_ms = match spec {
-            Spec { replicated: true, workload: Workload::Drain, .. } => 250,
-            Spec { replicated: true, rate: 5000.., .. } => 50,
-            _ => 5,
-        };
-        connector += &format!("producer.override.batch.size={batch_size}\nproducer.override.linger.ms={linger_ms}\n");
-    }
-    fs::write(work.join("worker.properties"), worker).expect("the worker's properties");
-    fs::write(work.join("connector.properties"), connector).expect("the connector's properties");
-    let mut command = Command::new("java");
-    match spec.peer {
-        Peer::DebeziumBest => command.args(["-Xms2g", "-Xmx2g", "-XX:+UseParallelGC"]),
-        _ => command.args(["-Xms256m", "-Xmx2g"]),
-    };
-    command
-        .arg(format!("-Dlog4j2.configurationFile={}", repository().join("scripts/kafka/log4j2.properties").display()));
-    command.args(["-cp", debezium_classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
-    command.arg(work.join("worker.properties")).arg(work.join("connector.properties"));
-    command
-}
-
 /// Builds the polling relay on first use.
 pub fn poller() -> &'static Path {
     static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
@@ -300,15 +245,4 @@ pub fn poller() -> &'static Path {
         program
     });
     &PROGRAM
-}
-
-/// Downloads Debezium on first use.
-pub fn debezium_classpath() -> &'static str {
-    static CLASSPATH: LazyLock<String> = LazyLock::new(|| {
-        let fetch = repository().join("benches/debezium/fetch");
-        let output = Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash, for benches/debezium/fetch");
-        assert!(output.status.success(), "{} failed, as reported above", fetch.display());
-        String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
-    });
-    &CLASSPATH
 }

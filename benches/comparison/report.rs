@@ -1,5 +1,6 @@
 //! Publishes the results in the repository: all figures, the goals, and the tables of the manual and the README.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt::Write;
 use std::fs;
@@ -20,7 +21,7 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
     }
     let folder = repository().join("docs/development");
     update_csv(results, &folder.join("results.csv"))?;
-    update_block(RESULTS_PAGE, "versions", &versions())?;
+    update_block(RESULTS_PAGE, "versions", &versions(results))?;
     update_block(RESULTS_PAGE, "goals", &goals::table(results))?;
     for (page, name, render) in tables::BLOCKS {
         let Some(content) = render(results) else {
@@ -59,7 +60,8 @@ fn update_csv(results: &Results, path: &Path) -> Result<(), Box<dyn Error>> {
     Ok(fs::write(path, text)?)
 }
 
-fn versions() -> String {
+fn versions(results: &Results) -> String {
+    let commits = BTreeSet::from_iter(results.all.iter().map(|outcome| outcome.revision.as_str()));
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let memory_kib = meminfo.split_whitespace().nth(1).and_then(|kib| kib.parse::<f64>().ok()).unwrap_or(0.0);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -74,6 +76,7 @@ fn versions() -> String {
         version.map_or("unknown".to_owned(), |(version, _)| version.to_owned())
     };
     let rows = [
+        ("walpost", format!("commit {}", Vec::from_iter(commits).join(" and "))),
         ("Machine", format!("{}, {:.0} GiB, Linux {}", processor(), memory_kib / 1024.0 / 1024.0, kernel.trim())),
         ("Postgres", version(&postgres_bindir(MAJOR).join("postgres"))),
         ("Kafka", format!("{}, with a heap of 1 GiB for each broker", pom("kafka", "scripts/kafka/pom.xml"))),

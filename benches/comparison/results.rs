@@ -78,10 +78,6 @@ impl Results {
         self.spread(spec, figure).map(|spread| spread.median)
     }
 
-    pub fn revisions(&self, spec: &Spec) -> Vec<&str> {
-        self.all.iter().filter(|outcome| outcome.spec == *spec).map(|outcome| outcome.revision.as_str()).collect()
-    }
-
     /// Returns the number of recorded runs of a measurement.
     pub fn count(&self, spec: &Spec) -> usize {
         self.all.iter().filter(|outcome| outcome.spec == *spec).count()

@@ -8,11 +8,11 @@ use super::cluster::Cluster;
 use super::drain::{self, Backlog, Figures};
 use super::link::Link;
 use super::meter::now_s;
-use super::relay::{Binaries, debezium_classpath, poller};
+use super::relay::{Binaries, poller};
 use super::results::{Outcome, Results};
 use super::servers::Servers;
 use super::spec::{Spec, Workload};
-use super::{events, steady, transaction, warm_up};
+use super::{debezium, events, steady, transaction, warm_up};
 use kit::{MAJOR, kafka_classpath, postgres_bindir};
 
 /// One measurement, and how often it runs.
@@ -81,7 +81,14 @@ impl Runner {
             eprintln!("bench: {}/{} {}: {}", index + 1, specs.len(), spec.peer.name(), spec.title());
             let began = now_s();
             // A peer that fails must not cost the other measurements their warm cluster.
-            match catch_unwind(AssertUnwindSafe(|| measure(&mut servers, spec, &mut backlog))) {
+            let run = || {
+                if self.warms_up && warm_up::has_cold_worker(&servers, spec) {
+                    backlog = None;
+                    warm_up::debezium(&servers, spec);
+                }
+                measure(&mut servers, spec, &mut backlog)
+            };
+            match catch_unwind(AssertUnwindSafe(run)) {
                 Ok(figures) => {
                     let shown: Vec<String> = figures.iter().map(|(name, value)| format!("{name} {value:.2}")).collect();
                     eprintln!("bench:   after {:.0} s: {}", now_s() - began, shown.join(", "));
@@ -106,11 +113,10 @@ impl Runner {
 fn fetch_programs(specs: &[&Spec]) {
     kafka_classpath();
     postgres_bindir(MAJOR);
-    if specs.iter().any(|spec| spec.peer.polls()) {
-        poller();
-    }
+    // The warm-up uses the poller, too.
+    poller();
     if specs.iter().any(|spec| spec.peer.is_debezium()) {
-        debezium_classpath();
+        debezium::classpath();
     }
 }
 

@@ -2,6 +2,7 @@
 //! slots in that Postgres. A slot that is created here is also dropped here.
 
 use super::cluster::Cluster;
+use super::debezium::IdleWorkers;
 use super::link::{LOCAL, Link, REMOTE};
 use super::relay::Binaries;
 use super::spec::{Peer, Spec};
@@ -19,6 +20,7 @@ pub struct Servers {
     pub postgres: Postgres,
     pub cluster: Cluster,
     pub binaries: Binaries,
+    pub workers: IdleWorkers,
     pub sql: Sql,
     /// Reaches Postgres over loopback, without TLS.
     pub url: String,
@@ -46,7 +48,7 @@ impl Servers {
         let sql = postgres.create_database("bench");
         sql.execute("create extension pg_stat_statements");
         let url = format!("{}?sslmode=disable", postgres.url("bench"));
-        Servers { postgres, cluster, binaries, sql, url, _link: link }
+        Servers { postgres, cluster, binaries, workers: IdleWorkers::default(), sql, url, _link: link }
     }
 
     /// Returns the host and the `sslmode` with which the measured peer connects to Postgres.

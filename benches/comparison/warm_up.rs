@@ -1,10 +1,10 @@
-//! Loads new brokers until their JVMs have compiled the code that the measurements use. Otherwise the first peer would
-//! pay for that. None of these figures is recorded.
+//! Loads new brokers and Debezium until their JVMs have compiled the code that the measurements use. None of these
+//! figures is recorded.
 
 use super::drain;
 use super::meter::{compiler_cpu_s, now_s};
 use super::servers::Servers;
-use super::spec::{Peer, Spec};
+use super::spec::{Peer, Spec, Workload};
 use super::steady;
 
 const BACKLOG_ROWS: u64 = 300_000;
@@ -47,5 +47,31 @@ pub fn replicated(servers: &Servers) {
         );
         stable = if median_ms < best_ms * IMPROVEMENT || compiling > COMPILING_CORES { 0 } else { stable + 1 };
         best_ms = best_ms.min(median_ms);
+    }
+}
+
+/// Returns whether the measurement needs a warm Debezium, which does not exist yet.
+pub fn has_cold_worker(servers: &Servers, spec: &Spec) -> bool {
+    spec.peer.is_debezium() && spec.workload != Workload::Start && !servers.workers.contains(spec.peer)
+}
+
+/// Gives Debezium a backlog, and then steady loads on the topics of `next`, until its compilers are nearly idle.
+pub fn debezium(servers: &Servers, next: &Spec) {
+    eprintln!("bench: warming up {}", next.peer.name());
+    let began = now_s();
+    let on_same_topics = |spec| Spec { replicated: next.replicated, topics: next.topics, ..spec };
+    drain::run(servers, &on_same_topics(Spec::drain(next.peer, BACKLOG_ROWS, 10)), &mut None);
+    let mut stable = 0;
+    for (rate, per_commit) in [(5000, 10), (500, 0)].into_iter().cycle() {
+        let round = on_same_topics(Spec { per_commit, ..Spec::steady(next.peer, rate, ROUND_S, 5) });
+        let compiling = steady::run(servers, &round)["compiler_cores"];
+        eprintln!("bench:   after {:.0} s: compilers {compiling:.2} cores", now_s() - began);
+        stable = if compiling > COMPILING_CORES { 0 } else { stable + 1 };
+        if stable == STABLE_ROUNDS {
+            return;
+        }
+        if now_s() - began > GIVE_UP_S {
+            return eprintln!("bench: warning: Debezium is still not warm after {GIVE_UP_S} s; continuing anyway");
+        }
     }
 }
