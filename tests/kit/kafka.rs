@@ -221,12 +221,14 @@ impl Kafka {
         wait_for(seconds(30), "the topic to be gone", || !self.topics().contains(&name.to_owned()));
     }
 
-    /// Grows the topic to `partitions`.
+    /// Grows the topic to `partitions`, and waits until the leader of each one responds.
     #[track_caller]
     pub fn add_partitions(&self, name: &str, partitions: usize) {
         let more = NewPartitions::new(name, partitions);
         let added = block_on(self.admin().create_partitions([&more], &options())).expect("an answer from Kafka");
         assert!(added.iter().all(Result::is_ok), "adding partitions to {name}: {added:?}");
+        wait_for(seconds(30), "the new partitions", || self.partition_count(name) as usize >= partitions);
+        self.count(&[name]);
     }
 
     /// Replaces the topic's own settings.
