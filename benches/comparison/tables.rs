@@ -207,10 +207,10 @@ fn comparison(results: &Results) -> Option<String> {
         row("Highest commit rate of the application, per second (one broker)", &unthrottled, "rate_reached")?,
         row("WAL per event, bytes", &few, "wal_bytes")?,
         row("Catching up, rows per second", &backlog, "rate")?,
-        row(&format!("p99 latency at {} events per second, ms", integer(few.rate)), &few, "p99_ms")?,
-        row(&format!("The same with {} partitions, ms", many.all_partitions()), &many, "p99_ms")?,
-        row("The same beside a long-running query, ms", &beside_query, "p99_ms")?,
-        row("Memory at that rate, MB", &few, "peak_rss_mb")?,
+        row("p99 latency, ms", &few, "p99_ms")?,
+        row("p99 latency beside a long-running query, ms", &beside_query, "p99_ms")?,
+        row(&format!("p99 latency with {} partitions, ms", many.all_partitions()), &many, "p99_ms")?,
+        row("Memory, MB", &few, "peak_rss_mb")?,
     ];
     Some(table(1, &[&[""][..], &RELAYS.map(heading)].concat(), &rows))
 }
