@@ -37,7 +37,7 @@ impl Recovery<'_> {
         let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
         for InspectedTable { table, facts, .. } in tables {
             let watch = LastRowWatch::new(table, facts);
-            let is_in_doubt = is_replaced || !matches!(watch.missing_rows(client).await, Ok(None));
+            let is_in_doubt = is_replaced || self.may_lack_rows(&watch).await?;
             // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
             let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
             if keeps_slot || is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
@@ -49,6 +49,21 @@ impl Recovery<'_> {
             }
         }
         Ok((!wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
+    }
+
+    /// A temporary failure is no reason for doubt, because the slot's rows would then overtake the omitted ones.
+    async fn may_lack_rows(&self, watch: &LastRowWatch) -> Fallible<bool> {
+        loop {
+            match watch.missing_rows(&self.control).await {
+                Ok(reason) => return Ok(reason.is_some()),
+                // The lock's holder has a transaction id, so draining or replacing the slot would wait for it too.
+                Err(error) if error.sqlstate() == Some("55P03") => {
+                    self.report_wait(self.wait_until_visible(), None).await??;
+                }
+                Err(error) if may_pass(error.sqlstate()) => return Err(error.into()),
+                Err(_) => return Ok(true),
+            }
+        }
     }
 
     /// Publishes these events, and returns the position at which the slot continues, or `None` if it must be replaced.

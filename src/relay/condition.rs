@@ -41,7 +41,7 @@ pub(crate) struct SessionFacts<'a> {
     pub quiet: bool,
     /// Set if the server sends nothing although it should.
     pub server: Option<ServerStall>,
-    /// Set if the next transaction stays invisible, or the server has repeatedly failed to send it.
+    /// Set if the next transaction stays invisible or unchecked, or the server has repeatedly failed to send it.
     pub unreadable: Option<&'a Diagnosis>,
 }
 

@@ -27,6 +27,7 @@ use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod connector_watch;
+mod fallback_check;
 mod list_watch;
 mod publication_change;
 mod recovery_notes;
@@ -37,6 +38,7 @@ mod transactions;
 mod worker;
 
 pub use connector_watch::ConnectorWatch;
+pub use fallback_check::FallbackCheck;
 pub use list_watch::{ListChange, ListWatch, TableNews};
 pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
@@ -89,7 +91,7 @@ pub enum ControlConnectionEvent {
     PublicationChanged(Diagnosis),
     /// The response to [`ControlConnectionRequest::CheckPublication`] if nothing has changed.
     PublicationUnchanged,
-    /// The state of the tables of a shared slot. It precedes each [`ControlConnectionEvent::PublicationUnchanged`].
+    /// The state of the tables of a shared slot. It precedes the response to a check of the publication.
     Tables(TableNews),
     /// The answer to [`ControlConnectionRequest::Identify`].
     Identified(u32, Lineage),
@@ -150,6 +152,7 @@ pub struct ControlContext {
     /// The [`recorded_table`](crate::catalog::recorded_table), with which the session computes the fingerprint.
     pub recorded_table: TableFacts,
     pub checkpointing: OptionalCheckpointWriter,
+    pub fallback: FallbackCheck,
     /// The table of parked messages, or None if parking is unavailable.
     pub parked: Option<ParkedStore>,
     /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.

@@ -1,8 +1,6 @@
 //! Tracks how far the stream has been read, and decides whether the next frame may be read. This module performs no
 //! I/O.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use crate::pgoutput::Row;
@@ -11,38 +9,6 @@ use crate::relay::ending::{Ending, SessionGoal};
 use crate::relay::visibility::VisibilityWait;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
-
-/// The longest wait for a check of the publication while the control connection is failing, which must not stop the rows.
-const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
-
-/// Pauses reading until the requested checks of the publication are answered. A control connection that is merely slow is
-/// awaited, because each of its statements has a timeout.
-#[derive(Default)]
-pub(super) struct PublicationChecks {
-    pub(super) is_connection_failing: bool,
-    unanswered: usize,
-    paused_since: Option<Instant>,
-}
-
-impl PublicationChecks {
-    pub(super) fn on_request(&mut self, now: Instant) {
-        self.unanswered += 1;
-        self.paused_since = Some(now);
-    }
-
-    /// The late answer to an earlier check says nothing about the rows that are waiting now.
-    pub(super) fn on_unchanged(&mut self) {
-        self.is_connection_failing = false;
-        self.unanswered = self.unanswered.saturating_sub(1);
-        if self.unanswered == 0 {
-            self.paused_since = None;
-        }
-    }
-
-    fn deadline(&self) -> Option<Instant> {
-        self.paused_since.filter(|_| self.is_connection_failing).map(|since| since + PUBLICATION_CHECK_WITHIN)
-    }
-}
 
 /// The read position, and the reasons to pause that come from the stream itself. The publisher has additional ones.
 #[derive(Default)]
@@ -55,7 +21,8 @@ pub(super) struct ReadState {
     pub(super) remembered: DeliveredRows,
     /// The time until which the slot's previous holder may have requests in flight.
     pub(super) quiet_until: Option<Instant>,
-    pub(super) checks: PublicationChecks,
+    /// The time at which a check of the publication was requested, until it is answered.
+    pub(super) checking_since: Option<Instant>,
     /// A check of the publication has seen every change that precedes this position.
     pub(super) checked_to: Lsn,
     pub(super) visibility: VisibilityWait,
@@ -75,7 +42,7 @@ impl ReadState {
         };
         let at_end = self.next_row.is_none() && self.goal.ends_before.is_some_and(|end| self.read_to >= end);
         let is_paused = self.quiet_until.is_some()
-            || self.checks.paused_since.is_some()
+            || self.checking_since.is_some()
             || self.visibility.is_waiting()
             || self.unidentified_row.is_some();
         !is_done && !at_end && !is_paused
@@ -113,17 +80,14 @@ impl ReadState {
         }
     }
 
-    /// Ends the pauses whose time is over.
+    /// Ends the quiet period if its time is over.
     pub(super) fn expire(&mut self, now: Instant) {
         self.quiet_until.take_if(|until| now >= *until);
-        if self.checks.deadline().is_some_and(|deadline| now >= deadline) {
-            self.checks.paused_since = None;
-        }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let ends_at = self.ending.as_ref().and_then(Ending::deadline);
-        [self.quiet_until, self.checks.deadline(), ends_at].into_iter().flatten().min()
+        [self.quiet_until, ends_at].into_iter().flatten().min()
     }
 }
 
@@ -134,33 +98,12 @@ mod tests {
 
     #[test]
     fn reading_resumes_when_the_last_pause_ends() {
-        let first = Instant::now();
-        let last = first + PUBLICATION_CHECK_WITHIN;
-        let mut read_state = ReadState { quiet_until: Some(first), ..ReadState::default() };
-        read_state.checks.on_request(first);
-        read_state.checks.is_connection_failing = true;
-        for deadline in [first, last] {
-            assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, Some(deadline)));
-            read_state.expire(deadline);
-        }
-        assert!(read_state.is_open(true));
-    }
-
-    #[test]
-    fn a_slow_check_of_the_publication_is_awaited_and_an_earlier_answer_does_not_count() {
-        let (mut read_state, now) = (ReadState::default(), Instant::now());
-        let later = now + 2 * PUBLICATION_CHECK_WITHIN;
-        read_state.checks.on_request(now);
-        read_state.expire(later);
+        let now = Instant::now();
+        let mut read_state = ReadState { quiet_until: Some(now), checking_since: Some(now), ..ReadState::default() };
+        assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, Some(now)));
+        read_state.expire(now);
         assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, None));
-        read_state.checks.is_connection_failing = true;
-        read_state.expire(later);
-        assert!(read_state.is_open(true));
-
-        read_state.checks.on_request(later);
-        read_state.checks.on_unchanged();
-        assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, None));
-        read_state.checks.on_unchanged();
+        read_state.checking_since = None;
         assert!(read_state.is_open(true));
     }
 

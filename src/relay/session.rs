@@ -314,7 +314,7 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::PublicationChanged(diagnosis) => {
                 return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
             }
-            ControlConnectionEvent::PublicationUnchanged => self.read_state.checks.on_unchanged(),
+            ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_since = None,
             ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
                 (self.read_state.checked_to, self.reporter.tables) = (checked_to, problem);
                 if let Some(ListChange { outbox, tables, policies }) = change {
@@ -354,7 +354,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 publisher.on_retries_settled(gone, &empty, now);
             }
             ControlConnectionEvent::Slot(slot) => {
-                self.read_state.checks.is_connection_failing = false;
+                self.reporter.control_error = None;
                 show_slot(self.telemetry, slot.as_deref());
                 self.checkpoint_tracker.on_safe_wal_size(slot.as_ref().and_then(|slot| slot.safe_wal_size));
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
@@ -381,11 +381,8 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
             ControlConnectionEvent::Connected | ControlConnectionEvent::SlotReserved => {}
             ControlConnectionEvent::Disconnected(error) => {
-                self.read_state.checks.is_connection_failing = true;
-                tracing::warn!(
-                    error,
-                    "the control connection to Postgres is lost; checkpoints are delayed, but rows are still published"
-                );
+                tracing::warn!(error, "the control connection to Postgres is lost, so checkpoints are delayed");
+                self.reporter.control_error = Some(error);
             }
         }
         self.report_parked();

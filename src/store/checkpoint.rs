@@ -173,12 +173,18 @@ impl CheckpointWriter {
     /// lower LSN results in [`CheckpointOutcome::Behind`].
     pub async fn record(&self, client: &Client, confirmed: Lsn) -> Result<CheckpointOutcome, QueryError> {
         let CheckpointWriter { publication, schema, table, slot, epoch, .. } = self;
-        self.run(client, &self.statement, &[publication, schema, table, slot, epoch, &confirmed]).await
+        Ok(self.run(client, &self.statement, &[publication, schema, table, slot, epoch, &confirmed]).await?.0)
     }
 
-    async fn run(&self, client: &Client, statement: &str, params: Params<'_>) -> Result<CheckpointOutcome, QueryError> {
+    async fn run(
+        &self,
+        client: &Client,
+        statement: &str,
+        params: Params<'_>,
+    ) -> Result<(CheckpointOutcome, String), QueryError> {
         let row: Option<(String, _, _, _, _, _)> = query::checkpoint(client, "write").first(statement, params).await?;
-        Ok(match row {
+        let fingerprint = row.as_ref().map(|(now, ..)| now.clone()).unwrap_or_default();
+        let outcome = match row {
             Some((_, true, ..)) => CheckpointOutcome::Done,
             Some((now, _, Some::<String>(recorded), Some(epoch), Some::<String>(state), Some(position))) => {
                 if self.epoch != epoch || state == LastHolderState::Recovering.as_str() {
@@ -190,11 +196,12 @@ impl CheckpointWriter {
                 }
             }
             _ => CheckpointOutcome::Gone,
-        })
+        };
+        Ok((outcome, fingerprint))
     }
 
-    /// Checks whether a position could be saved now, without changing anything.
-    pub async fn look(&self, client: &Client) -> Result<CheckpointOutcome, QueryError> {
+    /// Checks whether a position could be saved now, without changing anything. Also returns the current fingerprint.
+    pub async fn look(&self, client: &Client) -> Result<(CheckpointOutcome, String), QueryError> {
         self.run(client, &self.look, &[&self.publication, &self.schema, &self.table, &self.slot, &self.epoch]).await
     }
 

@@ -152,10 +152,10 @@ async fn the_checkpoint_stops_advancing_when_the_publication_or_table_changes() 
         let before = database.fingerprint().await;
         let lsn = database.end_of_wal().await;
         assert_eq!(writer.record(&database.client, lsn).await.unwrap(), CheckpointOutcome::Done, "before {change}");
-        assert_eq!(writer.look(&database.client).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        assert_eq!(writer.look(&database.client).await.unwrap().0, CheckpointOutcome::Done, "before {change}");
         database.sql(change).await;
         let answer = writer.record(&database.client, database.end_of_wal().await).await.unwrap();
-        assert_eq!(writer.look(&database.client).await.unwrap(), answer, "{change}");
+        assert_eq!(writer.look(&database.client).await.unwrap().0, answer, "{change}");
         let CheckpointOutcome::FingerprintChanged { recorded, now } = answer else { panic!("{change}: {answer:?}") };
         assert_eq!(recorded, before, "{change}");
         assert_ne!(now, before, "{change}");

@@ -11,8 +11,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
 use super::shutdown_watch::ShutdownWatch;
 use super::{
-    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, ListWatch,
-    OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
+    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, FallbackCheck,
+    ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
 };
 use crate::catalog::{self, DatabaseIdentity, TableFacts, history, lineage, slot, synchronous};
 use crate::config::Outbox;
@@ -44,6 +44,7 @@ pub(super) struct ControlWorker {
     recorded: Lsn,
     recorded_table: TableFacts,
     checkpointing: OptionalCheckpointWriter,
+    fallback: FallbackCheck,
     /// The table of parked messages, or None if parking is unavailable.
     store: Option<ParkedStore>,
     parked_requests: RequestWatch,
@@ -88,36 +89,24 @@ impl ControlWorker {
         requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
         events: mpsc::UnboundedSender<ControlConnectionEvent>,
     ) -> ControlWorker {
-        let ControlContext {
-            outbox,
-            server,
-            recorded_table,
-            checkpointing,
-            parked,
-            receipts,
-            tables,
-            list,
-            connectors,
-            status,
-            notes,
-        } = context;
         ControlWorker {
             connector,
-            slot: outbox.postgres.slot.clone(),
-            outbox,
-            server,
+            slot: context.outbox.postgres.slot.clone(),
+            outbox: context.outbox,
+            server: context.server,
             received: Lsn::INVALID,
             recorded: Lsn::INVALID,
-            recorded_table,
-            checkpointing,
-            store: parked,
+            recorded_table: context.recorded_table,
+            checkpointing: context.checkpointing,
+            fallback: context.fallback,
+            store: context.parked,
             parked_requests: RequestWatch::default(),
-            receipts,
-            tables,
-            list,
-            connectors,
-            status,
-            notes,
+            receipts: context.receipts,
+            tables: context.tables,
+            list: context.list,
+            connectors: context.connectors,
+            status: context.status,
+            notes: context.notes,
             requests,
             events,
             shutdown: ShutdownWatch::new(),
@@ -135,6 +124,7 @@ impl ControlWorker {
             let terminated = kind == ErrorKind::ShuttingDown;
             if !terminated {
                 self.emit(ControlConnectionEvent::Disconnected(text));
+                self.check_without_session().await;
             }
             if began.elapsed() > STEADY_AFTER {
                 delays = reconnect_delays();
@@ -157,9 +147,21 @@ impl ControlWorker {
                     ControlConnectionEvent::Disconnected
                 };
                 self.emit(event(error.text()));
+                self.check_without_session().await;
                 sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             };
             self.emit(ControlConnectionEvent::Connected);
+        }
+    }
+
+    /// Answers a waiting check of the publication if nothing has changed. Otherwise, the check waits for a session.
+    async fn check_without_session(&mut self) {
+        self.enqueue(None);
+        let is_check =
+            |request: &ControlConnectionRequest| matches!(request, ControlConnectionRequest::CheckPublication);
+        if self.todo.iter().any(is_check) && self.fallback.passes(&self.connector, &self.server, self.received).await {
+            self.todo.retain(|request| !is_check(request));
+            self.emit(ControlConnectionEvent::PublicationUnchanged);
         }
     }
 
@@ -330,18 +332,18 @@ impl ControlWorker {
 
     /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped or
     /// added tables differ.
-    async fn following_tables<F>(
+    async fn following_tables<F, T>(
         &self,
         session: &SqlSession,
         compare: impl Fn() -> F,
-    ) -> Result<CheckpointOutcome, QueryError>
+    ) -> Result<(CheckpointOutcome, T), QueryError>
     where
-        F: Future<Output = Result<CheckpointOutcome, QueryError>>,
+        F: Future<Output = Result<(CheckpointOutcome, T), QueryError>>,
     {
         loop {
             let outcome = within(compare()).await?;
             let outbox = self.list.as_ref().map_or(&*self.outbox, ListWatch::outbox);
-            match &outcome {
+            match &outcome.0 {
                 CheckpointOutcome::FingerprintChanged { .. }
                     if within(follow(session, outbox, &self.recorded_table)).await? => {}
                 // The statement has waited for a transaction that changed both the publication and the checkpoint.
@@ -351,17 +353,21 @@ impl ControlWorker {
         }
     }
 
-    /// Does what [`ControlWorker::changed`] does, and otherwise reports the list of tables.
+    /// Does what [`ControlWorker::compare`] does, and otherwise reports the list of tables.
     async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
         let checked_to =
             if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
-        if let Some(event) = self.changed(session).await? {
-            return Ok(Some(event));
-        }
+        let fingerprint = match self.compare(session).await? {
+            Ok(fingerprint) => fingerprint,
+            Err(event) => return Ok(Some(event)),
+        };
         if let Some(reason) = within(self.tables.outdated_receipts(session)).await? {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
-        let Some(list) = &mut self.list else { return Ok(None) };
+        let Some(list) = &mut self.list else {
+            self.fallback.accepted = fingerprint;
+            return Ok(None);
+        };
         let change = within(list.poll(session)).await?.map(|(change, tables)| {
             self.tables.update(&change.outbox, &tables, &change.policies);
             self.notes.update(&change.outbox, &tables);
@@ -379,20 +385,22 @@ impl ControlWorker {
         }
         let news = TableNews { checked_to, change, problem: list.problem() };
         self.emit(ControlConnectionEvent::Tables(news));
+        self.fallback.accepted = fingerprint;
         Ok(None)
     }
 
     async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let event = match &self.checkpointing {
             OptionalCheckpointWriter::Enabled(writer) => {
-                let answer = self.following_tables(session, || writer.record(session, lsn)).await?;
+                let record = || async move { Ok((writer.record(session, lsn).await?, ())) };
+                let (answer, ()) = self.following_tables(session, record).await?;
                 if matches!(answer, CheckpointOutcome::Done) {
                     self.recorded = lsn;
                 }
                 self.event_for(session, answer, lsn).await
             }
             OptionalCheckpointWriter::Disabled { .. } => {
-                self.changed(session).await?.unwrap_or(ControlConnectionEvent::Checkpointed(lsn))
+                self.compare(session).await?.err().unwrap_or(ControlConnectionEvent::Checkpointed(lsn))
             }
         };
         self.wanted = None;
@@ -428,18 +436,22 @@ impl ControlWorker {
         }
     }
 
-    /// Returns an event if the checkpoint now belongs to another process, or if the publication no longer matches it.
-    async fn changed(&self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
+    /// Returns the fingerprint, or an event if the checkpoint belongs to another process or no longer matches it.
+    async fn compare(&self, session: &SqlSession) -> Result<Result<String, ControlConnectionEvent>, ConnectionEnd> {
         match &self.checkpointing {
             OptionalCheckpointWriter::Enabled(writer) => {
                 match self.following_tables(session, || writer.look(session)).await? {
-                    CheckpointOutcome::Done => Ok(None),
-                    answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
+                    (CheckpointOutcome::Done, now) => Ok(Ok(now)),
+                    (answer, _) => Ok(Err(self.event_for(session, answer, self.recorded).await)),
                 }
             }
             OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
                 let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
-                Ok((now != *fingerprint).then(|| publication_changed(&fingerprint.as_str().into(), &now)))
+                Ok(if now == *fingerprint {
+                    Ok(now)
+                } else {
+                    Err(publication_changed(&fingerprint.as_str().into(), &now))
+                })
             }
         }
     }

@@ -102,7 +102,7 @@ impl<S: Transport> Session<'_, S> {
         }
         if is_announced && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to) {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
-            self.read_state.checks.on_request(now);
+            self.read_state.checking_since = Some(now);
             self.control.request(ControlConnectionRequest::CheckPublication);
         }
         if let Some(undecided) = self.decoder.undecided() {

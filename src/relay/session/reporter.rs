@@ -24,6 +24,8 @@ pub(super) struct StateReporter {
     pub(super) unreadable: Option<Diagnosis>,
     /// Describes the tables that cannot join the publication, while the others are streamed.
     pub(super) tables: Option<(State, Diagnosis)>,
+    /// The last error of the control connection, until it works again.
+    pub(super) control_error: Option<String>,
     /// The record that has waited longest, and the time of the first report in which it was the oldest.
     oldest: Option<(Ticket, Instant, SystemTime)>,
     /// The time at which the retained WAL was last logged, and its size at that time.
@@ -49,7 +51,7 @@ impl StateReporter {
             OldestRecord { record, lasts: now - began, since }
         });
         let (connected, error) = sink.connection();
-        let invisible = read_state.visibility.stall(now);
+        let pause = read_state.visibility.stall(now).or_else(|| self.unanswered_check(read_state, now));
         let own = condition::of(&SessionFacts {
             stopped: publisher.stopped(),
             draining: read_state.is_draining(),
@@ -64,7 +66,7 @@ impl StateReporter {
             behind: server.commit_time.filter(|_| !tracker.is_idle()).and_then(|at| server.clock.age(at, now)),
             quiet: read_state.quiet_until.is_some(),
             server: server.stall(now),
-            unreadable: self.unreadable.as_ref().or(invisible.as_ref()),
+            unreadable: self.unreadable.as_ref().or(pause.as_ref()),
         });
         let of_tables = self.tables.clone().filter(|_| matches!(own.0, State::Streaming | State::CatchingUp));
         self.warn_of_retained_wal(own.0, now);
@@ -74,8 +76,17 @@ impl StateReporter {
             to.metrics.clock_skew.set(skew);
         }
         let oldest = tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?));
-        to.oldest_unconfirmed(oldest.or(read_state.visibility.waiting_since()));
+        to.oldest_unconfirmed(oldest.or(read_state.visibility.waiting_since()).or(read_state.checking_since));
         to.set_state(state, reason, remedy);
+    }
+
+    fn unanswered_check(&self, read_state: &ReadState, now: Instant) -> Option<Diagnosis> {
+        read_state.checking_since.filter(|since| now - *since >= condition::STALLED_AFTER)?;
+        let error = self.control_error.as_ref()?;
+        Some(Diagnosis::new(
+            format!("rows are waiting because the publication may have changed, and walpost cannot check it: {error}"),
+            "let the relay's role connect to the primary and use walpost.checkpoint; walpost retries automatically",
+        ))
     }
 
     /// Does not count `pause` as time that the oldest record has waited for Kafka.

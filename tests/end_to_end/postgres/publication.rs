@@ -3,9 +3,15 @@
 
 use kit::*;
 
-/// Without the control connection, the relay cannot check what changed, and it waits for that connection only a few
-/// seconds. Later rows may then arrive before the omitted ones. No row is lost, and each key ends with its latest
-/// state.
+const END_SQL_CONNECTIONS: &str =
+    "select pg_terminate_backend(pid, 9000) from pg_stat_activity where application_name like 'walpost %'";
+
+fn omit(outbox: &NumberedOutbox, insert: impl FnOnce()) {
+    outbox.sql.execute("alter publication walpost drop table outbox_messages");
+    insert();
+    outbox.sql.execute("alter publication walpost add table outbox_messages");
+}
+
 #[test]
 fn a_publication_change_without_the_control_connection_is_recovered() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
@@ -15,20 +21,66 @@ fn a_publication_change_without_the_control_connection_is_recovered() {
     outbox.wait_arrived(&[1]);
     let (name, server) = (&outbox.fixture.name, postgres.sql("postgres"));
     server.execute(&format!("alter database {name} allow_connections false"));
-    server.execute("select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'walpost control'");
-    outbox.sql.execute("alter publication walpost drop table outbox_messages");
-    outbox.insert([2]);
+    server.execute(END_SQL_CONNECTIONS);
+    omit(&outbox, || outbox.insert([2]));
     let left_out = outbox.end_of_wal();
-    outbox.sql.execute("alter publication walpost add table outbox_messages");
     outbox.insert([3]);
-    outbox.wait_arrived(&[1, 3]);
+    relay.wait_state("stalled", seconds(60));
+    assert_eq!(outbox.arrived(), [1]);
     assert!(!outbox.is_confirmed(&left_out));
     server.execute(&format!("alter database {name} allow_connections true"));
     relay.wait_state("publication_changed", seconds(40));
     relay.stop();
     outbox.fixture.walpost("recover --yes").succeeds(seconds(60));
     let arrived = outbox.arrived();
-    assert!(arrived.ends_with(&[2, 3]), "{arrived:?}");
+    assert!(matches!(arrived[..], [1, 2, 3] | [1, 1, 2, 3]), "{arrived:?}");
+}
+
+#[test]
+fn without_sql_connections_rows_flow_until_the_publication_changes() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    let relay = outbox.fixture.walpost("run").spawn();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    // The relay follows this change, so the fingerprint is no longer that of its start.
+    outbox.sql.execute("create table other (id int); alter publication walpost add table other");
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    let url = postgres.url("postgres");
+    relay.pause();
+    outbox.sql.execute(END_SQL_CONNECTIONS);
+    let leaked = Vec::from_iter(std::iter::from_fn(|| Sql::try_connect(&url).ok()));
+    relay.resume();
+    // The server announces the table again, as it does after a change of the publication.
+    outbox.sql.execute("analyze outbox_messages");
+    outbox.insert([3]);
+    outbox.wait_arrived(&[1, 2, 3]);
+    omit(&outbox, || outbox.insert([4]));
+    outbox.insert([5]);
+    relay.wait_state("stalled", seconds(60));
+    assert_eq!(outbox.arrived(), [1, 2, 3]);
+    drop(leaked);
+    relay.wait_state("publication_changed", seconds(40));
+}
+
+#[test]
+fn a_recovery_that_meets_a_lock_keeps_the_order_of_omitted_rows() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    outbox.insert([1]);
+    outbox.fixture.catch_up(seconds(40));
+    omit(&outbox, || outbox.insert([2]));
+    outbox.insert([3]);
+    let migration = postgres.sql(&outbox.fixture.name);
+    // This lock delays the lookup of the last row, but not the inspection of the table.
+    migration.execute("begin; reindex table outbox_messages");
+    let recovery = outbox.fixture.walpost("recover --yes").spawn();
+    wait_for(seconds(60), "the lookup to time out", || postgres.log().contains("lock timeout"));
+    migration.execute("commit");
+    assert_eq!(recovery.wait_exit(seconds(60)), 0);
+    let arrived = outbox.arrived();
+    assert!(matches!(arrived[..], [1, 2, 3] | [1, 1, 2, 3]), "{arrived:?}");
 }
 
 #[test]
