@@ -76,7 +76,8 @@ fn a_recovery_that_meets_a_lock_keeps_the_order_of_omitted_rows() {
     // This lock delays the lookup of the last row, but not the inspection of the table.
     migration.execute("begin; reindex table outbox_messages");
     let recovery = outbox.fixture.walpost("recover --yes").spawn();
-    wait_for(seconds(60), "the lookup to time out", || postgres.log().contains("lock timeout"));
+    let is_blocked = || outbox.sql.number("select count(*) from pg_locks where waitstart < now() - interval '1 s'") > 0;
+    wait_for(seconds(60), "the recovery to wait", || recovery.log().contains("waiting for") || is_blocked());
     migration.execute("commit");
     assert_eq!(recovery.wait_exit(seconds(60)), 0);
     let arrived = outbox.arrived();
