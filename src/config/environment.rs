@@ -158,7 +158,13 @@ fn unknown(name: &str) -> String {
     let rest = name.strip_prefix(PREFIX).unwrap_or(name);
     if let Some(property) = rest.strip_prefix("KAFKA_") {
         let property = property.strip_prefix("PROPERTIES_").unwrap_or(property).to_ascii_lowercase().replace('_', ".");
-        return match nearest(&property, kafka::passed_on()) {
+        // The settings of the section `kafka` share this prefix with the properties.
+        let variables =
+            Vec::from_iter(SETTINGS.iter().map(|setting| setting.variable().to_ascii_lowercase().replace('_', ".")));
+        let settings = variables.iter().filter_map(|variable| variable.strip_prefix("walpost.kafka."));
+        let mut known: Vec<&str> = kafka::passed_on().collect();
+        known.extend(settings);
+        return match nearest(&property, known) {
             Some(name) => format!("{wrong}; did you mean {}?", kafka::variable(name)),
             None => kafka::unknown(&property),
         };

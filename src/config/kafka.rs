@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::normalize::fold;
 use super::problem::nearest;
-use super::{Secret, WindowLimits, redact};
+use super::{Secret, WindowLimits, redact, settings};
 
 pub(crate) mod direct;
 mod java;
@@ -213,6 +213,9 @@ pub(crate) fn is_like_one(name: &str) -> bool {
 
 /// Returns the error message for an unknown property.
 pub(crate) fn unknown(name: &str) -> String {
+    if let Some(setting) = settings::find(&format!("kafka.{name}")) {
+        return format!("{name} is not a librdkafka property; set {} or {}", setting.key, setting.variable());
+    }
     let wrong = format!("{} is not a librdkafka property", redact::name(name, passed_on().chain(java::names())));
     if let Some(instead) = java::instead(name) {
         return format!("{wrong}: {instead}");

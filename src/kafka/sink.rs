@@ -189,6 +189,11 @@ impl KafkaSink {
         self.producers.pool_size()
     }
 
+    /// Returns whether the records go through the direct producer.
+    pub fn is_direct(&self) -> bool {
+        self.producers.is_direct
+    }
+
     /// Returns advice while partitions keep waiting for the connections of librdkafka's producers.
     pub fn connection_shortage(&self, now: Instant) -> Option<Diagnosis> {
         self.producers.is_pool_exhausted(now).then(|| {

@@ -433,7 +433,7 @@ impl<'a, S: Transport> Session<'a, S> {
         self.reporter.unreadable.take_if(|_| self.checkpoint_tracker.has_progressed());
         let sink = self.publisher.sink_mut();
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
-        self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
+        self.telemetry.producers(sink.producer_count(), sink.is_direct(), sink.is_throttled(), sink.take_throttled());
         if let Some(shortage) = sink.connection_shortage(now) {
             self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
         }

@@ -54,6 +54,9 @@ pub(super) fn latency_bound(seconds: f64) -> String {
 
 fn producers(status: &Status) -> Option<String> {
     let mut text = status.producers.count.filter(|_| status.reads_rows())?.to_string();
+    if let Some(is_direct) = status.producers.direct {
+        text += if is_direct { " (direct)" } else { " (librdkafka)" };
+    }
     if let Some(recent) = &status.recent
         && let Some((median, p99)) = recent.acknowledgement_p50_seconds.zip(recent.acknowledgement_p99_seconds)
     {

@@ -274,6 +274,8 @@ pub struct InFlightStatus {
 #[serde(default)]
 pub struct ProducerPoolStatus {
     pub count: Option<u64>,
+    /// Whether the relay publishes with the direct producer instead of librdkafka.
+    pub direct: Option<bool>,
     /// Whether a broker has recently delayed records because of a quota.
     pub throttled: Option<bool>,
 }
@@ -360,7 +362,7 @@ mod tests {
             "published": null,
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
-            "producers": { "count": null, "throttled": null },
+            "producers": { "count": null, "direct": null, "throttled": null },
             "cleanup_error": null, "warnings": [], "last_recovery": null, "phantoms": null,
             "leader": null, "database": null, "table": null,
             "version": null,

@@ -249,6 +249,7 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
         postgres: end(|status| &status.postgres),
         producers: ProducerPoolStatus {
             count: shards.iter().filter_map(|status| status.producers.count).reduce(u64::saturating_add),
+            direct: shards.iter().find_map(|status| status.producers.direct),
             throttled: shards.iter().filter_map(|status| status.producers.throttled).max(),
         },
         version: worst.version.clone(),

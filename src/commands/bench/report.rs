@@ -13,6 +13,10 @@ const BUSY: f64 = 0.7;
 const WAITS: f64 = 0.35;
 /// The writers have kept up if they reach this fraction of the requested rate.
 const REACHED: f64 = 0.95;
+/// In a shorter drain, the timing of a few requests decides the rate.
+const SHORTEST_DRAIN: Duration = Duration::from_secs(1);
+
+pub(super) const SHORT_DRAIN_ADVICE: &str = "The backlog drained too quickly for a reliable rate. Raise --rows.";
 
 /// The results of all measurements.
 #[derive(Debug, Default)]
@@ -131,6 +135,10 @@ impl BacklogResult {
         self.rows_measured as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
+    pub(super) fn is_too_short(&self) -> bool {
+        self.took < SHORTEST_DRAIN
+    }
+
     fn bytes_a_second(&self) -> f64 {
         self.rows_a_second() * self.bytes as f64 / self.rows.max(1) as f64
     }
@@ -209,6 +217,9 @@ impl fmt::Display for BenchReport {
             )?;
             writeln!(f, "  main loop   {}", backlog.shares)?;
             writeln!(f, "  bottleneck  {}", Bottleneck::of(backlog.shares).meaning())?;
+            if backlog.is_too_short() {
+                writeln!(f, "  {SHORT_DRAIN_ADVICE}")?;
+            }
         }
         if let Some(steady) = &self.steady {
             let millis = |share| format!("{:.1}", steady.latencies.quantile(share).as_secs_f64() * 1e3);

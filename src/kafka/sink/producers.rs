@@ -44,7 +44,7 @@ const WORKING_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) struct Producers {
     pool: ProducerPool,
     /// Whether the producer forms its own requests from all partitions, so that it needs no help from the pool.
-    is_direct: bool,
+    pub(super) is_direct: bool,
     sizer: PoolSizer,
     /// This is `None` if the user has set `linger.ms`, which then applies to every record.
     flushes: Option<FlushLimiter>,

@@ -58,6 +58,11 @@ fn bench_compares_both_producers() {
     let table = bench().succeeds(seconds(60)).stdout;
     let rates = table.lines().find_map(|line| line.strip_prefix("backlog, rows/s")).expect("a row for the backlog");
     assert_eq!(rates.split_whitespace().count(), 2, "{table}");
+    // The first acknowledgement of a single row is also the last.
+    for arguments in ["bench --rows 1 --rate 0", "bench --compare-producers --rows 1 --rate 0"] {
+        let text = walpost(arguments).postgres(&postgres, "postgres").kafka(kafka).succeeds(seconds(60)).stdout;
+        assert!(text.contains("Raise --rows"), "{text}");
+    }
     assert_eq!(left_behind(&Sql::connect(&postgres.url("postgres"))), "");
 
     let refused = bench().producer(Producer::Librdkafka).args("-X ssl.curves.list=P-256").output(seconds(30));

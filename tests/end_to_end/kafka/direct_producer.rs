@@ -122,6 +122,7 @@ fn each_producer_continues_after_the_other_was_killed() {
     for producer in [Producer::Librdkafka, Producer::Direct, Producer::Librdkafka] {
         let relay = fixture.walpost("run").producer(producer).spawn();
         relay.wait_published(200, seconds(40));
+        assert_eq!(relay.status()["producers"]["direct"], matches!(producer, Producer::Direct));
         relay.kill9();
     }
     let expected = load.stop();
@@ -140,6 +141,14 @@ fn a_property_that_it_does_not_honor_is_refused_at_the_start() {
         let refused = run().producer(Producer::Direct).arg("-X").arg(property).output(seconds(30));
         let (name, _) = property.split_once('=').expect("a name");
         assert!(refused.code == 78 && refused.stderr.contains(name) && refused.stderr.contains(remedy), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_misspelled_or_misplaced_choice_of_the_producer_names_the_variable() {
+    for command in [walpost("run").env("WALPOST_KAFKA_PRODUCR", "direct"), walpost("run -X producer=direct")] {
+        let refused = command.output(seconds(30));
+        assert!(refused.code == 78 && refused.stderr.contains("WALPOST_KAFKA_PRODUCER"), "{refused:?}");
     }
 }
 
