@@ -87,10 +87,38 @@ pub(crate) fn partition_counts(settings: &Settings, timeout: Duration) -> Result
     Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
 }
 
-/// Returns the offsets of the partitions that have records, normally in two round trips. A partition whose leader does
-/// not answer is skipped.
-fn filled_partitions(client: &Consumer, partitions: &[(&str, i32)], within: Duration) -> Vec<(i32, Range<i64>)> {
-    let fetch = |which| offsets::fetch(client, partitions, which, Instant::now() + OFFSETS_TIMEOUT);
+/// The number of a partition, and the offsets of its records.
+type PartitionRange = (i32, Range<i64>);
+
+/// Returns the partitions that have records. A silent leader is skipped, but only if another one answers, because a topic
+/// on slow brokers must not appear to be empty.
+fn filled_partitions(
+    client: &Consumer,
+    partitions: &[(&str, i32)],
+    within: Duration,
+) -> Result<Vec<PartitionRange>, SampleError> {
+    let mut ranges = offset_ranges(client, partitions, OFFSETS_TIMEOUT, within);
+    if ranges.is_empty() {
+        let began = Instant::now();
+        ranges = offset_ranges(client, partitions, REQUEST_TIMEOUT, Duration::ZERO);
+        // The leaders of a new topic refuse at once.
+        if ranges.is_empty() && began.elapsed() >= REQUEST_TIMEOUT {
+            return Err(SampleError::Failed(Code::OperationTimedOut));
+        }
+    }
+    ranges.retain(|(_, range)| !range.is_empty());
+    Ok(ranges)
+}
+
+/// Returns the offsets of the partitions whose leaders answer, normally in two round trips of at most `timeout` each. If
+/// those fail, the partitions are queried separately for up to `within`.
+fn offset_ranges(
+    client: &Consumer,
+    partitions: &[(&str, i32)],
+    timeout: Duration,
+    within: Duration,
+) -> Vec<PartitionRange> {
+    let fetch = |which| offsets::fetch(client, partitions, which, Instant::now() + timeout);
     let (starts, ends) = (fetch(Offset::Beginning), fetch(Offset::End));
     let until = Instant::now() + within;
     let range = |partition @ &(topic, number): &(&str, i32)| {
@@ -102,7 +130,7 @@ fn filled_partitions(client: &Consumer, partitions: &[(&str, i32)], within: Dura
                 client.fetch_watermarks(topic, number, timeout).ok()?
             }
         };
-        (start < end).then_some((number, start..end))
+        Some((number, start..end))
     };
     partitions.iter().filter_map(range).collect()
 }
@@ -151,7 +179,7 @@ fn read(
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
     let sampled = found.partitions().iter().filter(|it| it.id().cast_unsigned() < size.partitions && it.leader() >= 0);
     let sampled = Vec::from_iter(sampled.map(|partition| (topic, partition.id())));
-    let filled = filled_partitions(&clients.metadata, &sampled, size.time);
+    let filled = filled_partitions(&clients.metadata, &sampled, size.time)?;
     if filled.is_empty() {
         return Ok(TopicSample { partitions, records: Vec::new() });
     }

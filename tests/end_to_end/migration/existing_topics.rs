@@ -1,6 +1,8 @@
 //! Before its first record goes to a topic that another producer has written, walpost checks that the keys stay in
 //! their partitions.
 
+use std::time::Duration;
+
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
@@ -162,4 +164,20 @@ fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
     let first = outbox.records().into_iter().find(|record| record.key.as_deref() == Some(b"key-1")).expect("a record");
     let (_, lines) = tail(&outbox, "tail");
     assert!(lines.contains(&format!("{} [{}]  key=key-1  ", outbox.name, first.partition)), "{lines}");
+}
+
+#[test]
+fn a_topic_on_a_slow_broker_is_not_taken_for_an_empty_one() {
+    let (kafka, postgres) = (Kafka::builder().proxied().start(), Postgres::start_major(MAJOR));
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    kafka.create_topic(&outbox.name, 6, &[]);
+    write_records(&kafka, &outbox.name, "consistent_random", "KEY");
+    outbox.set("BROKERS", &kafka.proxied_bootstrap()).run("setup");
+    outbox.sql.execute(ROWS);
+    kafka.brokers()[0].proxy.as_ref().expect("a proxy").delay(Duration::from_millis(550));
+    let relay = outbox.walpost("run").spawn();
+    // On a busy machine, the sample can still time out, which the relay must then report.
+    let has_reported = || ["crc32", "could not check"].iter().any(|text| relay.log().contains(text));
+    wait_for(seconds(90), "the check of the topic", || has_reported() || relay.published() > 0);
+    assert!(has_reported(), "{}", relay.log());
 }
