@@ -230,9 +230,9 @@ mod tests {
         (telemetry, server)
     }
 
-    /// Returns an address on which nothing listens.
-    async fn nobody() -> SocketAddr {
-        TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+    /// Returns an address on which nothing listens. The kernel never assigns this port to another test.
+    fn nobody() -> SocketAddr {
+        ([127, 0, 0, 1], 1).into()
     }
 
     #[tokio::test]
@@ -283,7 +283,7 @@ mod tests {
     #[tokio::test]
     async fn without_a_relay_the_slot_is_read_from_postgres() {
         let slot = SlotStatus { active: Some(false), wal_status: Some(WalStatus::Extended), ..Default::default() };
-        let settings = settings_with(Some(nobody().await));
+        let settings = settings_with(Some(nobody()));
         let text = printed(&settings, true, Some((slot, Some(7)))).await;
         let status: Status = serde_json::from_str(&text).unwrap();
         assert_eq!((status.state, status.lag_bytes), (State::NotRunning, Some(7)));

@@ -18,7 +18,7 @@ use walpost::units::Lsn;
 mod server;
 mod streaming;
 
-use server::{PostgresServer, connector, pooler};
+use server::{PostgresServer, connector, pooler, reserve_port};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -133,7 +133,7 @@ async fn sslmode_decides_whether_a_server_without_tls_is_accepted() {
 #[tokio::test]
 async fn hosts_are_tried_in_order_and_the_error_names_each() {
     let server = PostgresServer::start(&["ssl=off"]).await;
-    let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let (dead, _reservation) = reserve_port();
     // This listener accepts connections but never responds.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = server.port;

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpSocket;
 use walpost::config::{self, Secret, SecretSource};
 use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::{ConnectError, Connector, SqlSession};
@@ -95,8 +95,7 @@ impl PostgresServer {
         tar.stdin.take().unwrap().write_all(&DATA_ARCHIVE).unwrap();
         assert!(tar.wait().unwrap().success());
         fs::write(data.join("pg_hba.conf"), HBA).unwrap();
-        // The port is free now. If another program takes it first, the server's log reports that.
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let (port, _reservation) = reserve_port();
         let mut command = as_postgres(&program("postgres"));
         command.arg("-D").arg(&data).args(["-p", &port.to_string(), "-k"]).arg(&sockets);
         let common = [
@@ -312,4 +311,13 @@ pub async fn pooler(port: u16, ignored: &'static str) -> u16 {
         }
     });
     own
+}
+
+/// Returns a port that refuses connections. While the socket exists, Linux assigns the port to no other socket, but a
+/// server can still listen on it.
+pub fn reserve_port() -> (u16, Option<TcpSocket>) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    (socket.local_addr().unwrap().port(), cfg!(target_os = "linux").then_some(socket))
 }
