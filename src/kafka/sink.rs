@@ -169,6 +169,13 @@ impl KafkaSink {
         (self.brokers.is_connected(self.pending.is_idle(), Instant::now()), self.brokers.problem(&self.advice))
     }
 
+    /// A producer without records in flight does not notice an outage. If records are held because of its connection
+    /// error, a heartbeat would only hide that error.
+    fn needs_heartbeats(&self) -> bool {
+        self.pending.is_idle()
+            && (self.pending.held.is_empty() || self.brokers.error.is_none() || self.topics.blocked().is_some())
+    }
+
     /// Whether a broker has recently delayed records because of a quota.
     pub fn is_throttled(&self) -> bool {
         self.brokers.is_throttled(Instant::now())
@@ -334,7 +341,7 @@ impl KafkaSink {
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.probe_if_overdue(now);
-        if self.pending.is_idle() && self.pending.held.is_empty() && self.brokers.start_heartbeat(now) {
+        if self.needs_heartbeats() && self.brokers.start_heartbeat(now) {
             self.client.request(MetadataRequest::Cluster);
         }
         if matches!(self.mode, SinkPhase::Producing { .. }) {
