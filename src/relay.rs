@@ -237,6 +237,11 @@ impl Relay {
                     self.report(State::Starting, why);
                     STANDBY_EVERY
                 }
+                Err(StartBlocked::Unfinished(why)) => {
+                    self.waiting_since = None;
+                    self.report(State::Starting, why);
+                    STANDBY_EVERY
+                }
                 Err(StartBlocked::Standby { reason }) => {
                     self.check_patience(Diagnosis::new(&reason, "another relay is already streaming; stop it first"))?;
                     let why = match leader {

@@ -61,7 +61,7 @@ mod shard;
 mod standby;
 mod tables;
 
-use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
+use blocked::{RETRIES, misconfigured, start_position, still_rerouting, take_over_hangs, transient};
 pub(crate) use blocked::{StartBlocked, held};
 use checks::{check_settings, wait_until_released};
 
@@ -293,6 +293,7 @@ impl SessionStarter {
 
         let limit = TAKE_OVER_WITHIN + TAKE_OVER_PER_TABLE * tables.len() as u32;
         drop(tables);
+        let rerouted = self.rerouting.position();
         let taking_over = async {
             // This relay now holds the slot, but another relay may have held it since the inspection.
             let plan = self.plan(&control, kafka_cluster, true).await?;
@@ -304,6 +305,7 @@ impl SessionStarter {
         };
         match timeout(limit, taking_over).await {
             Ok(outcome) => outcome,
+            Err(_) if self.rerouting.position() != rerouted => Err(still_rerouting()),
             Err(_) => Err(take_over_hangs(&self.connector, limit).await),
         }
     }

@@ -92,11 +92,9 @@ impl ParkedTable {
     /// according to the session's configuration.
     pub fn queues(&mut self, config: &Outbox) -> ParkedQueues {
         let mut router = Router::new(config).expect("the template is valid");
+        let mut scope_of = reroute::ordering_scopes(config, &mut router, |_| None);
         for message in self.messages.iter_mut().map(|entry| &mut entry.message) {
-            let scope = message
-                .row
-                .as_ref()
-                .and_then(|row| reroute::ordering_scope(row.columns()?, config, &mut router, |_| None));
+            let scope = message.row.as_ref().and_then(|row| scope_of(row.columns()?));
             if let Some(OrderingScope { topic, key }) = scope {
                 let message = Arc::make_mut(message);
                 message.topic = Some(topic);

@@ -22,6 +22,8 @@ pub enum StartBlocked {
     Standby { reason: String },
     /// Other slots have rows that come before those of this one.
     Waits(Diagnosis),
+    /// The time limit has interrupted work that was advancing. The next attempt continues it.
+    Unfinished(Diagnosis),
     /// Rows may be missing, so the operator must decide.
     DecisionRequired(State, Diagnosis),
     /// The database or the settings must be fixed.
@@ -87,6 +89,11 @@ fn failed(sqlstate: Option<&str>, kind: ErrorKind, reason: String, remedy: &str)
         return misconfigured(reason, "fix the error that the server reports; walpost retries automatically");
     }
     transient(kind, reason, remedy)
+}
+
+pub(super) fn still_rerouting() -> StartBlocked {
+    let reason = "walpost is applying the current settings to the parked messages before it reads new rows";
+    StartBlocked::Unfinished(Diagnosis::new(reason, ""))
 }
 
 /// Diagnoses a statement that does not finish while the relay takes over the checkpoint.

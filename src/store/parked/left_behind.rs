@@ -70,7 +70,7 @@ pub(crate) async fn hand_on(client: &Client, outbox: &Outbox, outbox_name: &str,
         // The key of a row that was parked as columns depends on the settings.
         let store = ParkedStore { slot: from.to_owned(), system_identifier: String::new(), epoch: 0, holder: None };
         let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-        store.place(client, &mut 0, |row| reroute::ordering_scope(row, outbox, &mut router, name)).await?;
+        store.place(client, &mut 0, reroute::ordering_scopes(outbox, &mut router, name)).await?;
     }
     let keys: Vec<ParkedKey> = read(client).all(statement!(parked_moves, keys), &[&from]).await?;
     if keys.is_empty() {

@@ -35,6 +35,13 @@ pub struct Rerouting {
     topics: TopicCorrection,
 }
 
+impl Rerouting {
+    /// Returns a value that changes with each completed batch.
+    pub(crate) fn position(&self) -> (i64, i64) {
+        (self.placed, self.topics.last_id)
+    }
+}
+
 /// The messages that have one topic and key, either of which can be missing.
 struct MessageGroup {
     topic: Option<String>,
@@ -88,7 +95,7 @@ impl ParkedStore {
     ) -> Result<LoadedQueues, QueryError> {
         // The caller reports an invalid template.
         let Ok(mut router) = Router::new(outbox) else { return self.load(client).await };
-        let scope_of = |row: &str| reroute::ordering_scope(row, outbox, &mut router, &called);
+        let scope_of = reroute::ordering_scopes(outbox, &mut router, &called);
         self.place(client, &mut progress.placed, scope_of).await?;
         let loaded = self.load(client).await?;
         if loaded.refusing_topics.is_empty() {

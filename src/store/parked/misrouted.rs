@@ -33,7 +33,7 @@ type Queue = (String, Option<Vec<u8>>);
 /// The progress of [`ParkedStore::correct_topics`], from which an interrupted call resumes.
 #[derive(Default)]
 pub(super) struct TopicCorrection {
-    last_id: i64,
+    pub last_id: i64,
     /// The queues with a message whose topic is unknown. The messages behind it stay too, or they would overtake it.
     kept: HashSet<Queue>,
     /// The id, the queue and the new topic of each message. They are written together, so that no queue is split.

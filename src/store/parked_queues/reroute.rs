@@ -57,20 +57,35 @@ fn bind(
     Ok((row, mapping))
 }
 
-/// Returns the row's topic and key under the current settings, if both can be determined.
-pub fn ordering_scope(
-    columns: &str,
+/// Returns a function that gives a parked row its topic and key under the current settings, if both can be determined.
+pub fn ordering_scopes(
     outbox: &Outbox,
     router: &mut Router,
-    called: impl FnOnce(&Relation) -> Option<TableName>,
-) -> Option<OrderingScope> {
-    if injected_bug!(LeavesParkedRowsNowhere) {
-        return None;
+    called: impl Fn(&Relation) -> Option<TableName>,
+) -> impl FnMut(&str) -> Option<OrderingScope> {
+    let mut binding: Option<Binding> = None;
+    move |columns| {
+        if injected_bug!(LeavesParkedRowsNowhere) {
+            return None;
+        }
+        let row = Row::from_json(columns)?;
+        let parked = row.relation.clone();
+        let (row, mapping) = match binding.take().filter(|binding| binding.parked == parked) {
+            Some(Binding { bound, mapping, .. }) => (Row { relation: bound, ..row }, mapping),
+            None => bind(row, outbox, router, &called).ok()?,
+        };
+        let message = binding.insert(Binding { parked, bound: row.relation.clone(), mapping }).mapping.readable(&row);
+        let topic = router.topic(&message, &row).ok()?;
+        OrderingScope::of(&topic, router.key(&message, &row).as_ref())
     }
-    let (row, mapping) = read(columns, outbox, router, called).ok()?;
-    let message = mapping.readable(&row);
-    let topic = router.topic(&message, &row).ok()?;
-    OrderingScope::of(&topic, router.key(&message, &row).as_ref())
+}
+
+/// The table to which the router is bound. Consecutive rows share it, because binding costs more than routing.
+struct Binding {
+    /// The table as it was when the row was parked.
+    parked: Arc<Relation>,
+    bound: Arc<Relation>,
+    mapping: Mapping,
 }
 
 /// Returns the topic that the current settings give the row of a parked record.
