@@ -10,7 +10,7 @@ use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::admin::rights::TopicAccess;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::reading::sample::{SampleSize, TopicSample, TopicSampler};
-use crate::kafka::refusal::TopicProblem;
+use crate::kafka::refusal::{TopicProblem, is_missing};
 use crate::units::counted;
 
 mod access;
@@ -213,6 +213,9 @@ fn topics(
                     checks.extend(super::placement::check(settings, topic, &brokers.sample(settings, topic)));
                 }
             }
+            Err(problem) if is_missing(problem.code) => {
+                checks.push(CheckResult::skip("kafka.topic", format!("{topic} is being created or deleted")));
+            }
             Err(problem) => checks.push(CheckResult::fail(
                 "kafka.topic",
                 format!("{topic}: {}", problem.text),
@@ -299,7 +302,10 @@ mod tests {
 
     impl TopicCheckKafkaCalls for ScriptedTopicRequests {
         fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
-            Ok(self.info)
+            match self.access {
+                TopicAccess::Missing => Err(rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition.into()),
+                _ => Ok(self.info),
+            }
         }
 
         fn sample(&self, _: &Settings, _: &str) -> TopicSample {
@@ -369,6 +375,13 @@ mod tests {
         let there = cluster(&["outbox.event.other", "payments", "refunds"]);
         let checks = topics(&Settings::default(), &there, &["payments".into()].into(), &brokers(TopicAccess::Unknown));
         assert!(checks.len() == 1 && checks[0].saw.starts_with("payments: "), "{checks:?}");
+    }
+
+    #[test]
+    fn a_topic_that_is_deleted_during_the_checks_is_skipped() {
+        let listed = cluster(&["outbox.event.order"]);
+        let checks = topics(&Settings::default(), &listed, &[].into(), &brokers(TopicAccess::Missing));
+        assert_eq!(Vec::from_iter(checks.iter().map(|check| check.outcome)), [CheckSeverity::Skip]);
     }
 
     #[test]
