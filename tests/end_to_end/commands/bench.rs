@@ -32,14 +32,14 @@ fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up() {
     let latency = |name: &str| steady["latency_ms"][name].as_f64().unwrap_or(-1.0);
     assert!(0.0 < latency("p50") && latency("p50") <= latency("p99") && latency("p99") <= latency("max"), "{report}");
     assert_eq!(left_behind(&sql), "");
-    for name in kafka.topics() {
-        assert!(!name.starts_with("walpost_bench"), "{name}");
-    }
 
     let output = command(small).succeeds(seconds(90));
     for part in ["rows/s", "bottleneck", "p99.9", "deleted at the end"] {
         assert!(output.stdout.contains(part), "{part}: {}", output.stdout);
     }
+    // Other tests run their benchmarks on the same broker.
+    let topic = output.stdout.split(' ').find(|word| word.starts_with("walpost_bench_")).expect("the topic's name");
+    wait_for(seconds(30), "the topic to be gone", || kafka.topics().iter().all(|name| name != topic));
 
     // A benchmark that was killed leaves such a slot behind.
     sql.execute("select pg_create_logical_replication_slot('walpost_bench_left', 'pgoutput')");
