@@ -65,6 +65,37 @@ fn without_sql_connections_rows_flow_until_the_publication_changes() {
 }
 
 #[test]
+fn without_sql_connections_rows_flow_in_order_with_shards_and_with_several_tables() {
+    for (setup, tables) in [("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")] {
+        let postgres = Postgres::start_major(MAJOR);
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        outbox.sql.execute("create table outbox_other (like outbox_messages including all)");
+        outbox.set("TABLE", tables).run(setup);
+        outbox.add("first");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.pause();
+        outbox.sql.execute(END_SQL_CONNECTIONS);
+        let leaked = Vec::from_iter(std::iter::from_fn(|| Sql::try_connect(&postgres.url("postgres")).ok()));
+        relay.resume();
+        outbox.sql.execute("analyze outbox_messages");
+        outbox.add("checked");
+        outbox.wait_published("first checked");
+        outbox.alter_publications("set (publish = 'truncate')");
+        outbox.add("omitted");
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.add("last");
+        relay.wait_state("stalled", seconds(60));
+        assert_eq!(outbox.published(), "first checked", "{setup} {tables}");
+        drop(leaked);
+        relay.wait_state("publication_changed", seconds(40));
+        relay.stop();
+        outbox.run("recover --yes");
+        outbox.wait_first_arrivals("first checked omitted last");
+    }
+}
+
+#[test]
 fn a_recovery_that_meets_a_lock_keeps_the_order_of_omitted_rows() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
