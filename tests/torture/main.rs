@@ -170,6 +170,9 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
         return;
     }
     assert!(!progress.streamed.contains(&0), "each of {STREAM_OUTCOMES:?} must occur: {:?}", progress.streamed);
+    if kit::Producer::of_run() == kit::Producer::Direct {
+        return assert_eq!(progress.pool_changes, (0, 0), "the direct producer has no pool");
+    }
     // The pool grows only after some seconds without a failure, which a short run may not have.
     let (grew, shrank) = progress.pool_changes;
     assert!(fault_duration < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
