@@ -30,18 +30,19 @@ fn a_start_that_moves_parked_rows_for_longer_than_its_time_limit_completes() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
-    outbox.sql.execute("insert into outbox_messages (aggregate_id) select generate_series(1, 4000)");
+    outbox.sql.execute("insert into outbox_messages (aggregate_id) select generate_series(1, 1200)");
     outbox.catch_up();
-    // The rows are in the queues of a former topic, and the server needs 1.5 s to move each batch of 500.
     outbox.sql.execute(
         "update walpost.parked_messages set topic = 'former';
-         create function delay() returns trigger language plpgsql as 'begin perform pg_sleep(1.5); return null; end';
-         create trigger delay after update of topic on walpost.parked_messages execute function delay();
-         insert into outbox_messages (aggregate_id, payload) values ('4000', 'behind'), ('other', 'free')",
+         insert into outbox_messages (aggregate_id, payload) values ('1200', 'behind'), ('other', 'free')",
     );
+    // The relay moves all batches but the last to their current topic before it reaches the time limit.
+    let delay = postgres.sql(&outbox.name);
+    delay.execute("begin; select from walpost.parked_messages order by id desc limit 1 for update");
     let job = outbox.walpost("run --until-caught-up").spawn();
-    assert_eq!(job.wait_exit(seconds(90)), 0, "{}", job.log());
-    assert!(job.log().contains("applying the current settings to the parked messages"), "{}", job.log());
+    wait_for(seconds(60), "the time limit", || job.log().contains("applying the current settings to the parked"));
+    delay.execute("rollback");
+    assert_eq!(job.wait_exit(seconds(60)), 0, "{}", job.log());
     assert_eq!(outbox.published(), "free");
-    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages where topic <> 'former'"), 4001);
+    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages where topic <> 'former'"), 1201);
 }
