@@ -118,6 +118,11 @@ impl TopicProblem {
         TopicProblem { code, obstacle: None, text: text.to_string() }
     }
 
+    #[cfg(test)]
+    pub(crate) fn missing() -> TopicProblem {
+        Code::UnknownTopicOrPartition.into()
+    }
+
     /// Returns what the user must change so that the topic accepts records.
     pub fn fix(&self, topic: &str, commands: &AdminCommands) -> String {
         let grant = |operation| commands.grant(&[operation], topic, false);

@@ -303,7 +303,7 @@ mod tests {
     impl TopicCheckKafkaCalls for ScriptedTopicRequests {
         fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
             match self.access {
-                TopicAccess::Missing => Err(rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition.into()),
+                TopicAccess::Missing => Err(TopicProblem::missing()),
                 _ => Ok(self.info),
             }
         }
