@@ -42,6 +42,10 @@ WHERE slot_name = $1::text AND table_oid = $2::oid AND last_row ->> 'key' = $3::
 SELECT (SELECT floor(extract(epoch FROM row_created_at))::int8 + $1::int8 FROM outbox_messages
         WHERE is_row AND isfinite(row_created_at) LIMIT 1)
 
+-- name: is_due
+-- $1 a Unix time, or NULL.
+SELECT ($1::int8 <= extract(epoch FROM now())) IS TRUE
+
 -- name: is_accounted_for
 -- Returns whether a last row still exists, or cleanup was due to delete it. $1 the table's oid, $2 the file that it had,
 -- $3 the row's due time, $4 whether keys are never reused. After TRUNCATE, the table has another file, and a newer row

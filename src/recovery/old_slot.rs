@@ -6,13 +6,15 @@
 use std::sync::Arc;
 
 use super::{Recovery, RecoveryPlan};
-use crate::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
-use crate::config::Settings;
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, columns, slot};
+use crate::config::{Settings, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::kafka::KafkaSink;
+use crate::message::outbox::Field;
 use crate::message::router::Router;
 use crate::names::quote_ident;
+use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::StreamError;
 use crate::postgres::error::may_pass;
 use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
@@ -41,11 +43,20 @@ impl Recovery<'_> {
             // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
             let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
             if keeps_slot || is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
-                let mut table = wanted_table(facts);
-                // If deletions have reached the last published row, a row could disappear right after its lookup.
-                table.row_filter = (facts.has_primary_key && !is_in_doubt).then(|| is_deleted(facts));
-                table.filter_is_optional = true;
-                wanted.push(table);
+                let mut selection = wanted_table(facts);
+                selection.row_filter = if is_replaced || !facts.has_primary_key {
+                    None
+                } else if !is_in_doubt {
+                    Some(is_deleted(facts, None))
+                } else if watch.is_due(client).await? {
+                    // The table has a new file. That may be the work of VACUUM FULL, or of TRUNCATE, which frees keys.
+                    lasting_id(table, facts).map(|id| is_deleted(facts, Some(id)))
+                } else {
+                    // Deletions have reached the last published row, so a row could disappear right after its lookup.
+                    None
+                };
+                selection.filter_is_optional = true;
+                wanted.push(selection);
             }
         }
         Ok((!wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
@@ -143,11 +154,19 @@ impl Recovery<'_> {
     }
 }
 
-/// Returns a filter for the streamed rows whose primary key is no longer in the table.
-fn is_deleted(table: &TableFacts) -> String {
+/// Returns the column of the message id, unless a restarted sequence could repeat its values.
+fn lasting_id<'a>(table: &Table, facts: &'a TableFacts) -> Option<&'a str> {
+    let mapping = columns::mapping(table, facts).ok()?;
+    let column = facts.column(mapping.column_name(Field::MessageId)?)?;
+    (!INTEGERS.contains(&column.value_type_oid)).then_some(&column.name)
+}
+
+/// Returns a filter for the streamed rows whose primary key is no longer in the table, or has another `message_id`.
+fn is_deleted(table: &TableFacts, message_id: Option<&str>) -> String {
     let streamed = quote_ident(&table.name);
     let key = table.columns.iter().filter(|column| column.key).map(|column| quote_ident(&column.name));
-    let terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
+    let mut terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
+    terms.extend(message_id.map(quote_ident).map(|id| format!("walpost_row.{id}::text = {streamed}.{id}::text")));
     format!("NOT EXISTS (SELECT FROM {} walpost_row WHERE {} OFFSET 0)", table.sql(), terms.join(" AND "))
 }
 

@@ -177,6 +177,12 @@ impl LastRowWatch {
         query::read(client, &self.table.sql()).one(statement!(notes, has_deletions), &[&self.table.oid]).await
     }
 
+    /// Returns whether walpost's own cleanup was due to delete the last row.
+    pub(crate) async fn is_due(&self, client: &Client) -> Result<bool, QueryError> {
+        let due_at = self.parse(&self.read(client).await?).and_then(|row| row.due_at);
+        query::read(client, "the server's clock").one(statement!(notes, is_due), &[&due_at]).await
+    }
+
     /// Returns the reason to doubt that the table has all of its unpublished rows, if there is one.
     pub(crate) async fn missing_rows(&self, client: &Client) -> Result<Option<String>, QueryError> {
         self.missing_rows_since(client, &self.read(client).await?, Some(&self.slot)).await

@@ -23,7 +23,8 @@ use crate::units::Lsn;
 pub struct WantedTable {
     pub facts: TableFacts,
     pub row_filter: Option<String>,
-    /// Whether a row that lacks a column of the filter passes it. Otherwise, such a row is an error.
+    /// Whether a row passes if it lacks a column of the filter, or if its value does not fit the column's current type.
+    /// Otherwise, such a row is an error.
     pub filter_is_optional: bool,
     /// The filter applies only to the transactions that commit after this position.
     pub filtered_after: Lsn,
@@ -102,7 +103,11 @@ impl WantedTable {
         let mut params: Vec<&dyn Param> = vec![&places];
         params.extend(values.iter().map(|column| column as &dyn Param));
         let statement = fill(statement!(connector, passes_filter), &words);
-        Ok(query::to(client, "apply", "the row filter").all(&statement, &params).await?)
+        let is_data_exception = |error: &QueryError| error.sqlstate().is_some_and(|code| code.starts_with("22"));
+        match query::to(client, "apply", "the row filter").all(&statement, &params).await {
+            Err(error) if self.filter_is_optional && is_data_exception(&error) => Ok(vec![true; rows.len()]),
+            verdicts => Ok(verdicts?),
+        }
     }
 }
 
