@@ -190,7 +190,12 @@ impl Run<'_> {
         }
         if matches!(obstacle, Obstacle::Locked) {
             let is_blocked = "select count(*) > 0 from pg_locks where not granted";
-            self.wait("the relay to meet the lock", || self.is_streaming() || self.outbox.sql.is_true(is_blocked));
+            // A recovery that keeps the slot polls for the end of the transaction, so `pg_locks` does not show its wait.
+            self.wait("the relay to meet the lock", || {
+                self.is_streaming()
+                    || self.outbox.sql.is_true(is_blocked)
+                    || relay.log().contains("recovery is blocked")
+            });
         }
         migration.execute(repair);
         if std::mem::take(&mut self.owes_warning) && !self.has_operator {
