@@ -14,7 +14,7 @@ use crate::kafka::KafkaSink;
 use crate::message::outbox::Field;
 use crate::message::router::Router;
 use crate::names::quote_ident;
-use crate::pgoutput::oid::INTEGERS;
+use crate::pgoutput::oid::{STRINGS, UUID};
 use crate::postgres::StreamError;
 use crate::postgres::error::may_pass;
 use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
@@ -154,11 +154,11 @@ impl Recovery<'_> {
     }
 }
 
-/// Returns the column of the message id, unless a restarted sequence could repeat its values.
+/// Returns the column of the message id if it is a UUID or text. A restarted sequence could repeat a number.
 fn lasting_id<'a>(table: &Table, facts: &'a TableFacts) -> Option<&'a str> {
     let mapping = columns::mapping(table, facts).ok()?;
     let column = facts.column(mapping.column_name(Field::MessageId)?)?;
-    (!INTEGERS.contains(&column.value_type_oid)).then_some(&column.name)
+    (column.value_type_oid == UUID || STRINGS.contains(&column.value_type_oid)).then_some(&column.name)
 }
 
 /// Returns a filter for the streamed rows whose primary key is no longer in the table, or has another `message_id`.
