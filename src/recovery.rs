@@ -6,8 +6,8 @@
 //! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
 //! `first_rows` if it has started before its tables existed.
 //!
-//! `old_slot` first publishes the events that only a readable slot has. A table that cannot be read gets a gap from
-//! `obstacles`, which `table_gaps` closes while the relay streams.
+//! `old_slot` first publishes the events that only a readable slot has, which `deleted_rows` finds. A table that cannot be
+//! read gets a gap from `obstacles`, which `table_gaps` closes while the relay streams.
 //!
 //! # Backfills
 //!
@@ -43,6 +43,7 @@ use crate::table::reader::TableReader;
 
 pub(crate) mod automatic;
 mod decision;
+mod deleted_rows;
 mod earlier_rows;
 mod execute;
 pub(crate) mod first_rows;

@@ -14,5 +14,3 @@ pub(crate) const INT8: u32 = 20;
 pub(crate) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 pub(crate) const TIMES: [u32; 2] = [TIMESTAMP, TIMESTAMPTZ];
 pub(crate) const TEXT_ARRAYS: [u32; 2] = [1009, 1015];
-/// The types `text`, `char` and `varchar`.
-pub(crate) const STRINGS: [u32; 3] = [TEXT, 1042, 1043];

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::new_slot::{Snapshots, wait_for_previous_relay};
 use super::plan::RecoveryPlan;
+use super::progress::Progress;
 use super::rows::TableRowSelection;
 use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, start_sink, try_again};
 use crate::catalog::{fingerprint, members};
@@ -100,9 +101,9 @@ impl Recovery<'_> {
         if self.kind.relay().is_none() {
             self.screen(plan, &self.tables_left(plan, progress.as_ref())).await?;
         }
-        let tables = self.tables_left(plan, progress.as_ref());
+        let mut tables = self.tables_left(plan, progress.as_ref());
         let pid = reader.pid();
-        let (consistent_point, snapshots) = match plan.slot {
+        let (consistent_point, mut snapshots) = match plan.slot {
             SlotHandling::Leave => (None, Snapshots::OfEachTable),
             SlotHandling::Keep => {
                 self.begin(plan).await?;
@@ -119,59 +120,83 @@ impl Recovery<'_> {
                 (Some(progress.insert(current).consistent_point()), snapshots)
             }
         };
-        if plan.only_copies.is_some() {
+        if plan.only_copies.is_some() || plan.drains_slot() {
             publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
         let stores_last_rows = plan.horizon.is_some() && notes::is_available(&self.control).await?;
+        let slot_position = progress.as_ref().map(Progress::slot_position).or(consistent_point);
         let publishing = async {
-            for (index, rows) in tables.iter().enumerate() {
-                self.show_progress(plan, tables.len() - index);
-                publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.table, &rows.facts));
-                let rows_before = publisher.tally.rows;
-                self.publish_table(plan, rows, snapshots, &mut publisher, &mut reader, sink).await?;
-                if let Some(progress) = progress.as_mut().filter(|_| !self.has_obstacle(&rows.facts)) {
-                    progress.complete(&self.control, &rows.facts, publisher.tally.rows > rows_before).await?;
+            for rewrites in 1.. {
+                let mut rewritten = Vec::new();
+                for (index, rows) in tables.iter().enumerate() {
+                    self.show_progress(plan, tables.len() - index + rewritten.len());
+                    publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.table, &rows.facts));
+                    let rows_before = publisher.tally.rows;
+                    if !self.publish_table(plan, rows, &snapshots, &mut publisher, &mut reader, sink).await? {
+                        rewritten.push(*rows);
+                    } else if let Some(progress) = progress.as_mut().filter(|_| !self.has_obstacle(&rows.facts)) {
+                        progress.complete(&self.control, &rows.facts, publisher.tally.rows > rows_before).await?;
+                    }
                 }
+                if snapshots != Snapshots::OfEachTable {
+                    reader.end().await.map_err(replication_failed)?;
+                }
+                let Some(progress) = progress.as_mut().filter(|_| !rewritten.is_empty()) else { break };
+                snapshots = self.drain_again(plan, progress, &mut reader, rewrites).await?;
+                publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
+                tables = rewritten;
             }
             Fallible::Ok(())
         };
         tokio::select! {
             Err(error) = self.yield_to_migrations(pid) => return Err(error),
-            Err(error) = self.watch_slot(consistent_point) => return Err(error),
+            Err(error) = self.watch_slot(slot_position) => return Err(error),
             published = publishing => published?,
         }
-        if snapshots == Snapshots::OfTheSlot {
-            reader.end().await.map_err(replication_failed)?;
+        if let Some(progress) = &mut progress {
+            self.advance_slot(plan, progress).await?;
         }
         Ok((publisher.tally, consistent_point))
     }
 
+    /// Returns false, and publishes nothing, if the table was rewritten or truncated after the snapshot.
     async fn publish_table(
         &self,
         plan: &RecoveryPlan,
         rows: &TableRowSelection,
-        snapshots: Snapshots,
+        snapshots: &Snapshots,
         publisher: &mut TablePublisher<'_>,
         reader: &mut TableReader,
         sink: &mut KafkaSink,
-    ) -> Fallible {
-        if snapshots == Snapshots::OfEachTable {
-            rows.begin(reader, self.limits_lock_waits()).await?;
-            if plan.slot != SlotHandling::Leave {
-                self.wait_for_standby(plan).await?;
+    ) -> Fallible<bool> {
+        let mut is_intact = true;
+        match snapshots {
+            Snapshots::OfTheSlot => {}
+            Snapshots::OfEachTable => {
+                rows.begin(reader, self.limits_lock_waits()).await?;
+                if plan.slot != SlotHandling::Leave {
+                    self.wait_for_standby(plan).await?;
+                }
+            }
+            Snapshots::BeforeLookups(files) => {
+                rows.lock(reader, self.limits_lock_waits()).await?;
+                let now = recovery::storage(&self.control, rows.facts.oid).await?;
+                is_intact = files.get(&rows.facts.oid).is_some_and(|before| !recovery::rewritten(before, &now));
             }
         }
         // Rows may have been deleted while the recovery was waiting for the snapshot.
-        if self.tolerate(&rows.table, &rows.facts, self.require_rows(rows, None).await)?.is_some() {
+        if is_intact && self.tolerate(&rows.table, &rows.facts, self.require_rows(rows, None).await)?.is_some() {
             rows.note_shortcut(&self.control).await?;
             let mut source = rows.open(publisher, reader, None).await?;
             publisher.publish(&mut source, reader, sink).await?;
         }
-        if snapshots == Snapshots::OfEachTable {
-            reader.end().await.map_err(replication_failed)?;
+        match snapshots {
+            Snapshots::OfTheSlot => {}
+            Snapshots::OfEachTable => reader.end().await.map_err(replication_failed)?,
+            Snapshots::BeforeLookups(_) => reader.unlock().await.map_err(replication_failed)?,
         }
-        Ok(())
+        Ok(is_intact)
     }
 
     /// A snapshot can show commits that a synchronous standby lacks. This later commit waits until it has them.

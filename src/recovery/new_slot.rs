@@ -1,5 +1,6 @@
 //! Replaces the slot, and chooses snapshots that leave no hole between the tables and the stream.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -25,12 +26,15 @@ const VISIBILITY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const SHARED_LOCKS_MAX: usize = 64;
 
 /// The snapshots in which the tables are read.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 pub(super) enum Snapshots {
     /// The reader is in the new slot's snapshot, and has locked all tables. No row comes from both sources.
     OfTheSlot,
     /// Each table gets its own, later snapshot. The stream duplicates the rows that have committed in between.
     OfEachTable,
+    /// The reader is in a snapshot that has all rows which a kept slot has not sent, and locks one table at a time. That
+    /// holds for a table while it has these files.
+    BeforeLookups(BTreeMap<u32, TableStorage>),
 }
 
 impl Recovery<'_> {
@@ -39,20 +43,22 @@ impl Recovery<'_> {
     pub(super) async fn prepare_slot(
         &self,
         plan: &RecoveryPlan,
-        mut progress: Option<Progress>,
+        progress: Option<Progress>,
         reader: &mut TableReader,
     ) -> Fallible<(Progress, Snapshots)> {
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
-        if progress.is_some() {
+        let mut prepared = None;
+        if let Some(mut progress) = progress {
             tracing::info!("slot {}: continuing the interrupted recovery", self.outbox.postgres.slot);
+            wait_for_previous_relay(plan, takeover_at).await;
+            let snapshots = self.drain_again(plan, &mut progress, reader, 0).await?;
+            prepared = Some((progress, snapshots));
         } else if let Some(tables) = &plan.only_copies {
             wait_for_previous_relay(plan, takeover_at).await;
-            if let Some(lsn) = self.drain_slot(plan, tables).await? {
-                progress = Some(self.begin_progress(plan, lsn, "was kept").await?);
-            }
+            prepared = self.drain_slot(plan, tables, reader).await?;
         }
-        let (mut progress, snapshots) = match progress {
-            Some(progress) => (progress, Snapshots::OfEachTable),
+        let (mut progress, snapshots) = match prepared {
+            Some(prepared) => prepared,
             None => self.replace_slot(plan, reader).await?,
         };
         if snapshots == Snapshots::OfTheSlot {
@@ -79,7 +85,7 @@ impl Recovery<'_> {
             reader.begin().await.map_err(replication_failed)?;
             match self.report_wait(reader.create_slot(name), pid).await? {
                 Ok(lsn) => {
-                    let progress = self.begin_progress(plan, lsn, "was created").await?;
+                    let progress = self.begin_progress(plan, lsn, None).await?;
                     return Ok((progress, self.lock_all(plan, &before, reader).await?));
                 }
                 // Beside many savepoints or rollbacks, the slot's snapshot is "too large".
@@ -90,7 +96,7 @@ impl Recovery<'_> {
         let session = self.connector.sql(RECOVER).await?;
         let creation = slot::create(&session, plan.database.version, name, CREATION_TIMEOUT);
         let lsn = self.report_wait(creation, pid).await??;
-        Ok((self.begin_progress(plan, lsn, "was created").await?, Snapshots::OfEachTable))
+        Ok((self.begin_progress(plan, lsn, None).await?, Snapshots::OfEachTable))
     }
 
     /// Returns the files of all tables, or `None` if one transaction should not lock so many.

@@ -1,20 +1,25 @@
 //! Publishes the events of which a readable slot may hold the only copy: logical messages, deleted rows, and the rows of
 //! dropped tables. They precede the rows from the tables, so a key whose old rows were deleted still ends with its newest.
 //!
-//! The slot is then advanced instead of replaced, so it also keeps the events that commit in the meantime.
+//! The tables' snapshot is taken before `deleted_rows` looks for any row, so a later deletion cannot hide one. The slot is
+//! advanced only after the tables have been read, so it still has its rows after an interruption or a `TRUNCATE`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Recovery, RecoveryPlan};
-use crate::catalog::{self, InspectedTable, Inspection, TableFacts, columns, slot};
-use crate::config::{Settings, Table};
+use serde::{Deserialize, Serialize};
+
+use super::deleted_rows::is_comparable;
+use super::new_slot::Snapshots;
+use super::progress::Progress;
+use super::rows::TableRowSelection;
+use super::{Recovery, RecoveryPlan, replication_failed, start_sink};
+use crate::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
+use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::kafka::KafkaSink;
-use crate::message::outbox::Field;
 use crate::message::router::Router;
-use crate::names::quote_ident;
-use crate::pgoutput::oid::{STRINGS, UUID};
 use crate::postgres::StreamError;
 use crate::postgres::error::may_pass;
 use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
@@ -22,7 +27,52 @@ use crate::relay::session::{KnownTables, WaitingRowsPublisher};
 use crate::status::Telemetry;
 use crate::store::parked::ParkedStore;
 use crate::table::last_row::LastRowWatch;
+use crate::table::reader::TableReader;
+use crate::table::recovery;
 use crate::units::{Lsn, counted};
+
+/// If a table is rewritten after each of this many snapshots, the slot sends all of its rows, and any snapshot will do.
+const REWRITES_MAX: usize = 3;
+
+/// The part of a kept slot that a recovery replaces with the rows of the tables.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct KeptSlot {
+    /// The slot stays here until it is advanced to `to`.
+    pub position: u64,
+    from: u64,
+    pub to: u64,
+    /// The position before which the slot's rows of a table are settled, by the table's OID.
+    settled: BTreeMap<u32, u64>,
+    /// The tables that could be read when the slot was first drained.
+    readable: BTreeSet<u32>,
+    /// The number of completed passes over the slot that published rows.
+    passes: u8,
+}
+
+impl KeptSlot {
+    fn settle(&mut self, tables: &[WantedTable]) {
+        self.passes = self.passes.saturating_add(1);
+        let sent = tables.iter().filter(|table| !table.commits.is_empty());
+        self.settled.extend(sent.map(|table| (table.facts.oid, table.commits.end.0.min(self.to))));
+    }
+
+    /// Selects the rows of a table that are not settled.
+    fn rest_of(&self, plan: &RecoveryPlan, table: &TableFacts) -> WantedTable {
+        let mut wanted = WantedTable::in_own_slot(table.clone(), plan.database.publication.as_ref());
+        wanted.commits = Lsn(self.settled.get(&table.oid).copied().unwrap_or(self.from))..Lsn(self.to);
+        wanted
+    }
+
+    /// Adds the other tables without any of their rows, so that their former partitions are not attributed to `wanted`.
+    fn add_others(&self, plan: &RecoveryPlan, wanted: &mut Vec<WantedTable>) {
+        let known = BTreeSet::from_iter(wanted.iter().map(|table| table.facts.oid));
+        for other in plan.tables().map(|rows| &rows.facts).chain(&plan.dropped).filter(|it| !known.contains(&it.oid)) {
+            let mut table = self.rest_of(plan, other);
+            table.commits.end = Lsn::INVALID;
+            wanted.push(table);
+        }
+    }
+}
 
 impl Recovery<'_> {
     /// Returns the tables that may lack some of the slot's rows, or `None` if the slot has no event that the tables lack.
@@ -33,59 +83,33 @@ impl Recovery<'_> {
         lost: &[TableFacts],
         is_replaced: bool,
     ) -> Fallible<Option<Vec<WantedTable>>> {
-        let client = &self.control;
         let keeps_slot = self.was_requested(database).await?;
         let wanted_table = |facts: &TableFacts| WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
         let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
         for InspectedTable { table, facts, .. } in tables {
             let watch = LastRowWatch::new(table, facts);
             let is_in_doubt = is_replaced || self.may_lack_rows(&watch).await?;
-            // A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
-            let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
-            if keeps_slot || is_in_doubt || !is_own_cleanup && watch.has_deletions(client).await? {
+            if keeps_slot || is_in_doubt || self.suspects_deletions(&watch).await? {
                 let mut selection = wanted_table(facts);
-                selection.row_filter = if is_replaced || !facts.has_primary_key {
-                    None
-                } else if !is_in_doubt {
-                    Some(is_deleted(facts, None))
-                } else if watch.is_due(client).await? {
-                    // The table has a new file. That may be the work of VACUUM FULL, or of TRUNCATE, which frees keys.
-                    lasting_id(table, facts).map(|id| is_deleted(facts, Some(id)))
-                } else {
-                    // Deletions have reached the last published row, so a row could disappear right after its lookup.
-                    None
-                };
-                selection.filter_is_optional = true;
+                if !is_replaced {
+                    selection.row_filter = self.lookup(table, &watch, is_in_doubt).await?;
+                }
                 wanted.push(selection);
             }
         }
         Ok((!wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
     }
 
-    /// A temporary failure is no reason for doubt, because the slot's rows would then overtake the omitted ones.
-    async fn may_lack_rows(&self, watch: &LastRowWatch) -> Fallible<bool> {
-        loop {
-            match watch.missing_rows(&self.control).await {
-                Ok(reason) => return Ok(reason.is_some()),
-                // The lock's holder has a transaction id, so draining or replacing the slot would wait for it too.
-                Err(error) if error.sqlstate() == Some("55P03") => {
-                    self.report_wait(self.wait_until_visible(), None).await??;
-                }
-                Err(error) if may_pass(error.sqlstate()) => return Err(error.into()),
-                Err(_) => return Ok(true),
-            }
-        }
-    }
-
-    /// Publishes these events, and returns the position at which the slot continues, or `None` if it must be replaced.
-    pub(super) async fn drain_slot(&self, plan: &RecoveryPlan, tables: &[WantedTable]) -> Fallible<Option<Lsn>> {
-        let RecoveryPlan { database, checkpoint, .. } = plan;
-        let name = &checkpoint.slot_name;
+    /// Publishes these events. Returns `None` if the slot must be replaced.
+    pub(super) async fn drain_slot(
+        &self,
+        plan: &RecoveryPlan,
+        only_copies: &[WantedTable],
+        reader: &mut TableReader,
+    ) -> Fallible<Option<(Progress, Snapshots)>> {
         let Some(position) = self.free_slot(plan).await?.and_then(|slot| slot.confirmed_flush_lsn) else {
             return Ok(None);
         };
-        let is_same_wal = checkpoint.system_identifier == database.identity.system_identifier
-            && Some(checkpoint.timeline) == database.identity.timeline;
         // The slot continues after all transactions that were open when the publication changed, so no later session
         // decodes one of them: see `catalog::keeps_outdated_publications`.
         self.report_wait(self.wait_until_visible(), None).await??;
@@ -93,83 +117,185 @@ impl Recovery<'_> {
         let to = catalog::identity(&self.control).await?.flush_lsn;
         // Afterwards, a row that a lookup does not find has really been deleted.
         self.report_wait(self.wait_until_visible(), None).await??;
-        self.wait_for_standby(plan).await?;
-        let section = SlotSection {
-            slot: name,
-            publications: std::slice::from_ref(&self.outbox.postgres.publication),
-            tables: tables.iter().collect(),
-            messages: self.outbox.messages.prefix.as_deref(),
-            from: if is_same_wal && checkpoint.confirmed_lsn <= to {
-                position.max(checkpoint.confirmed_lsn)
-            } else {
-                position
-            },
-            to,
-        };
-        // A deleted row must not overtake the surviving rows before it, so those come from the slot too.
-        let mut widened = tables.to_vec();
-        if tables.iter().any(|table| table.row_filter.is_some()) {
-            let search =
-                async { CopiedSlot::open_original(&self.connector, &section).await?.last_rows(&self.control).await };
-            let last_deleted = search.await.map_err(|error| failed(name, error))?;
-            for table in &mut widened {
-                table.filtered_after = last_deleted.get(&table.facts.oid).copied().unwrap_or(Lsn::INVALID);
-            }
-            self.free_slot(plan).await?;
-        }
-        let section = SlotSection { tables: widened.iter().collect(), ..section };
-        let mut publisher = WaitingRowsPublisher {
-            client: &self.control,
-            outbox: &Arc::new(self.outbox.clone()),
-            tables: KnownTables::of(self.outbox, tables.iter().map(|table| &table.facts)),
-            router: Router::new(self.outbox)?,
-            // Unlike the rows from a table, these have tokens, so read-back skips those that are already published.
-            sink: KafkaSink::start(Arc::new(Settings::clone(self.outbox)))?,
-            // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
-            parked: ParkedStore { epoch: checkpoint.epoch + i64::from(!is_same_wal), ..self.parked_store(plan) },
-            topic_gate: None,
-            telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
-        };
-        let reader = CopiedSlot::open_original(&self.connector, &section).await.map_err(|error| failed(name, error))?;
-        let result = publisher.publish(reader, &section, async |_| Ok(())).await;
-        if let events @ 1.. = publisher.telemetry.metrics.messages_published.get() {
-            tracing::info!("slot {name}: published {} that the tables may lack", counted(events, "event"));
-        }
-        let why = match result {
-            Ok(()) if database.has_readable_slot() => {
-                self.free_slot(plan).await?;
-                slot::advance(&self.control, name, to).await?;
-                return Ok(self.free_slot(plan).await?.and_then(|slot| slot.confirmed_flush_lsn));
+        let confirmed = plan.checkpoint.confirmed_lsn;
+        let from = if is_same_wal(plan) && confirmed <= to { position.max(confirmed) } else { position };
+        let is_kept = plan.database.has_readable_slot();
+        let tables = if is_kept { self.tables_left(plan, None) } else { Vec::new() };
+        let readable = tables.iter().map(|rows| rows.facts.oid).collect();
+        let mut kept = KeptSlot { position: position.0, from: from.0, to: to.0, readable, ..KeptSlot::default() };
+
+        let mut wanted = Vec::from_iter(tables.iter().map(|rows| kept.rest_of(plan, &rows.facts)));
+        wanted.extend(only_copies.iter().filter(|table| !kept.readable.contains(&table.facts.oid)).cloned());
+        let snapshots = self.select_deleted(plan, &kept, &tables, false, &mut wanted, reader).await?;
+        let why = match self.publish_section(plan, &kept, &wanted).await? {
+            Ok(()) if is_kept => {
+                kept.settle(&wanted);
+                return Ok(Some((self.begin_progress(plan, to, Some(kept)).await?, snapshots)));
             }
             Ok(()) => "it is older than its publication".to_owned(),
             Err(CopiedSlotError::Stream(StreamError::Server(error))) if !may_pass(Some(&error.sqlstate)) => {
                 error.text()
             }
-            Err(error) => return Err(failed(name, error)),
+            Err(error) => return Err(self.unpublished(error)),
         };
         tracing::warn!(
-            "slot {name} cannot send all of its events, so later events that are in no table may be lost: {why}"
+            "slot {} cannot send all of its events, so later events that are in no table may be lost: {why}",
+            plan.checkpoint.slot_name
         );
+        reader.end().await.map_err(replication_failed)?;
         Ok(None)
+    }
+
+    /// Publishes the rows of a kept slot that the remaining tables have lost since it was drained. `rewrites` is the
+    /// number of snapshots after which they were rewritten.
+    pub(super) async fn drain_again(
+        &self,
+        plan: &RecoveryPlan,
+        progress: &mut Progress,
+        reader: &mut TableReader,
+        rewrites: usize,
+    ) -> Fallible<Snapshots> {
+        let Some(kept) = progress.kept_slot() else { return Ok(Snapshots::OfEachTable) };
+        let tables = self.tables_left(plan, Some(progress));
+        let mut wanted = Vec::from_iter(tables.iter().map(|rows| kept.rest_of(plan, &rows.facts)));
+        kept.add_others(plan, &mut wanted);
+        let snapshots = if rewrites < REWRITES_MAX {
+            self.select_deleted(plan, kept, &tables, rewrites > 0, &mut wanted, reader).await?
+        } else {
+            Snapshots::OfEachTable
+        };
+        self.publish_again(plan, progress, &wanted).await?;
+        Ok(snapshots)
+    }
+
+    /// Gives up a kept slot's copy of the rows. It first sends those of the tables that could not be read after all.
+    pub(super) async fn advance_slot(&self, plan: &RecoveryPlan, progress: &mut Progress) -> Fallible {
+        let Some(kept) = progress.kept_slot().cloned() else { return Ok(()) };
+        let mut unread = plan.dropped.clone();
+        unread.extend(self.obstacles.borrow().values().map(|(watch, _)| watch.table.clone()));
+        unread.retain(|table| kept.readable.contains(&table.oid) && !progress.is_done(table));
+        let mut wanted = Vec::from_iter(unread.iter().map(|table| kept.rest_of(plan, table)));
+        kept.add_others(plan, &mut wanted);
+        self.publish_again(plan, progress, &wanted).await?;
+        self.free_slot(plan).await?;
+        self.check_slot(Lsn(kept.position)).await?;
+        slot::advance(&self.control, &plan.checkpoint.slot_name, Lsn(kept.to)).await?;
+        Ok(())
+    }
+
+    async fn publish_again(&self, plan: &RecoveryPlan, progress: &mut Progress, wanted: &[WantedTable]) -> Fallible {
+        let has_rows = wanted.iter().any(|table| !table.commits.is_empty());
+        let Some(mut kept) = progress.kept_slot().filter(|_| has_rows).cloned() else { return Ok(()) };
+        self.publish_section(plan, &kept, wanted).await?.map_err(|error| self.unpublished(error))?;
+        kept.settle(wanted);
+        progress.set_kept_slot(&self.control, kept).await
+    }
+
+    /// Takes the snapshot of `tables`, with which `wanted` begins. Each wanted table is then limited to the rows up to
+    /// its last deleted one, which must not overtake the surviving rows before it.
+    async fn select_deleted(
+        &self,
+        plan: &RecoveryPlan,
+        kept: &KeptSlot,
+        tables: &[&TableRowSelection],
+        were_rewritten: bool,
+        wanted: &mut [WantedTable],
+        reader: &mut TableReader,
+    ) -> Fallible<Snapshots> {
+        let (mut files, mut without_lookup) = (BTreeMap::new(), Vec::new());
+        let was_requested = self.was_requested(&plan.database).await?;
+        for (rows, table) in tables.iter().zip(wanted.iter_mut()) {
+            files.insert(rows.facts.oid, recovery::storage(&self.control, rows.facts.oid).await?);
+            if plan.is_other_table || table.commits.is_empty() {
+                continue;
+            }
+            let watch = LastRowWatch::new(&rows.table, &rows.facts);
+            let is_in_doubt = were_rewritten || self.may_lack_rows(&watch).await?;
+            table.row_filter = self.lookup(&rows.table, &watch, is_in_doubt).await?;
+            if table.row_filter.is_some() {
+                continue;
+            }
+            if is_comparable(rows) || was_requested || is_in_doubt || self.suspects_deletions(&watch).await? {
+                without_lookup.push(*rows);
+            } else {
+                table.commits.end = Lsn::INVALID;
+            }
+        }
+        reader.begin_with_snapshot().await.map_err(replication_failed)?;
+        self.wait_for_standby(plan).await?;
+        let surviving = self.surviving_rows(&without_lookup, reader).await?;
+        let is_searched =
+            Vec::from_iter(wanted.iter().map(|table| table.row_filter.is_some() || surviving.includes(&table.facts)));
+        if is_searched.contains(&true) {
+            self.free_slot(plan).await?;
+            let search = self.last_deleted(&self.section(kept, wanted), surviving).await;
+            let (last_deleted, is_complete) = search.map_err(|error| self.unpublished(error))?;
+            for (table, _) in wanted.iter_mut().zip(is_searched).filter(|(_, is_searched)| *is_searched) {
+                table.row_filter = None;
+                // A slot that is older than its publication always fails at the same row.
+                if is_complete || !plan.database.has_readable_slot() {
+                    table.commits.end = last_deleted.get(&table.facts.oid).map_or(Lsn::INVALID, |lsn| Lsn(lsn.0 + 1));
+                }
+            }
+        }
+        Ok(Snapshots::BeforeLookups(files))
+    }
+
+    fn section<'s>(&'s self, kept: &KeptSlot, tables: &'s [WantedTable]) -> SlotSection<'s> {
+        SlotSection {
+            slot: &self.outbox.postgres.slot,
+            publications: std::slice::from_ref(&self.outbox.postgres.publication),
+            tables: tables.iter().collect(),
+            messages: None,
+            from: Lsn(kept.from),
+            to: Lsn(kept.to),
+        }
+    }
+
+    /// The inner result tells whether the whole section was published, once the slot had been opened.
+    async fn publish_section(
+        &self,
+        plan: &RecoveryPlan,
+        kept: &KeptSlot,
+        wanted: &[WantedTable],
+    ) -> Fallible<Result<(), CopiedSlotError>> {
+        let is_first = kept.passes == 0;
+        let messages = self.outbox.messages.prefix.as_deref().filter(|_| is_first);
+        let section = &SlotSection { messages, ..self.section(kept, wanted) };
+        self.free_slot(plan).await?;
+        // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
+        let epoch = plan.checkpoint.epoch + i64::from(!is_same_wal(plan));
+        let mut publisher = WaitingRowsPublisher {
+            client: &self.control,
+            outbox: &Arc::new(self.outbox.clone()),
+            tables: KnownTables::of(self.outbox, section.tables.iter().map(|table| &table.facts)),
+            router: Router::new(self.outbox)?,
+            // The rows of the first pass have tokens, so read-back skips those that are already published.
+            sink: if is_first {
+                KafkaSink::start(Arc::new(Settings::clone(self.outbox)))?
+            } else {
+                start_sink(self.outbox)?
+            },
+            parked: ParkedStore { epoch, ..self.parked_store(plan) },
+            topic_gate: None,
+            earlier_passes: kept.passes,
+            telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
+        };
+        let slot =
+            CopiedSlot::open_original(&self.connector, section).await.map_err(|error| self.unpublished(error))?;
+        let result = publisher.publish(slot, section, async |_| Ok(())).await;
+        if let events @ 1.. = publisher.telemetry.metrics.messages_published.get() {
+            tracing::info!("slot {}: published {} that the tables may lack", section.slot, counted(events, "event"));
+        }
+        Ok(result)
+    }
+
+    fn unpublished(&self, error: CopiedSlotError) -> Failure {
+        Failure::from(error).context(format!("not all events of slot {} were published", self.outbox.postgres.slot))
     }
 }
 
-/// Returns the column of the message id if it is a UUID or text. A restarted sequence could repeat a number.
-fn lasting_id<'a>(table: &Table, facts: &'a TableFacts) -> Option<&'a str> {
-    let mapping = columns::mapping(table, facts).ok()?;
-    let column = facts.column(mapping.column_name(Field::MessageId)?)?;
-    (column.value_type_oid == UUID || STRINGS.contains(&column.value_type_oid)).then_some(&column.name)
-}
-
-/// Returns a filter for the streamed rows whose primary key is no longer in the table, or has another `message_id`.
-fn is_deleted(table: &TableFacts, message_id: Option<&str>) -> String {
-    let streamed = quote_ident(&table.name);
-    let key = table.columns.iter().filter(|column| column.key).map(|column| quote_ident(&column.name));
-    let mut terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
-    terms.extend(message_id.map(quote_ident).map(|id| format!("walpost_row.{id}::text = {streamed}.{id}::text")));
-    format!("NOT EXISTS (SELECT FROM {} walpost_row WHERE {} OFFSET 0)", table.sql(), terms.join(" AND "))
-}
-
-fn failed(slot: &str, error: CopiedSlotError) -> Failure {
-    Failure::from(error).context(format!("not all events of slot {slot} were published"))
+fn is_same_wal(RecoveryPlan { database, checkpoint, .. }: &RecoveryPlan) -> bool {
+    checkpoint.system_identifier == database.identity.system_identifier
+        && Some(checkpoint.timeline) == database.identity.timeline
 }

@@ -36,6 +36,11 @@ pub(crate) struct RecoveryPlan {
     /// Whether the earlier publication may have omitted rows that are older than the horizon.
     pub doubts_older_rows: bool,
     pub(super) tables: Vec<TableRowSelection>,
+    /// The lost tables for which the settings still say how their rows are mapped.
+    pub(super) dropped: Vec<TableFacts>,
+    continues_kept_slot: bool,
+    /// Whether the only table has replaced the one whose rows the slot has.
+    pub(super) is_other_table: bool,
     /// See [`Recovery::only_copies`].
     pub(super) only_copies: Option<Vec<WantedTable>>,
 }
@@ -47,7 +52,7 @@ impl RecoveryPlan {
 
     /// Returns whether the slot's own events are published first, after which the slot is kept.
     pub(crate) fn drains_slot(&self) -> bool {
-        self.only_copies.is_some() && self.database.has_readable_slot()
+        self.continues_kept_slot || self.only_copies.is_some() && self.database.has_readable_slot()
     }
 
     pub(crate) fn warn_about_lost_tables(&self) {
@@ -211,10 +216,10 @@ impl Recovery<'_> {
         let lost = former_tables::lost(&self.control, outbox, &inspected_tables).await?;
         let slot = situation.handling(self.kind);
         let progress = self.stored_progress(&database).await?;
+        let dropped = Vec::from_iter(lost.iter().filter(|it| outbox.list.with_oid(it.oid).is_some()).cloned());
+        let continues_kept_slot = progress.as_ref().is_some_and(|progress| progress.kept_slot().is_some());
         let mut only_copies = None;
         if situation.drops_readable_events(self.kind) && progress.is_none() {
-            // The settings must still say how the rows of a lost table are mapped.
-            let dropped = Vec::from_iter(lost.iter().filter(|it| outbox.list.with_oid(it.oid).is_some()).cloned());
             only_copies = self.only_copies(&database, &inspected_tables, &dropped, is_other_table).await?;
         }
         if self.can_leave_gaps {
@@ -223,8 +228,9 @@ impl Recovery<'_> {
             let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
             inspected_tables.retain(|table| !with_gap.contains(&table.facts.oid));
         }
-        // Otherwise, the recovery must wait for the transaction that holds the lock in any case.
-        if self.limits_lock_waits() && progress.is_some_and(|progress| progress.is_visible()) {
+        // Otherwise, the recovery must wait for the transaction that holds the lock in any case. A kept slot
+        // waits too, because that transaction may truncate the table.
+        if self.limits_lock_waits() && !continues_kept_slot && progress.is_some_and(|progress| progress.is_visible()) {
             self.skip_locked_tables(&inspected_tables).await?;
         }
         let joined = JoinRecord::read_all(&self.control, outbox).await?;
@@ -280,6 +286,9 @@ impl Recovery<'_> {
             horizon,
             doubts_older_rows,
             tables,
+            dropped,
+            continues_kept_slot,
+            is_other_table,
             only_copies,
         })
     }

@@ -1,7 +1,7 @@
 //! Lets an interrupted recovery keep its new slot, and skip the tables that it has completed.
 //!
 //! The progress is a note in the checkpoint. It only saves work: without it, a recovery replaces the slot again and reads
-//! all tables, as earlier releases do. The note applies only while the slot is exactly as it was created.
+//! all tables, as earlier releases do. The note applies only while the slot is exactly as it was created or kept.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::old_slot::KeptSlot;
 use super::{OperatorChoices, Recovery, RecoveryKind, RecoveryPlan};
 use crate::catalog::{Inspection, TableFacts};
 use crate::failure::Fallible;
@@ -57,6 +58,9 @@ struct ProgressNote {
     /// Whether every transaction that precedes the slot is known to be visible.
     #[serde(default)]
     is_visible: bool,
+    /// This is set while a kept slot has yet to be advanced to the consistent point.
+    #[serde(default)]
+    kept: Option<KeptSlot>,
 }
 
 /// The progress of the running recovery.
@@ -73,6 +77,21 @@ impl Progress {
 
     pub(super) fn consistent_point(&self) -> Lsn {
         Lsn(self.note.slot.consistent_point)
+    }
+
+    /// Returns the position that the slot has while the tables are read.
+    pub(super) fn slot_position(&self) -> Lsn {
+        self.kept_slot().map_or(self.consistent_point(), |kept| Lsn(kept.position))
+    }
+
+    pub(super) fn kept_slot(&self) -> Option<&KeptSlot> {
+        self.note.kept.as_ref()
+    }
+
+    pub(super) async fn set_kept_slot(&mut self, client: &Client, kept: KeptSlot) -> Fallible {
+        self.note.kept = Some(kept);
+        notes::write(client, &self.slot_name, KEY, &self.note).await?;
+        Ok(())
     }
 
     pub(super) fn is_done(&self, table: &TableFacts) -> bool {
@@ -111,9 +130,12 @@ impl Recovery<'_> {
         let slot = database.slot.as_ref().filter(|slot| slot.lost().is_none());
         let Some(position) = slot.and_then(|slot| slot.confirmed_flush_lsn) else { return Ok(None) };
         let note: Option<ProgressNote> = notes::read(&self.control, &checkpoint.slot_name, KEY).await?;
-        let Some(mut note) = note.filter(|note| note.slot == NewSlot::new(database, checkpoint, position)) else {
+        let Some(mut note) = note else { return Ok(None) };
+        note.kept.take_if(|kept| kept.position != position.0);
+        let consistent_point = note.kept.as_ref().map_or(position, |kept| Lsn(kept.to));
+        if note.slot != NewSlot::new(database, checkpoint, consistent_point) {
             return Ok(None);
-        };
+        }
         if note.choices != self.choices() {
             note.choices = self.choices();
             note.done.clear();
@@ -121,14 +143,21 @@ impl Recovery<'_> {
         Ok(Some(Progress::new(checkpoint, note)))
     }
 
-    /// Stores that the new slot exists.
-    pub(super) async fn begin_progress(&self, plan: &RecoveryPlan, lsn: Lsn, outcome: &str) -> Fallible<Progress> {
+    /// Stores that the new slot exists, or that the old one was drained.
+    pub(super) async fn begin_progress(
+        &self,
+        plan: &RecoveryPlan,
+        lsn: Lsn,
+        kept: Option<KeptSlot>,
+    ) -> Fallible<Progress> {
+        let outcome = if kept.is_some() { "was kept" } else { "was created" };
         let name = &plan.checkpoint.slot_name;
         let note = ProgressNote {
             slot: NewSlot::new(&plan.database, &plan.checkpoint, lsn),
             choices: self.choices(),
             done: BTreeSet::new(),
-            is_visible: false,
+            is_visible: kept.is_some(),
+            kept,
         };
         notes::write(&self.control, name, KEY, &note).await?;
         tracing::info!(

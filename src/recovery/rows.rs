@@ -38,6 +38,8 @@ pub(crate) struct TableRowSelection {
     pub mapping: Mapping,
     pub relation: Arc<Relation>,
     pub select: String,
+    /// This also selects the rows that are omitted on purpose, and does not sort.
+    pub(super) select_at_risk: String,
     pub row_filter: Option<String>,
     /// The number of rows that are omitted because their messages were discarded. In a late backfill, it also includes
     /// skipped and dead-lettered messages.
@@ -66,7 +68,7 @@ impl TableRowSelection {
         Ok(ValidatedTable::new(&self.table, &self.facts, &self.relation)?)
     }
 
-    /// Locks the table until the reader's transaction ends. If `is_impatient`, a long wait is a temporary failure.
+    /// Locks the table until the reader unlocks it or ends. If `is_impatient`, a long wait is a temporary failure.
     pub(super) async fn lock(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible {
         if is_impatient {
             reader.limit_lock_waits().await.map_err(replication_failed)?;
@@ -115,7 +117,7 @@ impl TableRowSelection {
         Ok(column.note_shortcut(client, &self.table, &self.facts).await?)
     }
 
-    fn unreadable(&self, error: ConnectError) -> Failure {
+    pub(super) fn unreadable(&self, error: ConnectError) -> Failure {
         let table = self.facts.sql();
         match (error.kind(), error.sqlstate(), error.failure()) {
             (ErrorKind::NotPermitted, _, Some(failure)) => {
@@ -231,7 +233,9 @@ impl Recovery<'_> {
             }),
         }
         .sql();
+        let names = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
         Ok(TableRowSelection {
+            select_at_risk: format!("SELECT {names} FROM {} WHERE {}", facts.sql(), selection.at_risk),
             table: table.clone(),
             facts: facts.clone(),
             mapping,

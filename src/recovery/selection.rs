@@ -47,6 +47,8 @@ pub(super) struct SelectionFacts<'a> {
 pub(super) struct Selection {
     /// The rows that are published.
     pub rows: String,
+    /// The rows that may be unpublished, including those that are marked or were given up.
+    pub at_risk: String,
     /// The settled rows that are published again if they follow one of `rows` with the same key. Otherwise, a duplicate
     /// could be the last record of that key.
     pub successors: Option<String>,
@@ -94,6 +96,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
     let undecided = is_in_doubt
         .map(|in_doubt| all(wanted.iter().chain(&allowed).chain(&is_unmarked).chain([&in_doubt, &has_no_receipt])));
     allowed.extend(filter);
+    let at_risk = all(wanted.iter().chain(&allowed));
     allowed.extend(given.is_left_to_slot.map(not));
     if given.is_late_backfill {
         allowed.push(has_no_receipt.clone());
@@ -129,6 +132,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
     Selection {
         rows: all(wanted.iter().chain(&allowed)),
         successors: is_settled.map(|is_settled| all(allowed.iter().chain(&is_settled))),
+        at_risk,
         given_up,
         history: is_earlier.map(|is_earlier| all(wanted.iter().chain(&allowed).chain([&is_earlier, &has_no_receipt]))),
         undecided,

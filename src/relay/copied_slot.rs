@@ -235,20 +235,8 @@ impl<'a> CopiedSlot<'a> {
         Ok(found)
     }
 
-    /// Returns the commit LSN of each table's last row, as far as the server can send the section.
-    pub(crate) async fn last_rows(mut self, client: &Client) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
-        let mut found = BTreeMap::new();
-        self.visit_rows(client, |row, commit_lsn| {
-            found.insert(row.relation.oid, commit_lsn);
-            ControlFlow::Continue(())
-        })
-        .await?;
-        let _ = self.close().await;
-        Ok(found)
-    }
-
     /// Passes each row with its commit LSN to `visit`.
-    async fn visit_rows(
+    pub(crate) async fn visit_rows(
         &mut self,
         client: &Client,
         mut visit: impl FnMut(Row, Lsn) -> ControlFlow<()>,

@@ -125,7 +125,7 @@ impl<'a, S: Transport> Session<'a, S> {
             read_state,
             history: start.history,
             decoder: start.protocol.decoder(outbox),
-            mapper: RowMapper::new(start.tables, epoch),
+            mapper: RowMapper::new(start.tables, source),
             publisher,
             checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
             server: ServerWatch::default(),

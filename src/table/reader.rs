@@ -80,6 +80,18 @@ impl TableReader {
         self.connection.simple_query(begin).await.map(|_| ())
     }
 
+    /// Begins a transaction, and takes its snapshot at once. This allows [`TableReader::unlock`].
+    pub(crate) async fn begin_with_snapshot(&mut self) -> Result<(), ConnectError> {
+        self.begin().await?;
+        self.connection.simple_query("SELECT 1; SAVEPOINT unlocked").await.map(drop)
+    }
+
+    /// Closes the cursor and releases the locks on all tables, but keeps the snapshot.
+    pub(crate) async fn unlock(&mut self) -> Result<(), ConnectError> {
+        self.cursor = None;
+        self.connection.simple_query("ROLLBACK TO unlocked").await.map(drop)
+    }
+
     /// Ends the transaction.
     pub async fn end(&mut self) -> Result<(), ConnectError> {
         self.cursor = None;

@@ -7,6 +7,7 @@ mod inserted_by;
 mod many_tables;
 mod not_repeated;
 mod readable_slot;
+mod deleted_rows;
 mod recover;
 mod replay;
 mod slot_snapshot;

@@ -273,6 +273,7 @@ impl<'a> WaitingEvents<'a> {
             sink,
             parked: ParkedStore { slot, system_identifier, epoch, holder: None },
             topic_gate: Some(TopicGate::new(outbox.settings(), None, false)),
+            earlier_passes: 0,
             telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
         })
     }

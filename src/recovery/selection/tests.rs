@@ -43,9 +43,9 @@ fn operator(choose: impl FnOnce(&mut OperatorChoices)) -> RecoveryKind<'static> 
 /// Returns the selection with the word `recent` in place of the comparison with the horizon.
 fn selected(facts: SelectionFacts<'_>) -> Selection {
     let short = |condition: String| condition.replace(&written_since(700), "recent");
-    let Selection { rows, successors, given_up, history, undecided } = select(&facts);
+    let Selection { rows, successors, given_up, history, undecided, .. } = select(&facts);
     let [successors, given_up, history, undecided] = [successors, given_up, history, undecided].map(|it| it.map(short));
-    Selection { rows: short(rows), successors, given_up, history, undecided }
+    Selection { rows: short(rows), successors, given_up, history, undecided, ..Selection::default() }
 }
 
 fn only(rows: &str) -> Selection {
@@ -93,6 +93,7 @@ fn successors_obey_the_same_exclusions_as_the_rows_at_risk() {
             ..only("(recent) AND ((aggregate_type = 'a')) AND (NOT discarded)")
         };
         assert_eq!(selected(facts), expected);
+        assert_eq!(select(&facts).at_risk, format!("({}) AND ((aggregate_type = 'a'))", written_since(700)));
         assert_eq!(selected(SelectionFacts { range: RowRange::All, ..facts }).successors, None);
     });
 }

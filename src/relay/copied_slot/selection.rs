@@ -2,6 +2,7 @@
 //! other tables, applies the row filter and the column list, and gives the rows of partitions their table's name.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::CopiedSlotError;
@@ -25,9 +26,9 @@ pub struct WantedTable {
     pub row_filter: Option<String>,
     /// Whether a row passes if it lacks a column of the filter, or if its value does not fit the column's current type.
     /// Otherwise, such a row is an error.
-    pub filter_is_optional: bool,
-    /// The filter applies only to the transactions that commit after this position.
-    pub filtered_after: Lsn,
+    filter_is_optional: bool,
+    /// Only the transactions that commit in this range are selected.
+    pub commits: Range<Lsn>,
     parts: TableParts,
     /// Whether a dropped or detached relation counts as a part only if its name begins with the table's name.
     requires_prefix: bool,
@@ -39,8 +40,8 @@ impl WantedTable {
     pub fn in_own_slot(facts: TableFacts, own: Option<&PublicationFacts>) -> WantedTable {
         WantedTable {
             row_filter: None,
-            filter_is_optional: false,
-            filtered_after: Lsn::INVALID,
+            filter_is_optional: true,
+            commits: Lsn::INVALID..Lsn(u64::MAX),
             parts: TableParts::of(&facts, own.is_none_or(|publication| publication.via_root)),
             requires_prefix: false,
             omitted_columns: Vec::new(),
@@ -55,7 +56,7 @@ impl WantedTable {
         WantedTable {
             row_filter: own.row_filter().map(str::to_owned),
             filter_is_optional: false,
-            filtered_after: Lsn::INVALID,
+            commits: Lsn::INVALID..Lsn(u64::MAX),
             parts: TableParts::of(&facts, false),
             requires_prefix: true,
             omitted_columns: own.without(&columns).into_iter().map(str::to_owned).collect(),
@@ -164,7 +165,7 @@ impl<'a> RowSelector<'a> {
         let converted = wanted.into_iter().filter_map(|entry| match entry {
             (SourceEvent::Row(row), Some(conversion)) => {
                 let passes = verdicts[conversion.table].next().unwrap_or(true);
-                (passes || self.commit_lsn <= self.tables[conversion.table].filtered_after).then(|| {
+                (passes && self.tables[conversion.table].commits.contains(&self.commit_lsn)).then(|| {
                     let values =
                         conversion.columns.iter().filter_map(|index| row.values.get(*index).cloned()).collect();
                     SourceEvent::Row(Row { relation: conversion.relation.clone(), frame: row.frame, values })

@@ -13,7 +13,7 @@ use super::{KnownTables, RowMapper, StreamPublisher};
 use crate::catalog;
 use crate::config::Outbox;
 use crate::kafka::KafkaSink;
-use crate::message::router::Router;
+use crate::message::router::{Router, TableReadingCommand};
 use crate::pgoutput::SourceEvent;
 use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
@@ -39,6 +39,9 @@ pub struct WaitingRowsPublisher<'a> {
     pub sink: KafkaSink,
     pub parked: ParkedStore,
     pub topic_gate: Option<TopicGate>,
+    /// How often other rows of the section have been published. The records of a later pass have no tokens, because a
+    /// consumer would take a lower token for a duplicate.
+    pub earlier_passes: u8,
     /// Counts the published and the parked rows.
     pub telemetry: Arc<Telemetry>,
 }
@@ -62,10 +65,13 @@ impl WaitingRowsPublisher<'_> {
         let issuer = ReceiptIssuer::new(outbox, &receipts, receipt_policies(client, outbox, section).await?);
         let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
         let epoch = self.parked.epoch.unsigned_abs();
-        let mut mapper = RowMapper::new(self.tables.clone(), epoch);
+        let source = RowSource::Stream { epoch };
+        let label = if self.earlier_passes == 0 { source } else { RowSource::Table(TableReadingCommand::Recover) };
+        let mut mapper = RowMapper::new(self.tables.clone(), label);
+        // Rows of one transaction that are parked in different passes need different positions.
+        let first_ordinal = u32::from(self.earlier_passes) << 24;
         let mut topics = Vec::new();
         let metrics = PublishMetricsRecorder::new(outbox, telemetry, &mut topics);
-        let source = RowSource::Stream { epoch };
         self.sink.begin(section.from..crate::units::Lsn(u64::MAX), catalog::clock_ahead_ms(client).await?);
         let mut publisher =
             Publisher::new(outbox, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
@@ -97,7 +103,7 @@ impl WaitingRowsPublisher<'_> {
                         debug_assert!((section.from..section.to).contains(&final_lsn), "a commit is in the section");
                         publisher.begin(final_lsn, commit_time);
                         mapper.begin(xid);
-                        next_row = StreamPosition { commit_lsn: final_lsn, ordinal: 0 };
+                        next_row = StreamPosition { commit_lsn: final_lsn, ordinal: first_ordinal };
                     }
                     SourceEvent::Row(row) => {
                         mapper.publish(&row, next_row, &mut publisher, now);

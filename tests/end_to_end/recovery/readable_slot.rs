@@ -103,39 +103,6 @@ fn a_deleted_row_comes_from_the_slot_and_the_others_keep_their_order() {
 }
 
 #[test]
-fn after_cleanup_a_new_file_neither_reorders_omitted_rows_nor_hides_truncated_ones() {
-    let postgres = Postgres::start_major(MAJOR);
-    let new_type = "truncate outbox_messages; alter table outbox_messages alter message_id drop default,
-        alter message_id type uuid using null, alter message_id set default gen_random_uuid()";
-    for (setup, migration) in [
-        ("setup", ""),
-        ("setup --shards 2", ""),
-        // The last row gets the primary key of the truncated one.
-        ("setup", "truncate outbox_messages restart identity"),
-        // The truncated row cannot be looked up, so only the arrival of each row is certain.
-        ("setup", new_type),
-    ] {
-        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id text default 'id-' || gen_random_uuid()");
-        outbox.set("AFTER_PUBLISH", "delete").run(setup);
-        outbox.add("1");
-        let relay = outbox.walpost("run").spawn();
-        outbox.wait_in_table("true", "");
-        relay.stop();
-        outbox.add("2");
-        outbox.sql.execute(migration);
-        outbox.sql.execute("vacuum full outbox_messages");
-        outbox.alter_publications("set (publish = '')");
-        outbox.add("omitted");
-        outbox.alter_publications("set (publish = 'insert')");
-        outbox.add("3");
-        outbox.run("recover --yes");
-        let (published, expected) = (outbox.published(), "1 2 omitted 3");
-        assert!(expected.split(' ').all(|word| published.contains(word)), "{migration}: {published}");
-        assert!(migration == new_type || published == expected, "{migration}: {published}");
-    }
-}
-
-#[test]
 fn the_first_rows_precede_everything_that_the_slot_holds() {
     let postgres = Postgres::start_major(MAJOR);
     for setup in ["setup", "setup --shards 2"] {

@@ -12,7 +12,7 @@ use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{PoisonReason, is_ahead, row_id};
 use crate::pgoutput::{IgnoredChange, Row};
-use crate::relay::publisher::{PoisonRow, PublishObserver as _};
+use crate::relay::publisher::{PoisonRow, PublishObserver as _, RowSource};
 use crate::relay::session::StreamPublisher;
 use crate::status::Metrics;
 use crate::store::parked_queues::{OrderingScope, ParkingCause, StreamPosition};
@@ -23,15 +23,15 @@ const EARLY_WARNING_EVERY: Duration = Duration::from_secs(60);
 /// publisher.
 pub(in crate::relay::session) struct RowMapper {
     pub mappings: StreamMappings,
-    epoch: u64,
+    source: RowSource,
     early_warned_at: Option<Instant>,
     transaction_ids: TransactionIdCheck,
 }
 
 impl RowMapper {
-    pub(crate) fn new(known: KnownTables, epoch: u64) -> RowMapper {
+    pub(in crate::relay) fn new(known: KnownTables, source: RowSource) -> RowMapper {
         let transaction_ids = TransactionIdCheck::default();
-        RowMapper { mappings: StreamMappings::new(known), epoch, early_warned_at: None, transaction_ids }
+        RowMapper { mappings: StreamMappings::new(known), source, early_warned_at: None, transaction_ids }
     }
 
     pub(crate) fn begin(&mut self, xid: u32) {
@@ -82,7 +82,10 @@ impl RowMapper {
                         );
                     }
                 }
-                let routed = publisher.router_mut().route(message, row, position.token(self.epoch));
+                let routed = match self.source {
+                    RowSource::Stream { epoch } => publisher.router_mut().route(message, row, position.token(epoch)),
+                    RowSource::Table(origin) => publisher.router_mut().route_from_table(message, row, origin),
+                };
                 routed.map_err(|poison| PoisonRow::unroutable(message, poison))
             }
             Err(poison) => Err(PoisonRow::unreadable("its fields cannot be read".into(), id_of(row, outbox), poison)),

@@ -1,0 +1,180 @@
+//! Finds the rows of a readable slot that their table no longer has.
+//!
+//! A row is looked up by its primary key where that identifies it. Otherwise, its contents are compared with those of the
+//! rows at risk. In case of doubt, a row counts as deleted, so that it comes from the slot.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::ControlFlow;
+
+use super::rows::TableRowSelection;
+use super::{Recovery, replication_failed};
+use crate::catalog::{TableFacts, columns, row_moves};
+use crate::config::Table;
+use crate::failure::Fallible;
+use crate::message::outbox::Field;
+use crate::names::quote_ident;
+use crate::pgoutput::Row;
+use crate::pgoutput::oid::UUID;
+use crate::postgres::StreamError;
+use crate::postgres::error::may_pass;
+use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection};
+use crate::table::last_row::LastRowWatch;
+use crate::table::reader::TableReader;
+use crate::units::Lsn;
+
+/// The digests take at most 32 MiB. Further rows count as deleted.
+const DIGESTS_MAX: usize = 1 << 22;
+
+/// The digests of the rows that some tables have.
+#[derive(Default)]
+pub(super) struct SurvivingRows {
+    /// The compared columns of each table, by OID.
+    columns: HashMap<u32, Vec<String>>,
+    /// These are sorted. The lowest bit is set until a row of the slot has matched.
+    digests: Vec<u64>,
+}
+
+impl SurvivingRows {
+    pub(super) fn includes(&self, table: &TableFacts) -> bool {
+        self.columns.contains_key(&table.oid)
+    }
+
+    fn digest(&self, row: &Row) -> Option<u64> {
+        let mut hasher = DefaultHasher::new();
+        row.relation.oid.hash(&mut hasher);
+        for name in self.columns.get(&row.relation.oid)? {
+            let index = row.relation.columns.iter().position(|column| column.name == *name);
+            index.and_then(|index| row.text(index)).hash(&mut hasher);
+        }
+        Some(hasher.finish() | 1)
+    }
+
+    /// Returns whether a table has this row. Each of its rows matches only once.
+    fn take(&mut self, row: &Row) -> bool {
+        let Some(digest) = self.digest(row) else { return false };
+        let index = self.digests.partition_point(|other| *other < digest);
+        let Some(found) = self.digests.get_mut(index).filter(|found| **found == digest) else { return false };
+        *found &= !1;
+        true
+    }
+}
+
+impl Recovery<'_> {
+    /// A temporary failure is no reason for doubt, because the slot's rows could then overtake the omitted ones.
+    pub(super) async fn may_lack_rows(&self, watch: &LastRowWatch) -> Fallible<bool> {
+        loop {
+            match watch.missing_rows(&self.control).await {
+                Ok(reason) => return Ok(reason.is_some()),
+                // The lock's holder has a transaction id, so draining or replacing the slot would wait for it too.
+                Err(error) if error.sqlstate() == Some("55P03") => {
+                    self.report_wait(self.wait_until_visible(), None).await??;
+                }
+                Err(error) if may_pass(error.sqlstate()) => return Err(error.into()),
+                Err(_) => return Ok(true),
+            }
+        }
+    }
+
+    /// A relay recovers only if no other program seems to delete rows, so it need not suspect its own cleanup.
+    pub(super) async fn suspects_deletions(&self, watch: &LastRowWatch) -> Fallible<bool> {
+        let is_own_cleanup = self.kind.relay().is_some() && watch.deletes_after.is_some();
+        Ok(!is_own_cleanup && watch.has_deletions(&self.control).await?)
+    }
+
+    /// Returns a row filter that selects the deleted rows, if a lookup can recognize them.
+    pub(super) async fn lookup(
+        &self,
+        table: &Table,
+        watch: &LastRowWatch,
+        is_in_doubt: bool,
+    ) -> Fallible<Option<String>> {
+        let facts = &watch.table;
+        Ok(if !facts.has_primary_key {
+            None
+        } else if !is_in_doubt {
+            Some(is_deleted(facts, None))
+        } else if watch.is_due(&self.control).await? {
+            // The table has a new file. That may be the work of VACUUM FULL, or of TRUNCATE, which frees keys.
+            lasting_id(table, facts).map(|id| is_deleted(facts, Some(id)))
+        } else {
+            // Deletions have reached the last published row, so a row could be gone before a gap is closed.
+            None
+        })
+    }
+
+    /// Reads the rows of the comparable `tables` in the reader's snapshot.
+    pub(super) async fn surviving_rows(
+        &self,
+        tables: &[&TableRowSelection],
+        reader: &mut TableReader,
+    ) -> Fallible<SurvivingRows> {
+        let mut found = SurvivingRows::default();
+        for rows in tables.iter().filter(|rows| is_comparable(rows)) {
+            let mut columns = row_moves::used_columns(&rows.table, &rows.mapping);
+            columns.extend(rows.facts.columns.iter().filter(|column| column.key).map(|column| column.name.as_str()));
+            found.columns.insert(rows.facts.oid, columns.into_iter().map(str::to_owned).collect());
+            rows.lock(reader, self.limits_lock_waits()).await?;
+            let reading = async {
+                reader.prefer_index(rows.is_indexed()).await?;
+                reader.open(&rows.select_at_risk, rows.relation.clone()).await?;
+                while !reader.is_at_end() && found.digests.len() < DIGESTS_MAX {
+                    reader.fetch().await?;
+                    while let Some(read) = reader.row().await? {
+                        let digest = found.digest(&read.row).filter(|_| found.digests.len() < DIGESTS_MAX);
+                        found.digests.extend(digest);
+                    }
+                }
+                Ok(())
+            };
+            reading.await.map_err(|error| rows.unreadable(error))?;
+            reader.unlock().await.map_err(replication_failed)?;
+        }
+        found.digests.sort_unstable();
+        Ok(found)
+    }
+
+    /// Returns the commit LSN of each table's last deleted row, and whether the server could send the whole section.
+    pub(super) async fn last_deleted(
+        &self,
+        section: &SlotSection<'_>,
+        mut surviving: SurvivingRows,
+    ) -> Result<(BTreeMap<u32, Lsn>, bool), CopiedSlotError> {
+        let mut slot = CopiedSlot::open_original(&self.connector, section).await?;
+        let mut found = BTreeMap::new();
+        slot.visit_rows(&self.control, |row, commit_lsn| {
+            if !surviving.take(&row) {
+                found.insert(row.relation.oid, commit_lsn);
+            }
+            ControlFlow::Continue(())
+        })
+        .await?;
+        match slot.close().await {
+            Ok(()) => Ok((found, true)),
+            Err(StreamError::Server(error)) if !may_pass(Some(&error.sqlstate)) => Ok((found, false)),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Rows are not compared if they have no ids, or if only the slot knows their order.
+pub(super) fn is_comparable(rows: &TableRowSelection) -> bool {
+    let has_id = [Field::Id, Field::MessageId].into_iter().any(|id| rows.mapping.column_name(id).is_some());
+    (has_id || rows.facts.has_primary_key) && rows.order_warning.is_none()
+}
+
+/// Returns the column of the message id if it is a UUID. A restarted sequence could repeat any other value.
+fn lasting_id<'a>(table: &Table, facts: &'a TableFacts) -> Option<&'a str> {
+    let mapping = columns::mapping(table, facts).ok()?;
+    let column = facts.column(mapping.column_name(Field::MessageId)?)?;
+    (column.value_type_oid == UUID).then_some(&column.name)
+}
+
+/// Returns a filter for the streamed rows whose primary key is no longer in the table, or has another `message_id`.
+fn is_deleted(table: &TableFacts, message_id: Option<&str>) -> String {
+    let streamed = quote_ident(&table.name);
+    let key = table.columns.iter().filter(|column| column.key).map(|column| quote_ident(&column.name));
+    let mut terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
+    terms.extend(message_id.map(quote_ident).map(|id| format!("walpost_row.{id}::text = {streamed}.{id}::text")));
+    format!("NOT EXISTS (SELECT FROM {} walpost_row WHERE {} OFFSET 0)", table.sql(), terms.join(" AND "))
+}

@@ -1,0 +1,182 @@
+//! Each row of a readable slot comes from the slot or from its table, whenever and however the table loses rows.
+
+use kit::*;
+
+/// Writes a row that the publication omits, and one that follows it.
+fn add_omitted_and_third(outbox: &ShortPayloadOutbox) {
+    outbox.alter_publications("set (publish = '')");
+    outbox.add("omitted");
+    outbox.alter_publications("set (publish = 'insert')");
+    outbox.add("3");
+}
+
+/// Returns what is published if `migration` and `VACUUM FULL` follow the cleanup of row 1 and the insertion of row 2.
+fn after_a_new_file(postgres: &Postgres, columns: &str, setup: &str, migration: &str) -> String {
+    let table = format!("create table outbox_messages ({columns}, {EVENT_COLUMNS})");
+    let mut outbox = ShortPayloadOutbox::with(postgres, &table);
+    outbox.set("AFTER_PUBLISH", "delete").set("ROUTE_ROW_FILTER", "payload <> 'excluded'").run(setup);
+    outbox.add("1");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_in_table("true", "");
+    relay.stop();
+    outbox.add("2");
+    outbox.sql.execute(migration);
+    outbox.sql.execute("vacuum full outbox_messages");
+    add_omitted_and_third(&outbox);
+    outbox.add("excluded");
+    outbox.run("recover --yes");
+    outbox.published()
+}
+
+#[test]
+fn after_cleanup_a_new_file_neither_reorders_omitted_rows_nor_hides_truncated_ones() {
+    let postgres = Postgres::start_major(MAJOR);
+    let uuid = "id bigserial primary key, message_id uuid default gen_random_uuid()";
+    let counted = "id bigserial primary key, message_id text default 'id-' || lastval()";
+    // Row 3 gets the id of row 2.
+    let truncate = "truncate outbox_messages restart identity";
+    for (columns, setup, migration) in [
+        ("id bigserial primary key", "setup", ""),
+        ("id bigserial primary key", "setup --shards 2", truncate),
+        ("id bigserial", "setup", ""),
+        ("id bigserial", "setup", truncate),
+        (counted, "setup", truncate),
+        (uuid, "setup --shards 2", ""),
+        (uuid, "setup", truncate),
+    ] {
+        let published = after_a_new_file(&postgres, columns, setup, migration);
+        assert_eq!(published, "1 2 omitted 3", "{columns}; {setup}; {migration}");
+    }
+}
+
+#[test]
+fn a_truncated_row_arrives_although_its_id_has_a_former_type() {
+    let columns = "id bigserial primary key, message_id text default 'id-' || gen_random_uuid()";
+    let migration = "truncate outbox_messages; alter table outbox_messages alter message_id drop default,
+        alter message_id type uuid using null, alter message_id set default gen_random_uuid()";
+    let published = after_a_new_file(&Postgres::start_major(MAJOR), columns, "setup", migration);
+    assert!(["1", "2", "omitted", "3"].iter().all(|word| published.contains(word)), "{published}");
+}
+
+#[test]
+fn omitted_rows_keep_their_place_after_another_program_has_deleted_the_published_ones() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    outbox.add("2");
+    outbox.sql.execute("delete from outbox_messages");
+    add_omitted_and_third(&outbox);
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "1 2 omitted 3");
+}
+
+#[test]
+fn a_kept_slot_sends_a_row_whose_deletion_the_server_has_not_counted() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = format!("create table outbox_messages (id bigserial, {EVENT_COLUMNS})");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+    outbox.set("MESSAGES_PREFIX", "outbox").run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    outbox.add("2");
+    postgres.sql(&outbox.name).execute("set track_counts = off; delete from outbox_messages where payload = '2'");
+    add_omitted_and_third(&outbox);
+    outbox.run("recover --yes");
+    outbox.wait_first_arrivals("1 2 omitted 3");
+}
+
+/// Starts `command`, and holds its recovery between the search for deleted rows and the reading of the tables.
+fn held_after_the_search(outbox: &ShortPayloadOutbox, command: &str) -> Walpost {
+    outbox.sql.execute(
+        "select pg_advisory_lock(1);
+         create function hold() returns trigger language plpgsql
+             as 'begin perform pg_advisory_xact_lock_shared(1); return new; end';
+         create trigger hold before update on walpost.checkpoint for each row
+             when (new.notes -> 'progress' ? 'slot') execute function hold()",
+    );
+    let process = outbox.walpost(command).spawn();
+    let is_held = "select count(*) > 0 from pg_stat_activity where wait_event = 'advisory'";
+    wait_for(seconds(60), "the recovery to store its progress", || outbox.sql.is_true(is_held));
+    process
+}
+
+#[test]
+fn rows_that_disappear_during_a_recovery_arrive_in_order() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (table, removal) in [
+        ("outbox_messages", "truncate outbox_messages restart identity"),
+        ("outbox_messages", "delete from outbox_messages where payload = '3'"),
+        ("outbox_messages", "alter table outbox_messages alter id type int"),
+        ("public.outbox_*", "truncate outbox_messages"),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        outbox.sql.execute("create table outbox_others (like outbox_messages including all)");
+        outbox.set("TABLE", table).run("setup");
+        outbox.add("1");
+        outbox.catch_up();
+        outbox.add("2 3 4");
+        outbox.alter_publications("owner to pg_monitor");
+        let relay = held_after_the_search(&outbox, "run");
+        outbox.sql.execute(removal);
+        outbox.add("5");
+        outbox.sql.execute("select pg_advisory_unlock(1)");
+        outbox.wait_first_arrivals("1 2 3 4 5");
+        relay.wait_streaming();
+        outbox.add("6");
+        outbox.wait_first_arrivals("1 2 3 4 5 6");
+        relay.stop();
+    }
+}
+
+/// Kills `recover` before it reads `outbox_messages`, and then executes `statements`.
+fn interrupt_a_recovery(outbox: &ShortPayloadOutbox, statements: &str) {
+    let recovery = held_after_the_search(outbox, "recover --yes");
+    outbox.sql.execute("begin; lock outbox_messages; select pg_advisory_unlock(1)");
+    recovery.wait_log("was kept", seconds(60));
+    recovery.kill9();
+    outbox.sql.execute(&format!("{statements}; commit"));
+    outbox.wait_for_statistics();
+}
+
+#[test]
+fn the_slot_sends_the_rows_of_a_table_that_becomes_unreadable_during_a_recovery() {
+    let postgres = Postgres::start_major(MAJOR);
+    for change in ["truncate outbox_messages; revoke select on outbox_messages from ROLE", "drop table outbox_messages"]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        outbox.sql.execute("create table outbox_others (like outbox_messages including indexes)");
+        let (role, url) = outbox.role(&postgres);
+        outbox.set("TABLE", "public.outbox_*").run(&format!("setup --grants {role}"));
+        outbox.set("DATABASE_URL", &url).add("1");
+        outbox.catch_up();
+        outbox.sql.execute("delete from outbox_messages");
+        outbox.add("2 3");
+        outbox.alter_publications("set (publish = 'insert')");
+        interrupt_a_recovery(&outbox, &change.replace("ROLE", &role));
+        let recovery = outbox.walpost("recover --yes").output(seconds(60));
+        assert_eq!(outbox.published(), "1 2 3", "{change}: {recovery:?}");
+    }
+}
+
+#[test]
+fn rows_that_are_deleted_while_a_recovery_is_interrupted_arrive_once() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("READ_BACK", "false").run("setup");
+    outbox.add_too_large();
+    outbox.add("1");
+    outbox.sql.execute("delete from outbox_messages");
+    outbox.wait_for_statistics();
+    outbox.add("2");
+    add_omitted_and_third(&outbox);
+    interrupt_a_recovery(&outbox, "delete from outbox_messages where payload = '2'");
+    assert!(outbox.run("recover --yes").stderr.contains("continuing the interrupted recovery"));
+    outbox.add("4");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 2 omitted 3 4");
+    let has_token = outbox.records().into_iter().map(|record| record.header("token").is_some());
+    assert_eq!(Vec::from_iter(has_token), [true, false, false, false, true]);
+    assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 1);
+}
