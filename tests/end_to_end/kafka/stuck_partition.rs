@@ -62,6 +62,9 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
     relay.wait_streaming();
     let walsender = postgres.walsender(&fixture.name);
     assert!(walsender.is_some());
+    // The bound on duplicates assumes that the backlog of the start is no longer in flight.
+    let few = |status: &serde_json::Value| status["in_flight"]["messages"].as_u64().filter(|count| *count < 50);
+    relay.wait_status(seconds(60), "the relay to catch up", few);
 
     block(kafka, &stuck);
     assert_names(&relay, &stuck);
