@@ -103,14 +103,14 @@ impl Recovery<'_> {
         })
     }
 
-    /// Reads the rows of the comparable `tables` in the reader's snapshot.
+    /// Reads the rows of `tables` in the reader's snapshot.
     pub(super) async fn surviving_rows(
         &self,
         tables: &[&TableRowSelection],
         reader: &mut TableReader,
     ) -> Fallible<SurvivingRows> {
         let mut found = SurvivingRows::default();
-        for rows in tables.iter().filter(|rows| is_comparable(rows)) {
+        for rows in tables {
             let mut columns = row_moves::used_columns(&rows.table, &rows.mapping);
             columns.extend(rows.facts.columns.iter().filter(|column| column.key).map(|column| column.name.as_str()));
             found.columns.insert(rows.facts.oid, columns.into_iter().map(str::to_owned).collect());
@@ -157,7 +157,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Rows are not compared if they have no ids, or if only the slot knows their order.
+/// If rows have no ids, or only the slot knows their order, any sign of a deletion makes the slot send all of them.
 pub(super) fn is_comparable(rows: &TableRowSelection) -> bool {
     let has_id = [Field::Id, Field::MessageId].into_iter().any(|id| rows.mapping.column_name(id).is_some());
     (has_id || rows.facts.has_primary_key) && rows.order_warning.is_none()

@@ -13,7 +13,7 @@ use super::deleted_rows::is_comparable;
 use super::new_slot::Snapshots;
 use super::progress::Progress;
 use super::rows::TableRowSelection;
-use super::{Recovery, RecoveryPlan, replication_failed, start_sink};
+use super::{RECOVER, Recovery, RecoveryKind, RecoveryPlan, replication_failed, start_sink};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
 use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
@@ -22,6 +22,8 @@ use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::StreamError;
 use crate::postgres::error::may_pass;
+use crate::postgres::replication::connection::Connection;
+use crate::postgres::replication::protocol::mark_for_failover;
 use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
 use crate::relay::session::{KnownTables, WaitingRowsPublisher};
 use crate::status::Telemetry;
@@ -75,7 +77,9 @@ impl KeptSlot {
 }
 
 impl Recovery<'_> {
-    /// Returns the tables that may lack some of the slot's rows, or `None` if the slot has no event that the tables lack.
+    /// Returns the tables that may lack some of the slot's rows, or `None` if the slot is not searched for deleted rows.
+    ///
+    /// `recover` searches it without any sign of a deletion, because a crash resets the server's counters.
     pub(super) async fn only_copies(
         &self,
         database: &Inspection,
@@ -83,6 +87,7 @@ impl Recovery<'_> {
         lost: &[TableFacts],
         is_replaced: bool,
     ) -> Fallible<Option<Vec<WantedTable>>> {
+        let is_operator = matches!(self.kind, RecoveryKind::Operator(_));
         let keeps_slot = self.was_requested(database).await?;
         let wanted_table = |facts: &TableFacts| WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
         let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
@@ -97,7 +102,7 @@ impl Recovery<'_> {
                 wanted.push(selection);
             }
         }
-        Ok((!wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
+        Ok((is_operator || !wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
     }
 
     /// Publishes these events. Returns `None` if the slot must be replaced.
@@ -120,7 +125,9 @@ impl Recovery<'_> {
         let confirmed = plan.checkpoint.confirmed_lsn;
         let from = if is_same_wal(plan) && confirmed <= to { position.max(confirmed) } else { position };
         let is_kept = plan.database.has_readable_slot();
-        let tables = if is_kept { self.tables_left(plan, None) } else { Vec::new() };
+        let mut tables = self.tables_left(plan, None);
+        // A replaced slot cannot be searched again, so a table that is losing rows keeps its cautious selection.
+        tables.retain(|rows| is_kept || only_copies.iter().all(|table| table.facts.oid != rows.facts.oid));
         let readable = tables.iter().map(|rows| rows.facts.oid).collect();
         let mut kept = KeptSlot { position: position.0, from: from.0, to: to.0, readable, ..KeptSlot::default() };
 
@@ -177,8 +184,13 @@ impl Recovery<'_> {
         let mut wanted = Vec::from_iter(unread.iter().map(|table| kept.rest_of(plan, table)));
         kept.add_others(plan, &mut wanted);
         self.publish_again(plan, progress, &wanted).await?;
-        self.free_slot(plan).await?;
+        let lacks_failover = self.free_slot(plan).await?.is_some_and(|slot| !slot.failover);
         self.check_slot(Lsn(kept.position)).await?;
+        // `recover` leaves a slot like a new one, even if another program has recreated it.
+        if lacks_failover && self.kind.relay().is_none() && plan.database.version >= slot::FAILOVER_SLOTS {
+            let mut connection = Connection::connect(&self.connector, RECOVER).await?;
+            connection.simple_query(&mark_for_failover(&plan.checkpoint.slot_name)).await?;
+        }
         slot::advance(&self.control, &plan.checkpoint.slot_name, Lsn(kept.to)).await?;
         Ok(())
     }
@@ -202,7 +214,7 @@ impl Recovery<'_> {
         wanted: &mut [WantedTable],
         reader: &mut TableReader,
     ) -> Fallible<Snapshots> {
-        let (mut files, mut without_lookup) = (BTreeMap::new(), Vec::new());
+        let (mut files, mut compared) = (BTreeMap::new(), Vec::new());
         let was_requested = self.was_requested(&plan.database).await?;
         for (rows, table) in tables.iter().zip(wanted.iter_mut()) {
             files.insert(rows.facts.oid, recovery::storage(&self.control, rows.facts.oid).await?);
@@ -215,15 +227,13 @@ impl Recovery<'_> {
             if table.row_filter.is_some() {
                 continue;
             }
-            if is_comparable(rows) || was_requested || is_in_doubt || self.suspects_deletions(&watch).await? {
-                without_lookup.push(*rows);
-            } else {
-                table.commits.end = Lsn::INVALID;
+            if is_comparable(rows) || !(was_requested || is_in_doubt || self.suspects_deletions(&watch).await?) {
+                compared.push(*rows);
             }
         }
         reader.begin_with_snapshot().await.map_err(replication_failed)?;
         self.wait_for_standby(plan).await?;
-        let surviving = self.surviving_rows(&without_lookup, reader).await?;
+        let surviving = self.surviving_rows(&compared, reader).await?;
         let is_searched =
             Vec::from_iter(wanted.iter().map(|table| table.row_filter.is_some() || surviving.includes(&table.facts)));
         if is_searched.contains(&true) {

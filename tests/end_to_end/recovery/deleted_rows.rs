@@ -73,18 +73,29 @@ fn omitted_rows_keep_their_place_after_another_program_has_deleted_the_published
 }
 
 #[test]
-fn a_kept_slot_sends_a_row_whose_deletion_the_server_has_not_counted() {
-    let postgres = Postgres::start_major(MAJOR);
-    let table = format!("create table outbox_messages (id bigserial, {EVENT_COLUMNS})");
-    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
-    outbox.set("MESSAGES_PREFIX", "outbox").run("setup");
-    outbox.add("1");
-    outbox.catch_up();
-    outbox.add("2");
-    postgres.sql(&outbox.name).execute("set track_counts = off; delete from outbox_messages where payload = '2'");
-    add_omitted_and_third(&outbox);
-    outbox.run("recover --yes");
-    outbox.wait_first_arrivals("1 2 omitted 3");
+fn the_slot_sends_a_row_whose_deletion_the_server_has_not_counted() {
+    let postgres = Postgres::builder(MAJOR).conf("track_counts = off").start();
+    let pause =
+        "alter publication walpost set (publish = ''); insert into outbox_messages (payload) values ('omitted');
+        alter publication walpost set (publish = 'insert')";
+    let recreation = "drop publication walpost; insert into outbox_messages (payload) values ('omitted');
+        create publication walpost for table outbox_messages with (publish = 'insert')";
+    for id in ["id bigserial primary key,", "id bigserial,", "message_id uuid default gen_random_uuid(),"] {
+        for omission in [pause, recreation] {
+            let table = format!("create table outbox_messages ({id} {EVENT_COLUMNS})");
+            let outbox = ShortPayloadOutbox::with(&postgres, &table);
+            outbox.run("setup");
+            outbox.add("1");
+            outbox.catch_up();
+            outbox.add("2");
+            outbox.sql.execute("delete from outbox_messages where payload = '2'");
+            omission.split(';').for_each(|statement| outbox.sql.execute(statement));
+            outbox.add("3");
+            outbox.run("recover --yes");
+            // Row 1 is duplicated unless the horizon has passed it.
+            assert_eq!(outbox.published().replace("2 1", "2"), "1 2 omitted 3", "{id} {omission}");
+        }
+    }
 }
 
 /// Starts `command`, and holds its recovery between the search for deleted rows and the reading of the tables.

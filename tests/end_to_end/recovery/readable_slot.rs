@@ -234,3 +234,19 @@ fn a_new_owner_does_not_excuse_a_slot_that_was_advanced() {
     outbox.run("recover --yes");
     outbox.wait_first_arrivals("1 2");
 }
+
+#[test]
+fn recover_enables_failover_for_a_slot_that_another_program_has_recreated() {
+    let postgres = Postgres::start_major(17);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.sql.execute(&format!("select pg_drop_replication_slot('{}')", outbox.name));
+    outbox.sql.execute(&format!("select pg_create_logical_replication_slot('{}', 'pgoutput')", outbox.name));
+    outbox.add("2");
+    assert!(outbox.run("recover --yes").stderr.contains("was kept"));
+    assert!(outbox.sql.is_true("select failover from pg_replication_slots"));
+    outbox.add("3");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 2 3");
+}
