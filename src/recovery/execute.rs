@@ -120,7 +120,7 @@ impl Recovery<'_> {
                 (Some(progress.insert(current).consistent_point()), snapshots)
             }
         };
-        if plan.only_copies.is_some() || plan.drains_slot() {
+        if plan.reads_slot() {
             publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;

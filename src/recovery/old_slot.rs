@@ -35,6 +35,7 @@ use crate::units::{Lsn, counted};
 
 /// If a table is rewritten after each of this many snapshots, the slot sends all of its rows, and any snapshot will do.
 const REWRITES_MAX: usize = 3;
+const PREDATES_PUBLICATION: &str = "it is older than its publication";
 
 /// The part of a kept slot that a recovery replaces with the rows of the tables.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -139,9 +140,10 @@ impl Recovery<'_> {
                 kept.settle(&wanted);
                 return Ok(Some((self.begin_progress(plan, to, Some(kept)).await?, snapshots)));
             }
-            Ok(()) => "it is older than its publication".to_owned(),
+            Ok(()) => PREDATES_PUBLICATION.to_owned(),
             Err(CopiedSlotError::Stream(StreamError::Server(error))) if !may_pass(Some(&error.sqlstate)) => {
-                error.text()
+                // undefined_object refers to the time of the row, although the publication exists again.
+                if !is_kept && error.sqlstate == "42704" { PREDATES_PUBLICATION.to_owned() } else { error.text() }
             }
             Err(error) => return Err(self.unpublished(error)),
         };

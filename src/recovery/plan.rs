@@ -50,6 +50,11 @@ impl RecoveryPlan {
         self.tables.iter()
     }
 
+    /// Returns whether the old slot is searched for events that the tables lack.
+    pub(crate) fn reads_slot(&self) -> bool {
+        self.continues_kept_slot || self.only_copies.is_some()
+    }
+
     /// Returns whether the slot's own events are published first, after which the slot is kept.
     pub(crate) fn drains_slot(&self) -> bool {
         self.continues_kept_slot || self.only_copies.is_some() && self.database.has_readable_slot()

@@ -94,8 +94,14 @@ fn a_deleted_row_comes_from_the_slot_and_the_others_keep_their_order() {
         outbox.add("4");
         outbox.refuses("setup", 100);
         outbox.add("5");
+        let preview = outbox.run("recover --dry-run").stdout;
+        assert!(preview.contains("a deleted row is recovered only if the slot has it"), "{preview}");
         let log = outbox.run("recover --yes").stderr;
-        assert_eq!(log.contains("may be lost"), omission.starts_with("drop"), "{log}");
+        assert_eq!(
+            log.contains("may be lost: it is older than its publication"),
+            omission.starts_with("drop"),
+            "{log}"
+        );
         outbox.add("6");
         outbox.catch_up();
         assert_eq!(outbox.published(), "1 2 3 2 4 5 6");
