@@ -25,10 +25,10 @@ WHERE slot_name = $1::text AND epoch = $2::int8 AND confirmed_lsn = $3::text::pg
 -- Ends a recovery, once everything that was committed before the new slot's consistent point is in Kafka. Changes
 -- nothing if the slot is not the one that the recovery created, or has been lost again. $1 slot, $2 epoch of the
 -- checkpoint, $3 the consistent point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka
--- cluster id, $9 fingerprint, $10 whether the holder remains.
+-- cluster id, $9 fingerprint, $10 whether the holder remains, $11 the horizon of a kept slot.
 --
 -- As in `begin` of checkpoint.sql, the horizon is the slot's catalog_xmin. Every transaction with an older id had ended
--- before the slot was created, so the recovery saw its rows.
+-- before the slot was created, so the recovery saw its rows. A kept slot's catalog_xmin can be much older than that.
 UPDATE walpost.checkpoint c
 SET system_identifier = $4::text,
     timeline = $5::int8,
@@ -38,7 +38,7 @@ SET system_identifier = $4::text,
     fingerprint = $9::text,
     epoch = greatest(extract(epoch FROM clock_timestamp())::int8, c.epoch + 1),
     confirmed_lsn = s.confirmed_flush_lsn,
-    horizon = (CASE WHEN whole.id > latest.id THEN whole.id - 4294967296 ELSE whole.id END)::text::xid8,
+    horizon = coalesce($11::int8, CASE WHEN whole.id > latest.id THEN whole.id - 4294967296 ELSE whole.id END)::text::xid8,
     pending_horizon = NULL,
     pending_lsn = NULL,
     state = 'signed_off',
@@ -50,6 +50,10 @@ CROSS JOIN LATERAL (SELECT latest.id / 4294967296 * 4294967296 + s.catalog_xmin:
 WHERE c.slot_name = $1::text AND c.state = 'recovering' AND c.epoch = $2::int8
   AND s.slot_name = c.slot_name AND s.confirmed_flush_lsn = $3::text::pg_lsn AND s.wal_status IS DISTINCT FROM 'lost'
 RETURNING c.epoch, c.confirmed_lsn::text, c.horizon::text
+
+-- name: oldest_transaction
+-- Returns an id below which every transaction has ended.
+SELECT pg_snapshot_xmin(pg_current_snapshot())::text
 
 -- name: give_up
 -- Abandons an interrupted recovery. $1 slot.

@@ -41,6 +41,13 @@ pub(crate) struct Recovered {
     pub new_epoch: Option<NewEpochValues>,
 }
 
+/// The position at which a new epoch begins.
+struct EpochStart {
+    consistent_point: Lsn,
+    /// See [`RecoveredCheckpoint::horizon`].
+    horizon: Option<u64>,
+}
+
 impl Recovery<'_> {
     /// Takes the lock, and plans and runs the recovery. The future may be dropped at any time.
     pub(crate) async fn execute(&self, sink: &mut KafkaSink) -> Fallible<Work<Recovered>> {
@@ -61,8 +68,8 @@ impl Recovery<'_> {
             Work::Nothing { reason } => return Ok(Work::Nothing { reason }),
             Work::Rows(plan) => plan,
         };
-        let (tally, consistent_point) = self.publish(&plan, sink).await?;
-        let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(&plan, lsn).await?) } else { None };
+        let (tally, start) = self.publish(&plan, sink).await?;
+        let new_epoch = if let Some(start) = start { Some(self.finish(&plan, start).await?) } else { None };
         self.is_unfinished.set(false);
         if plan.slot == SlotHandling::Replace {
             self.forget_progress().await?;
@@ -92,7 +99,7 @@ impl Recovery<'_> {
     }
 
     /// Prepares the slot, and publishes the rows. Also returns the position at which a new epoch must begin.
-    async fn publish(&self, plan: &RecoveryPlan, sink: &mut KafkaSink) -> Fallible<(RowCounts, Option<Lsn>)> {
+    async fn publish(&self, plan: &RecoveryPlan, sink: &mut KafkaSink) -> Fallible<(RowCounts, Option<EpochStart>)> {
         definition::forget_refused_run(&self.control, self.outbox, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.outbox)).await?;
         publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?).await?;
@@ -157,7 +164,8 @@ impl Recovery<'_> {
         if let Some(progress) = &mut progress {
             self.advance_slot(plan, progress).await?;
         }
-        Ok((publisher.tally, consistent_point))
+        let horizon = progress.as_ref().and_then(Progress::kept_slot).map(|kept| kept.horizon);
+        Ok((publisher.tally, consistent_point.map(|consistent_point| EpochStart { consistent_point, horizon })))
     }
 
     /// Returns false, and publishes nothing, if the table was rewritten or truncated after the snapshot.
@@ -285,7 +293,8 @@ impl Recovery<'_> {
     }
 
     /// Writes the new slot's checkpoint.
-    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> Fallible<NewEpochValues> {
+    async fn finish(&self, plan: &RecoveryPlan, start: EpochStart) -> Fallible<NewEpochValues> {
+        let EpochStart { consistent_point, horizon } = start;
         let database = &plan.database;
         let table = &database.recorded;
         let publication = &self.outbox.postgres.publication;
@@ -310,6 +319,7 @@ impl Recovery<'_> {
             checkpoint: &plan.checkpoint,
             command: self.kind.holder(),
             consistent_point,
+            horizon,
             identity: &database.identity,
             table_oid: table.oid,
             kafka_cluster_id: self.cluster_id.as_deref(),

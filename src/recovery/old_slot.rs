@@ -44,6 +44,8 @@ pub(super) struct KeptSlot {
     pub position: u64,
     from: u64,
     pub to: u64,
+    /// Every older transaction had ended before the first snapshot of the tables.
+    pub horizon: u64,
     /// The position before which the slot's rows of a table are settled, by the table's OID.
     settled: BTreeMap<u32, u64>,
     /// The tables that could be read when the slot was first drained.
@@ -119,6 +121,7 @@ impl Recovery<'_> {
         // The slot continues after all transactions that were open when the publication changed, so no later session
         // decodes one of them: see `catalog::keeps_outdated_publications`.
         self.report_wait(self.wait_until_visible(), None).await??;
+        let horizon = recovery::oldest_transaction(&self.control).await?;
         self.wait_for_standby(plan).await?;
         let to = catalog::identity(&self.control).await?.flush_lsn;
         // Afterwards, a row that a lookup does not find has really been deleted.
@@ -130,7 +133,8 @@ impl Recovery<'_> {
         // A replaced slot cannot be searched again, so a table that is losing rows keeps its cautious selection.
         tables.retain(|rows| is_kept || only_copies.iter().all(|table| table.facts.oid != rows.facts.oid));
         let readable = tables.iter().map(|rows| rows.facts.oid).collect();
-        let mut kept = KeptSlot { position: position.0, from: from.0, to: to.0, readable, ..KeptSlot::default() };
+        let mut kept =
+            KeptSlot { position: position.0, from: from.0, to: to.0, horizon, readable, ..KeptSlot::default() };
 
         let mut wanted = Vec::from_iter(tables.iter().map(|rows| kept.rest_of(plan, &rows.facts)));
         wanted.extend(only_copies.iter().filter(|table| !kept.readable.contains(&table.facts.oid)).cloned());

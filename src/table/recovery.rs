@@ -102,6 +102,8 @@ pub struct RecoveredCheckpoint<'a> {
     pub command: HoldingCommand,
     /// The new slot's consistent point. Every row that was committed before it is in Kafka.
     pub consistent_point: Lsn,
+    /// The horizon, if the slot is older than the recovery.
+    pub horizon: Option<u64>,
     pub identity: &'a DatabaseIdentity,
     pub table_oid: u32,
     pub kafka_cluster_id: Option<&'a str>,
@@ -123,6 +125,7 @@ pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Opt
         &new.kafka_cluster_id,
         &new.fingerprint,
         &(new.command == HoldingCommand::Backfill),
+        &new.horizon.map(u64::cast_signed),
     ];
     query::checkpoint(client, "write").first(statement!(recovery, finish), params).await
 }
@@ -136,6 +139,12 @@ pub async fn give_up(client: &Client, slot: &str) -> Result<bool, QueryError> {
 pub async fn next_transaction(client: &Client) -> Result<u64, QueryError> {
     let query = query::read(client, "the next transaction id");
     Ok(query.one::<ParsedText<u64>>(statement!(recovery, next_transaction), &[]).await?.0)
+}
+
+/// Returns an id below which every transaction has ended.
+pub(crate) async fn oldest_transaction(client: &Client) -> Result<u64, QueryError> {
+    let query = query::read(client, "the oldest transaction id");
+    Ok(query.one::<ParsedText<u64>>(statement!(recovery, oldest_transaction), &[]).await?.0)
 }
 
 /// The file node of a table and of each partition or child table, by OID. See [`rewritten`].

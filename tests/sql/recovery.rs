@@ -21,6 +21,7 @@ fn recovered<'a>(
         checkpoint,
         command: HoldingCommand::Recover,
         consistent_point: at,
+        horizon: None,
         identity,
         table_oid: 77,
         kafka_cluster_id: Some("kafka-a"),

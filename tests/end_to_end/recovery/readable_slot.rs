@@ -256,3 +256,16 @@ fn recover_enables_failover_for_a_slot_that_another_program_has_recreated() {
     outbox.catch_up();
     assert_eq!(outbox.published(), "1 2 3");
 }
+
+#[test]
+fn a_second_recovery_does_not_repeat_the_rows_of_one_that_kept_the_slot() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    for payload in ["1", "2"] {
+        outbox.add(payload);
+        outbox.alter_publications("set (publish = 'insert')");
+        assert!(outbox.run("recover --yes").stderr.contains("was kept"));
+    }
+    assert_eq!(outbox.published(), "1 2");
+}
