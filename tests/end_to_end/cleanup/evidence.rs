@@ -236,3 +236,26 @@ fn shards_are_not_merged_without_their_row_filter() {
     outbox.walpost("setup --shards 2").env("WALPOST_ROUTE_ROW_FILTER", "channel = 'kafka'").succeeds(seconds(60));
     assert!(outbox.refuses("setup --shards 1", 78).contains("route.row_filter is not set"));
 }
+
+#[test]
+fn a_row_that_was_marked_just_before_a_stop_is_pruned_after_the_next_run() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    outbox.add("1");
+    // This transaction lets the horizon pass the INSERT, but not the mark.
+    let open = postgres.sql(&outbox.name);
+    open.execute("begin; select pg_current_xact_id()");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_in_table("published_at is not null", "1");
+    relay.stop();
+    open.execute("commit");
+    outbox.run("prune --older-than 0s --yes");
+    assert_eq!(outbox.in_table("true"), "1");
+
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --older-than 0s --yes");
+    assert_eq!(outbox.in_table("true"), "");
+}

@@ -329,6 +329,13 @@ impl Run<'_> {
             }
             self.owed.is_subset(&self.read().into_values().flat_map(|arrivals| arrivals.first).collect())
         });
+        if self.history.cleanup.1 == "mark" {
+            // A mark renews the row's transaction id, which the horizon must pass again before the row can be pruned.
+            for table in self.served_tables() {
+                let all = format!("select count(*) = count(published_at) from {table} where payload !~ 'too_large'");
+                self.wait("the marks", || self.outbox.sql.is_true(&all));
+            }
+        }
         self.settle();
         self.relay.as_ref().expect("a relay").stop();
         let arrivals = self.read();
@@ -341,12 +348,16 @@ impl Run<'_> {
         arrivals
     }
 
+    fn served_tables(&self) -> Vec<String> {
+        let served =
+            "select schemaname || '.outbox' from pg_tables where tablename = 'outbox' and schemaname ~ '^tenant_'";
+        self.outbox.sql.rows(served).into_iter().flatten().flatten().collect()
+    }
+
     /// Every row is now in Kafka, except for one that is written here and those of discarded messages.
     fn check_pruning(&self) {
         let sql = &self.outbox.sql;
-        let served =
-            sql.rows("select schemaname from pg_tables where tablename = 'outbox' and schemaname ~ '^tenant_'");
-        let tables = Vec::from_iter(served.into_iter().flatten().flatten().map(|schema| format!("{schema}.outbox")));
+        let tables = self.served_tables();
         for table in &tables {
             sql.execute(&format!("insert into {table} (payload) values ('unpublished')"));
         }
