@@ -6,8 +6,9 @@
 //! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
 //! `first_rows` if it has started before its tables existed.
 //!
-//! `old_slot` first publishes the events that only a readable slot has, which `deleted_rows` finds. A table that cannot be
-//! read gets a gap from `obstacles`, which `table_gaps` closes while the relay streams.
+//! `old_slot` first publishes the events that only a readable slot has, which `deleted_rows` finds, unless `merge` puts
+//! them among their table's rows. A table that cannot be read gets a gap from `obstacles`, which `table_gaps` closes while
+//! the relay streams.
 //!
 //! # Backfills
 //!
@@ -49,6 +50,7 @@ mod execute;
 pub(crate) mod first_rows;
 mod former_tables;
 mod kind;
+mod merge;
 mod new_slot;
 mod obstacles;
 mod old_slot;

@@ -13,6 +13,7 @@ pub(crate) mod joining;
 pub(crate) mod last_row;
 mod lookup;
 pub mod marks;
+pub(crate) mod merged_rows;
 pub(crate) mod order;
 pub(crate) mod newest_rows;
 pub(crate) mod polling_relay;

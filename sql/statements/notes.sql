@@ -68,6 +68,11 @@ FROM (WITH RECURSIVE tree AS (SELECT $1::oid AS oid
 WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
 SELECT sum(pg_stat_get_tuples_deleted(oid)) > 0 FROM tree
 
+-- name: has_new_file
+-- Returns whether any part of a table was ever truncated or rewritten. $1 the table's oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT EXISTS (SELECT FROM tree WHERE pg_relation_filenode(oid) <> oid)
+
 -- name: forget_attempts
 -- Resets the number of unfinished attempts, and keeps their cause. $1 slot.
 UPDATE walpost.checkpoint SET notes = jsonb_set(notes, '{recovery,attempts,1}', '0')

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::ControlFlow;
 
+use super::merge::MergeCandidates;
 use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
 use crate::catalog::{TableFacts, columns, row_moves};
@@ -92,9 +93,9 @@ impl Recovery<'_> {
         let facts = &watch.table;
         Ok(if !facts.has_primary_key {
             None
-        } else if !is_in_doubt {
+        } else if !is_in_doubt && !watch.may_hide_truncation(&self.control).await? {
             Some(is_deleted(facts, None))
-        } else if watch.is_due(&self.control).await? {
+        } else if !is_in_doubt || watch.is_due(&self.control).await? {
             // The table has a new file. That may be the work of VACUUM FULL, or of TRUNCATE, which frees keys.
             lasting_id(table, facts).map(|id| is_deleted(facts, Some(id)))
         } else {
@@ -139,12 +140,14 @@ impl Recovery<'_> {
         &self,
         section: &SlotSection<'_>,
         mut surviving: SurvivingRows,
+        candidates: &mut MergeCandidates<'_>,
     ) -> Result<(BTreeMap<u32, Lsn>, bool), CopiedSlotError> {
         let mut slot = CopiedSlot::open_original(&self.connector, section).await?;
         let mut found = BTreeMap::new();
-        slot.visit_rows(&self.control, |row, commit_lsn| {
+        slot.visit_rows(&self.control, |row, commit_lsn, xid| {
             if !surviving.take(&row) {
                 found.insert(row.relation.oid, commit_lsn);
+                candidates.add(&row, xid);
             }
             ControlFlow::Continue(())
         })

@@ -138,7 +138,9 @@ impl Recovery<'_> {
                 let mut rewritten = Vec::new();
                 for (index, rows) in tables.iter().enumerate() {
                     self.show_progress(plan, tables.len() - index + rewritten.len());
-                    publisher.last_row = stores_last_rows.then(|| LastRowWatch::new(&rows.table, &rows.facts));
+                    // A deleted last row would make the next recovery wait for an operator.
+                    let stores_last_row = stores_last_rows && !reader.has_merged_rows(&rows.facts);
+                    publisher.last_row = stores_last_row.then(|| LastRowWatch::new(&rows.table, &rows.facts));
                     let rows_before = publisher.tally.rows;
                     if !self.publish_table(plan, rows, &snapshots, &mut publisher, &mut reader, sink).await? {
                         rewritten.push(*rows);

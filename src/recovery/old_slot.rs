@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::deleted_rows::is_comparable;
+use super::merge::MergeCandidates;
 use super::new_slot::Snapshots;
 use super::progress::Progress;
 use super::rows::TableRowSelection;
@@ -36,6 +37,13 @@ use crate::units::{Lsn, counted};
 /// If a table is rewritten after each of this many snapshots, the slot sends all of its rows, and any snapshot will do.
 const REWRITES_MAX: usize = 3;
 const PREDATES_PUBLICATION: &str = "it is older than its publication";
+
+/// A table that may lack some of the slot's rows.
+pub(super) struct SearchedTable {
+    /// This selection does not rely on a snapshot of the table.
+    cautious: WantedTable,
+    is_losing_rows: bool,
+}
 
 /// The part of a kept slot that a recovery replaces with the rows of the tables.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -89,20 +97,22 @@ impl Recovery<'_> {
         tables: &[InspectedTable],
         lost: &[TableFacts],
         is_replaced: bool,
-    ) -> Fallible<Option<Vec<WantedTable>>> {
+    ) -> Fallible<Option<Vec<SearchedTable>>> {
         let is_operator = matches!(self.kind, RecoveryKind::Operator(_));
         let keeps_slot = self.was_requested(database).await?;
         let wanted_table = |facts: &TableFacts| WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
-        let mut wanted = Vec::from_iter(lost.iter().map(wanted_table));
+        let mut wanted =
+            Vec::from_iter(lost.iter().map(|it| SearchedTable { cautious: wanted_table(it), is_losing_rows: true }));
         for InspectedTable { table, facts, .. } in tables {
             let watch = LastRowWatch::new(table, facts);
             let is_in_doubt = is_replaced || self.may_lack_rows(&watch).await?;
-            if keeps_slot || is_in_doubt || self.suspects_deletions(&watch).await? {
-                let mut selection = wanted_table(facts);
+            let is_losing_rows = is_in_doubt || self.suspects_deletions(&watch).await?;
+            if is_operator || keeps_slot || is_losing_rows {
+                let mut cautious = wanted_table(facts);
                 if !is_replaced {
-                    selection.row_filter = self.lookup(table, &watch, is_in_doubt).await?;
+                    cautious.row_filter = self.lookup(table, &watch, is_in_doubt).await?;
                 }
-                wanted.push(selection);
+                wanted.push(SearchedTable { cautious, is_losing_rows });
             }
         }
         Ok((is_operator || !wanted.is_empty() || self.outbox.messages.prefix.is_some()).then_some(wanted))
@@ -112,7 +122,7 @@ impl Recovery<'_> {
     pub(super) async fn drain_slot(
         &self,
         plan: &RecoveryPlan,
-        only_copies: &[WantedTable],
+        only_copies: &[SearchedTable],
         reader: &mut TableReader,
     ) -> Fallible<Option<(Progress, Snapshots)>> {
         let Some(position) = self.free_slot(plan).await?.and_then(|slot| slot.confirmed_flush_lsn) else {
@@ -131,13 +141,15 @@ impl Recovery<'_> {
         let is_kept = plan.database.has_readable_slot();
         let mut tables = self.tables_left(plan, None);
         // A replaced slot cannot be searched again, so a table that is losing rows keeps its cautious selection.
-        tables.retain(|rows| is_kept || only_copies.iter().all(|table| table.facts.oid != rows.facts.oid));
+        let is_losing_rows = |oid: u32| only_copies.iter().any(|it| it.is_losing_rows && it.cautious.facts.oid == oid);
+        tables.retain(|rows| is_kept || !is_losing_rows(rows.facts.oid));
         let readable = tables.iter().map(|rows| rows.facts.oid).collect();
         let mut kept =
             KeptSlot { position: position.0, from: from.0, to: to.0, horizon, readable, ..KeptSlot::default() };
 
         let mut wanted = Vec::from_iter(tables.iter().map(|rows| kept.rest_of(plan, &rows.facts)));
-        wanted.extend(only_copies.iter().filter(|table| !kept.readable.contains(&table.facts.oid)).cloned());
+        let cautious = only_copies.iter().map(|table| &table.cautious);
+        wanted.extend(cautious.filter(|table| !kept.readable.contains(&table.facts.oid)).cloned());
         let snapshots = self.select_deleted(plan, &kept, &tables, false, &mut wanted, reader).await?;
         let why = match self.publish_section(plan, &kept, &wanted).await? {
             Ok(()) if is_kept => {
@@ -210,7 +222,7 @@ impl Recovery<'_> {
     }
 
     /// Takes the snapshot of `tables`, with which `wanted` begins. Each wanted table is then limited to the rows up to
-    /// its last deleted one, which must not overtake the surviving rows before it.
+    /// its last deleted one, which must not overtake the surviving rows before it, unless the reader merges them.
     async fn select_deleted(
         &self,
         plan: &RecoveryPlan,
@@ -244,13 +256,19 @@ impl Recovery<'_> {
             Vec::from_iter(wanted.iter().map(|table| table.row_filter.is_some() || surviving.includes(&table.facts)));
         if is_searched.contains(&true) {
             self.free_slot(plan).await?;
-            let search = self.last_deleted(&self.section(kept, wanted), surviving).await;
+            let searched = tables.iter().zip(&is_searched).filter(|(_, is_searched)| **is_searched);
+            let mut candidates = MergeCandidates::new(&Vec::from_iter(searched.map(|(rows, _)| *rows)));
+            let search = self.last_deleted(&self.section(kept, wanted), surviving, &mut candidates).await;
             let (last_deleted, is_complete) = search.map_err(|error| self.unpublished(error))?;
+            if is_complete && plan.database.has_readable_slot() {
+                self.merge(candidates, reader).await?;
+            }
             for (table, _) in wanted.iter_mut().zip(is_searched).filter(|(_, is_searched)| *is_searched) {
                 table.row_filter = None;
                 // A slot that is older than its publication always fails at the same row.
                 if is_complete || !plan.database.has_readable_slot() {
-                    table.commits.end = last_deleted.get(&table.facts.oid).map_or(Lsn::INVALID, |lsn| Lsn(lsn.0 + 1));
+                    let last = last_deleted.get(&table.facts.oid).filter(|_| !reader.has_merged_rows(&table.facts));
+                    table.commits.end = last.map_or(Lsn::INVALID, |lsn| Lsn(lsn.0 + 1));
                 }
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::decision::{SlotContents, SlotSituation};
+use super::old_slot::SearchedTable;
 use super::rows::{Occasion, TableRowSelection};
 use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
@@ -15,7 +16,6 @@ use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
-use crate::relay::copied_slot::WantedTable;
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
 use crate::store::table_list::{self, Moment, RowRange, Watches};
@@ -42,7 +42,7 @@ pub(crate) struct RecoveryPlan {
     /// Whether the only table has replaced the one whose rows the slot has.
     pub(super) is_other_table: bool,
     /// See [`Recovery::only_copies`].
-    pub(super) only_copies: Option<Vec<WantedTable>>,
+    pub(super) only_copies: Option<Vec<SearchedTable>>,
 }
 
 impl RecoveryPlan {

@@ -46,6 +46,8 @@ pub(crate) struct TableRowSelection {
     pub given_up: u64,
     /// See [`order::RecentOrder::warning`].
     pub order_warning: Option<Diagnosis>,
+    /// The quoted column by which `select` is ordered, if a sequence fills it.
+    pub(super) sequence: Option<String>,
     /// The condition for the selected rows that seem to be history, if there can be any.
     pub(super) history: Option<String>,
     inserted_by: Option<TrustedColumn>,
@@ -244,6 +246,7 @@ impl Recovery<'_> {
             row_filter,
             given_up: count(client, facts, selection.given_up.as_deref()).await?,
             order_warning: recent.warning,
+            sequence: recent.column.filter(|it| it.is_sequence && !self.kind.is_backfill()).map(|column| column.name),
             history: selection.history,
             inserted_by,
         })

@@ -214,7 +214,7 @@ impl<'a> CopiedSlot<'a> {
     /// Returns the first row of the section.
     pub(crate) async fn first_row(mut self, client: &Client) -> Result<Option<Row>, CopiedSlotError> {
         let mut first = None;
-        self.visit_rows(client, |row, _| {
+        self.visit_rows(client, |row, _, _| {
             first = Some(row);
             ControlFlow::Break(())
         })
@@ -226,7 +226,7 @@ impl<'a> CopiedSlot<'a> {
     /// Returns the commit LSN of each table's first row. It stops reading when it has found `enough` tables.
     pub async fn first_rows(mut self, client: &Client, enough: usize) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
         let mut found = BTreeMap::new();
-        self.visit_rows(client, |row, commit_lsn| {
+        self.visit_rows(client, |row, commit_lsn, _| {
             found.entry(row.relation.oid).or_insert(commit_lsn);
             if found.len() < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })
@@ -235,14 +235,14 @@ impl<'a> CopiedSlot<'a> {
         Ok(found)
     }
 
-    /// Passes each row with its commit LSN to `visit`.
+    /// Passes each row with its transaction's commit LSN and id to `visit`.
     pub(crate) async fn visit_rows(
         &mut self,
         client: &Client,
-        mut visit: impl FnMut(Row, Lsn) -> ControlFlow<()>,
+        mut visit: impl FnMut(Row, Lsn, u32) -> ControlFlow<()>,
     ) -> Result<(), CopiedSlotError> {
         let mut ticks = tokio::time::interval(KEEP_ALIVE_EVERY);
-        let mut commit_lsn = Lsn::INVALID;
+        let (mut commit_lsn, mut transaction) = (Lsn::INVALID, 0);
         while !self.is_at_end {
             let events = self.take(client).await?;
             if events.is_empty() && !self.is_at_end {
@@ -254,9 +254,9 @@ impl<'a> CopiedSlot<'a> {
             }
             for event in events {
                 match event {
-                    SourceEvent::Begin { final_lsn, .. } => commit_lsn = final_lsn,
+                    SourceEvent::Begin { final_lsn, xid, .. } => (commit_lsn, transaction) = (final_lsn, xid),
                     SourceEvent::Row(row) => {
-                        if visit(row, commit_lsn).is_break() {
+                        if visit(row, commit_lsn, transaction).is_break() {
                             return Ok(());
                         }
                     }

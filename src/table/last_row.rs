@@ -177,6 +177,12 @@ impl LastRowWatch {
         query::read(client, &self.table.sql()).one(statement!(notes, has_deletions), &[&self.table.oid]).await
     }
 
+    /// Returns whether the table's file was replaced, and no last row could show whether that has removed rows.
+    pub(crate) async fn may_hide_truncation(&self, client: &Client) -> Result<bool, QueryError> {
+        Ok(self.parse(&self.read(client).await?).is_none()
+            && query::read(client, &self.table.sql()).one(statement!(notes, has_new_file), &[&self.table.oid]).await?)
+    }
+
     /// Returns whether walpost's own cleanup was due to delete the last row.
     pub(crate) async fn is_due(&self, client: &Client) -> Result<bool, QueryError> {
         let due_at = self.parse(&self.read(client).await?).and_then(|row| row.due_at);

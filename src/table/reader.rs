@@ -7,10 +7,12 @@
 //! A cursor fetches a thousand rows at a time, and they are read from the socket one by one, so memory use is bounded
 //! by the largest row.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::merged_rows::MergedRows;
 use crate::catalog::TableFacts;
 use crate::names::quote_literal;
 use crate::pgoutput::{Relation, Row, Value};
@@ -30,6 +32,8 @@ pub struct TableReader {
     /// The id of the server process, so that it can be terminated.
     pid: Option<i32>,
     cursor: Option<Cursor>,
+    /// The rows that the cursors of this transaction return with those of a table, by its OID.
+    merged: BTreeMap<u32, MergedRows>,
 }
 
 /// The open cursor of a [`TableReader`].
@@ -45,6 +49,8 @@ struct Cursor {
 enum FetchState {
     Idle,
     Fetching,
+    /// The server has no further rows, but merged ones may remain.
+    Ending,
     Ended,
 }
 
@@ -65,7 +71,7 @@ impl TableReader {
         // Only a query starts the timer for that check, not a replication command. The timer then keeps running.
         let rows = connection.simple_query("SELECT pg_backend_pid()").await?;
         let pid = rows.into_iter().flatten().next().flatten();
-        Ok(TableReader { connection, pid: pid.and_then(|pid| pid.parse().ok()), cursor: None })
+        Ok(TableReader { connection, pid: pid.and_then(|pid| pid.parse().ok()), cursor: None, merged: BTreeMap::new() })
     }
 
     /// Returns the id of the server process.
@@ -95,7 +101,22 @@ impl TableReader {
     /// Ends the transaction.
     pub async fn end(&mut self) -> Result<(), ConnectError> {
         self.cursor = None;
+        self.merged.clear();
         self.connection.simple_query("ROLLBACK").await.map(|_| ())
+    }
+
+    /// Adds rows to every later cursor that this transaction opens on a table.
+    pub(crate) fn merge(&mut self, table: &TableFacts, rows: MergedRows) {
+        self.merged.insert(table.oid, rows);
+    }
+
+    pub(crate) fn has_merged_rows(&self, table: &TableFacts) -> bool {
+        self.merged.contains_key(&table.oid)
+    }
+
+    /// Returns whether a query has a result.
+    pub(crate) async fn has_rows(&mut self, select: &str) -> Result<bool, ConnectError> {
+        Ok(!self.connection.simple_query(&format!("SELECT 1 WHERE EXISTS ({select})")).await?.is_empty())
     }
 
     /// Creates a slot as the first step of a transaction, and returns its consistent point. The transaction sees
@@ -153,10 +174,17 @@ impl TableReader {
     /// Returns from the end to the first row. If Postgres has sorted the rows, it does not read the table again.
     pub(crate) async fn rewind(&mut self) -> Result<(), ConnectError> {
         self.connection.simple_query(&format!("MOVE ABSOLUTE 0 IN {CURSOR}")).await?;
-        if let Some(cursor) = &mut self.cursor {
-            cursor.state = FetchState::Idle;
+        if let Some(cursor) = self.cursor.take() {
+            self.begin_pass(cursor.relation);
         }
         Ok(())
+    }
+
+    fn begin_pass(&mut self, relation: Arc<Relation>) {
+        if let Some(merged) = self.merged.get_mut(&relation.oid) {
+            merged.rewind();
+        }
+        self.cursor = Some(Cursor { relation, state: FetchState::Idle, taken: 0 });
     }
 
     /// Locks a table with its partitions, and only then takes the snapshot if the transaction has none, because a table
@@ -188,7 +216,7 @@ impl TableReader {
         }
         let declare = format!("DECLARE {CURSOR} {scroll} CURSOR FOR {select}");
         self.connection.simple_query(&declare).await?;
-        self.cursor = Some(Cursor { relation, state: FetchState::Idle, taken: 0 });
+        self.begin_pass(relation);
         Ok(())
     }
 
@@ -214,19 +242,30 @@ impl TableReader {
 
     /// Returns the next row of the current fetch, or `None` at its end. This is cancel safe.
     pub async fn row(&mut self) -> Result<Option<TableRow>, ConnectError> {
-        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == FetchState::Fetching) else {
-            return Ok(None);
-        };
-        let row = match self.connection.data_row().await {
-            Ok(Some(body)) => table_row(body, &cursor.relation),
-            Ok(None) => {
-                cursor.state = if cursor.taken < FETCH_ROWS { FetchState::Ended } else { FetchState::Idle };
-                return Ok(None);
+        let Some(cursor) = &mut self.cursor else { return Ok(None) };
+        let mut merged = self.merged.get_mut(&cursor.relation.oid);
+        while matches!(cursor.state, FetchState::Fetching | FetchState::Ending) {
+            let is_ending = cursor.state == FetchState::Ending;
+            if let row @ Some(_) = merged.as_mut().and_then(|merged| merged.next(is_ending)) {
+                return Ok(row);
             }
-            Err(failure) => Err(failure),
-        };
-        cursor.taken += 1;
-        row.map(Some).map_err(|failure| self.reading(failure))
+            if is_ending {
+                cursor.state = FetchState::Ended;
+                break;
+            }
+            let body = self.connection.data_row().await;
+            match body.and_then(|body| body.map(|body| table_row(body, &cursor.relation)).transpose()) {
+                Ok(Some(row)) => {
+                    cursor.taken += 1;
+                    let Some(merged) = &mut merged else { return Ok(Some(row)) };
+                    merged.hold(row);
+                }
+                Ok(None) if cursor.taken < FETCH_ROWS => cursor.state = FetchState::Ending,
+                Ok(None) => cursor.state = FetchState::Idle,
+                Err(failure) => return Err(self.reading(failure)),
+            }
+        }
+        Ok(None)
     }
 
     fn reading(&self, failure: ConnectionFailure) -> ConnectError {

@@ -213,8 +213,8 @@ impl RecoveryCommand {
         let caveat = match self.kind.is_backfill() {
             true => "a row is duplicated if the polling relay published it but stopped before marking it",
             false if plan.reads_slot() => {
-                "a deleted row is recovered only if the slot has it; the slot's rows up to that one are then published \
-                 first, and can overtake the rows that the slot lacks"
+                "a deleted row is recovered only if the slot has it; in some cases, that reorders rows \
+                 (docs/limits.md#reordered-rows)"
             }
             false => "rows that were already deleted from the table cannot be recovered",
         };

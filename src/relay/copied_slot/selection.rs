@@ -24,8 +24,8 @@ use crate::units::Lsn;
 pub struct WantedTable {
     pub facts: TableFacts,
     pub row_filter: Option<String>,
-    /// Whether a row passes if it lacks a column of the filter, or if its value does not fit the column's current type.
-    /// Otherwise, such a row is an error.
+    /// Whether a row passes if it lacks a column of the filter, if its value does not fit the column's current type, or if
+    /// the role lacks a privilege that the filter needs. Otherwise, such a row is an error.
     filter_is_optional: bool,
     /// Only the transactions that commit in this range are selected.
     pub commits: Range<Lsn>,
@@ -104,9 +104,11 @@ impl WantedTable {
         let mut params: Vec<&dyn Param> = vec![&places];
         params.extend(values.iter().map(|column| column as &dyn Param));
         let statement = fill(statement!(connector, passes_filter), &words);
-        let is_data_exception = |error: &QueryError| error.sqlstate().is_some_and(|code| code.starts_with("22"));
+        let is_undecidable = |code: &str| code.starts_with("22") || code == "42501";
         match query::to(client, "apply", "the row filter").all(&statement, &params).await {
-            Err(error) if self.filter_is_optional && is_data_exception(&error) => Ok(vec![true; rows.len()]),
+            Err(error) if self.filter_is_optional && error.sqlstate().is_some_and(is_undecidable) => {
+                Ok(vec![true; rows.len()])
+            }
             verdicts => Ok(verdicts?),
         }
     }

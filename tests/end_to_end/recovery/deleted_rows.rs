@@ -191,3 +191,84 @@ fn rows_that_are_deleted_while_a_recovery_is_interrupted_arrive_once() {
     assert_eq!(Vec::from_iter(has_token), [true, false, false, false, true]);
     assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 1);
 }
+
+#[test]
+fn deleted_rows_keep_their_places_among_omitted_ones() {
+    let postgres = Postgres::start_major(MAJOR);
+    let counted = "message_id uuid primary key default gen_random_uuid(), counter bigserial";
+    for (columns, setup, (setting, value)) in [
+        (counted, "setup", ("TABLE", "public.outbox_*")),
+        ("id bigserial primary key", "setup --shards 2", ("AFTER_PUBLISH", "delete")),
+        ("id bigserial", "setup", ("ROUTE_ROW_FILTER", "payload <> 'excluded'")),
+        ("id bigserial primary key", "setup", ("KAFKA_PRODUCER", "direct")),
+    ] {
+        let table = format!("create table outbox_messages ({columns}, {EVENT_COLUMNS})");
+        let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+        outbox.set(setting, value).run(setup);
+        // A parked message makes the recovery read the rows twice.
+        outbox.add_too_large();
+        outbox.walpost("run --until-caught-up").output(seconds(60));
+        outbox.add("1 2");
+        add_omitted_and_third(&outbox);
+        outbox.add("4 5");
+        outbox.sql.execute("delete from outbox_messages where payload in ('1', '3', '5')");
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 2 omitted 3 4 5", "{columns}; {setting}");
+        assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 1);
+    }
+}
+
+#[test]
+fn deleted_rows_follow_those_that_a_slot_has_skipped_even_if_the_recovery_is_interrupted() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.sql.execute("select pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) from pg_replication_slots");
+    outbox.sql.execute("insert into outbox_messages (payload) select generate_series(2, 4000)");
+    // The remaining rows fill exactly two fetches.
+    outbox.sql.execute("delete from outbox_messages where id % 2 = 0 and id > 2");
+    interrupt_a_recovery(&outbox, "delete from outbox_messages where id = 2");
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), Vec::from_iter((1..=4000).map(|number| number.to_string())).join(" "));
+}
+
+#[test]
+fn truncated_rows_arrive_first_although_their_ids_are_reused_before_any_row_was_published() {
+    let postgres = Postgres::start_major(MAJOR);
+    for truncated in ["1 2", "a b c d"] {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.run("setup");
+        outbox.add(truncated);
+        outbox.sql.execute("truncate outbox_messages restart identity");
+        add_omitted_and_third(&outbox);
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), format!("{truncated} omitted 3"));
+    }
+}
+
+#[test]
+fn the_slot_sends_an_uncounted_deletion_of_a_table_that_gets_a_gap() {
+    let postgres = Postgres::builder(MAJOR).conf("track_counts = off").start();
+    for (obstacle, repair) in [
+        ("revoke select on outbox_messages from ROLE", "grant select on outbox_messages to ROLE"),
+        ("alter table outbox_messages rename payload to old", "alter table outbox_messages rename old to payload"),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        outbox.sql.execute("create table outbox_others (like outbox_messages including indexes)");
+        let (role, url) = outbox.role(&postgres);
+        outbox.set("TABLE", "public.outbox_*").run(&format!("setup --grants {role}"));
+        outbox.set("DATABASE_URL", &url).catch_up();
+        outbox.add("1 2");
+        outbox.sql.execute("delete from outbox_messages where payload = '1'");
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.sql.execute(&obstacle.replace("ROLE", &role));
+        let recovery = outbox.walpost("recover --yes").output(seconds(60));
+        assert!(recovery.stderr.contains("is recovered later"), "{recovery:?}");
+        outbox.sql.execute(&repair.replace("ROLE", &role));
+        let relay = outbox.walpost("run").spawn();
+        outbox.add("3");
+        outbox.wait_first_arrivals("1 2 3");
+        relay.stop();
+    }
+}

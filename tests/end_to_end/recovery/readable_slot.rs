@@ -104,7 +104,7 @@ fn a_deleted_row_comes_from_the_slot_and_the_others_keep_their_order() {
         );
         outbox.add("6");
         outbox.catch_up();
-        assert_eq!(outbox.published(), "1 2 3 2 4 5 6");
+        assert_eq!(outbox.published(), if omission.starts_with("drop") { "1 2 3 2 4 5 6" } else { "1 2 3 4 5 6" });
     }
 }
 

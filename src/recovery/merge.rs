@@ -1,0 +1,90 @@
+//! Decides which deleted rows are published among the rows of their table, instead of before them. Otherwise, the slot's
+//! rows up to the last deleted one would overtake the older rows that only the table has.
+//!
+//! Such rows are not settled until their table is, so every later search of the kept slot finds them again.
+
+use std::collections::BTreeMap;
+
+use super::rows::TableRowSelection;
+use super::{Recovery, replication_failed};
+use crate::failure::Fallible;
+use crate::message::outbox::MARK;
+use crate::names::quote_ident;
+use crate::pgoutput::Row;
+use crate::table::merged_rows::MergedRows;
+use crate::table::reader::TableReader;
+
+/// The limit for the memory of all tables' deleted rows.
+const BYTES_MAX: usize = 32 << 20;
+
+/// The deleted rows of a table that a sequence orders.
+struct Candidate<'a> {
+    table: &'a TableRowSelection,
+    /// The quoted column.
+    sequence: &'a str,
+    rows: MergedRows,
+    /// The highest position among the rows, and the id of that row's transaction.
+    last: Option<(i64, u32)>,
+    bytes: usize,
+}
+
+/// The tables whose deleted rows can all be merged, by OID.
+pub(super) struct MergeCandidates<'a> {
+    tables: BTreeMap<u32, Candidate<'a>>,
+    bytes: usize,
+}
+
+impl<'a> MergeCandidates<'a> {
+    pub(super) fn new(tables: &[&'a TableRowSelection]) -> MergeCandidates<'a> {
+        let candidates = tables.iter().filter_map(|&table| {
+            let sequence = table.sequence.as_deref()?;
+            let index = table.relation.columns.iter().position(|column| quote_ident(&column.name) == sequence)?;
+            let rows = MergedRows::new(table.relation.clone(), index);
+            Some((table.facts.oid, Candidate { table, sequence, rows, last: None, bytes: 0 }))
+        });
+        MergeCandidates { tables: candidates.collect(), bytes: 0 }
+    }
+
+    pub(super) fn add(&mut self, row: &Row, xid: u32) {
+        let Some(candidate) = self.tables.get_mut(&row.relation.oid) else { return };
+        let bytes = size_of_val(row) + size_of_val(&*row.values) + row.frame.len();
+        if self.bytes + bytes <= BYTES_MAX
+            && !may_be_skipped(candidate.table, row)
+            && let Some(position) = candidate.rows.add(row)
+        {
+            candidate.last = candidate.last.max(Some((position, xid)));
+            candidate.bytes += bytes;
+            self.bytes += bytes;
+        } else {
+            self.bytes -= candidate.bytes;
+            self.tables.remove(&row.relation.oid);
+        }
+    }
+}
+
+/// A row that was inserted with its mark may have been moved or restored, which only the stream's mapper can decide.
+fn may_be_skipped(table: &TableRowSelection, row: &Row) -> bool {
+    let value = |name: &str| row.text(row.relation.columns.iter().position(|column| column.name == name)?);
+    let is_marked = table.mapping.mark().is_some_and(|mark| value(&mark.column).is_some_and(|it| mark.is_set(&it)));
+    is_marked && table.table.skip_marked_rows || value(MARK).is_some() && !table.facts.moving_columns.is_empty()
+}
+
+impl Recovery<'_> {
+    /// Gives the reader the deleted rows of each table in which they follow a row at risk. That row's transaction must be
+    /// older too, because a restarted sequence says nothing about the order.
+    pub(super) async fn merge(&self, candidates: MergeCandidates<'_>, reader: &mut TableReader) -> Fallible {
+        for Candidate { table, sequence, rows, last, .. } in candidates.tables.into_values() {
+            let Some((position, xid)) = last else { continue };
+            // IS TRUE keeps the planner from reading all older rows through the index of the sequence.
+            let is_older = format!("({sequence} < {position} AND age(xmin) > age('{xid}'::xid)) IS TRUE");
+            table.lock(reader, self.limits_lock_waits()).await?;
+            reader.prefer_index(table.is_indexed()).await.map_err(replication_failed)?;
+            let has_older = reader.has_rows(&format!("{} AND {is_older}", table.select_at_risk)).await;
+            if has_older.map_err(|error| table.unreadable(error))? {
+                reader.merge(&table.facts, rows);
+            }
+            reader.unlock().await.map_err(replication_failed)?;
+        }
+        Ok(())
+    }
+}
