@@ -225,6 +225,12 @@ pub fn names(fingerprint: &str, table_oid: u32) -> bool {
     table_oids(fingerprint).is_some_and(|oids| oids.contains(&table_oid))
 }
 
+/// Returns whether a publication still has the only entry that it had. Its fingerprint does not name a pattern's table.
+pub(crate) fn has_same_only_entry(recorded: &str, now: &str) -> bool {
+    let entry = value(recorded, "tables").filter(|entries| entries.matches('/').count() == 1);
+    entry.is_some() && entry == value(now, "tables")
+}
+
 /// Returns the OIDs that a fingerprint lists. One of a pattern with a single table lists none.
 pub(super) fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
     let oids =

@@ -333,6 +333,7 @@ impl Recovery<'_> {
         if checkpoint.fingerprint.newer_than_slot().is_none() {
             return Ok(!table.outbox.kind().tables_can_change()
                 || checkpoint.fingerprint == database.fingerprint
+                || fingerprint::has_same_only_entry(&checkpoint.fingerprint, &database.fingerprint)
                 || fingerprint::names(&checkpoint.fingerprint, facts.oid));
         }
         let watches = Watches::read(&self.control, table).await?;
