@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 
 use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
+use crate::catalog::columns;
 use crate::failure::Fallible;
 use crate::message::outbox::MARK;
 use crate::names::quote_ident;
 use crate::pgoutput::Row;
+use crate::table::last_row::LastRowWatch;
 use crate::table::merged_rows::MergedRows;
 use crate::table::reader::TableReader;
 
@@ -22,6 +24,7 @@ struct Candidate<'a> {
     table: &'a TableRowSelection,
     /// The quoted column.
     sequence: &'a str,
+    mapped: Vec<String>,
     rows: MergedRows,
     /// The highest position among the rows, and the id of that row's transaction.
     last: Option<(i64, u32)>,
@@ -39,8 +42,9 @@ impl<'a> MergeCandidates<'a> {
         let candidates = tables.iter().filter_map(|&table| {
             let sequence = table.sequence.as_deref()?;
             let index = table.relation.columns.iter().position(|column| quote_ident(&column.name) == sequence)?;
+            let mapped = columns::mapped_columns(&table.table, &table.facts).ok()?;
             let rows = MergedRows::new(table.relation.clone(), index);
-            Some((table.facts.oid, Candidate { table, sequence, rows, last: None, bytes: 0 }))
+            Some((table.facts.oid, Candidate { table, sequence, mapped, rows, last: None, bytes: 0 }))
         });
         MergeCandidates { tables: candidates.collect(), bytes: 0 }
     }
@@ -50,7 +54,7 @@ impl<'a> MergeCandidates<'a> {
         let bytes = size_of_val(row) + size_of_val(&*row.values) + row.frame.len();
         if self.bytes + bytes <= BYTES_MAX
             && !may_be_skipped(candidate.table, row)
-            && let Some(position) = candidate.rows.add(row)
+            && let Some(position) = candidate.rows.add(row, &candidate.mapped)
         {
             candidate.last = candidate.last.max(Some((position, xid)));
             candidate.bytes += bytes;
@@ -70,13 +74,18 @@ fn may_be_skipped(table: &TableRowSelection, row: &Row) -> bool {
 }
 
 impl Recovery<'_> {
-    /// Gives the reader the deleted rows of each table in which they follow a row at risk. That row's transaction must be
-    /// older too, because a restarted sequence says nothing about the order.
+    /// Gives the reader the deleted rows of each table in which they follow a row at risk. If the sequence may have been
+    /// restarted, that row's transaction must be older too.
     pub(super) async fn merge(&self, candidates: MergeCandidates<'_>, reader: &mut TableReader) -> Fallible {
         for Candidate { table, sequence, rows, last, .. } in candidates.tables.into_values() {
             let Some((position, xid)) = last else { continue };
+            let watch = LastRowWatch::new(&table.table, &table.facts);
+            let may_be_restarted = self.may_lack_rows(&watch).await?
+                || watch.is_due(&self.control).await?
+                || watch.may_hide_truncation(&self.control).await?;
+            let by_age = if may_be_restarted { &format!("age(xmin) > age('{xid}'::xid)") } else { "true" };
             // IS TRUE keeps the planner from reading all older rows through the index of the sequence.
-            let is_older = format!("({sequence} < {position} AND age(xmin) > age('{xid}'::xid)) IS TRUE");
+            let is_older = format!("({sequence} < {position} AND {by_age}) IS TRUE");
             table.lock(reader, self.limits_lock_waits()).await?;
             reader.prefer_index(table.is_indexed()).await.map_err(replication_failed)?;
             let has_older = reader.has_rows(&format!("{} AND {is_older}", table.select_at_risk)).await;

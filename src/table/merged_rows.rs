@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::reader::TableRow;
-use crate::pgoutput::{Column, Relation, Row};
+use crate::pgoutput::{Relation, Row, Value};
 
 /// The rows that one table has lost.
 pub(crate) struct MergedRows {
@@ -27,16 +27,18 @@ impl MergedRows {
         std::str::from_utf8(&row.text(self.order_column)?).ok()?.parse().ok()
     }
 
-    /// Adds a row, and returns its position. Returns `None` if it has none, or has other columns than the cursor.
-    pub(crate) fn add(&mut self, row: &Row) -> Option<i64> {
-        fn shape(column: &Column) -> (&str, u32) {
-            (&column.name, column.type_oid)
-        }
-        let fits = row.relation.columns.iter().map(shape).eq(self.relation.columns.iter().map(shape));
+    /// Adds a row, and returns its position. Returns `None` if it has none, or if its table has changed in another way
+    /// than by new columns that are not `mapped`.
+    pub(crate) fn add(&mut self, row: &Row, mapped: &[String]) -> Option<i64> {
+        let streamed = &row.relation.columns;
+        let (old, new) = self.relation.columns.split_at_checked(streamed.len())?;
+        let fits = old.iter().zip(streamed).all(|(a, b)| a.name == b.name && a.type_oid == b.type_oid)
+            && !new.iter().any(|column| mapped.contains(&column.name));
         let position = self.position(row).filter(|_| fits)?;
+        let values = row.values.iter().cloned().chain(new.iter().map(|_| Value::Null)).collect();
         // The original frame would retain the connection's whole buffer.
         let frame = Bytes::copy_from_slice(&row.frame);
-        self.rows.push((position, Row { relation: self.relation.clone(), frame, values: row.values.clone() }));
+        self.rows.push((position, Row { relation: self.relation.clone(), frame, values }));
         Some(position)
     }
 

@@ -272,3 +272,19 @@ fn the_slot_sends_an_uncounted_deletion_of_a_table_that_gets_a_gap() {
         relay.stop();
     }
 }
+
+#[test]
+fn a_deleted_row_keeps_its_place_after_a_migration_has_added_and_filled_a_column() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    add_omitted_and_third(&outbox);
+    outbox.sql.execute(
+        "delete from outbox_messages where payload = '3';
+         alter table outbox_messages add region text; update outbox_messages set region = 'north'",
+    );
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "1 1 omitted 3");
+}
