@@ -10,16 +10,15 @@ use std::ops::ControlFlow;
 use super::merge::MergeCandidates;
 use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
-use crate::catalog::{TableFacts, columns, row_moves};
+use crate::catalog::{TableFacts, columns};
 use crate::config::Table;
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
-use crate::names::quote_ident;
 use crate::pgoutput::Row;
 use crate::pgoutput::oid::UUID;
 use crate::postgres::StreamError;
 use crate::postgres::error::may_pass;
-use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection};
+use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, RowLookup, SlotSection};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
@@ -83,21 +82,22 @@ impl Recovery<'_> {
         Ok(!is_own_cleanup && watch.has_deletions(&self.control).await?)
     }
 
-    /// Returns a row filter that selects the deleted rows, if a lookup can recognize them.
+    /// Returns the lookup that recognizes the deleted rows, if there is one.
     pub(super) async fn lookup(
         &self,
         table: &Table,
         watch: &LastRowWatch,
         is_in_doubt: bool,
-    ) -> Fallible<Option<String>> {
+    ) -> Fallible<Option<RowLookup>> {
         let facts = &watch.table;
+        let lookup = RowLookup { contents: event_columns(table, facts), ..RowLookup::default() };
         Ok(if !facts.has_primary_key {
             None
         } else if !is_in_doubt && !watch.may_hide_truncation(&self.control).await? {
-            Some(is_deleted(facts, None))
+            Some(lookup)
         } else if !is_in_doubt || watch.is_due(&self.control).await? {
             // The table has a new file. That may be the work of VACUUM FULL, or of TRUNCATE, which frees keys.
-            lasting_id(table, facts).map(|id| is_deleted(facts, Some(id)))
+            lasting_id(table, facts).map(|id| RowLookup { message_id: Some(id.to_owned()), ..lookup })
         } else {
             // Deletions have reached the last published row, so a row could be gone before a gap is closed.
             None
@@ -112,9 +112,9 @@ impl Recovery<'_> {
     ) -> Fallible<SurvivingRows> {
         let mut found = SurvivingRows::default();
         for rows in tables {
-            let mut columns = row_moves::used_columns(&rows.table, &rows.mapping);
-            columns.extend(rows.facts.columns.iter().filter(|column| column.key).map(|column| column.name.as_str()));
-            found.columns.insert(rows.facts.oid, columns.into_iter().map(str::to_owned).collect());
+            let mut columns = event_columns(&rows.table, &rows.facts);
+            columns.extend(rows.facts.columns.iter().filter(|column| column.key).map(|column| column.name.clone()));
+            found.columns.insert(rows.facts.oid, columns);
             rows.lock(reader, self.limits_lock_waits()).await?;
             let reading = async {
                 reader.prefer_index(rows.is_indexed()).await?;
@@ -173,11 +173,10 @@ fn lasting_id<'a>(table: &Table, facts: &'a TableFacts) -> Option<&'a str> {
     (column.value_type_oid == UUID).then_some(&column.name)
 }
 
-/// Returns a filter for the streamed rows whose primary key is no longer in the table, or has another `message_id`.
-fn is_deleted(table: &TableFacts, message_id: Option<&str>) -> String {
-    let streamed = quote_ident(&table.name);
-    let key = table.columns.iter().filter(|column| column.key).map(|column| quote_ident(&column.name));
-    let mut terms = Vec::from_iter(key.map(|column| format!("walpost_row.{column} = {streamed}.{column}")));
-    terms.extend(message_id.map(quote_ident).map(|id| format!("walpost_row.{id}::text = {streamed}.{id}::text")));
-    format!("NOT EXISTS (SELECT FROM {} walpost_row WHERE {} OFFSET 0)", table.sql(), terms.join(" AND "))
+/// Returns the columns that tell an event from a later one with the same primary key, as they do in a receipt.
+fn event_columns(table: &Table, facts: &TableFacts) -> Vec<String> {
+    match (columns::mapping(table, facts), columns::mapped_columns(table, facts)) {
+        (Ok(mapping), Ok(mapped)) => columns::receipt_plan(table, facts, &mapping, &mapped).witness,
+        _ => Vec::new(),
+    }
 }

@@ -84,8 +84,11 @@ impl Recovery<'_> {
                 || watch.is_due(&self.control).await?
                 || watch.may_hide_truncation(&self.control).await?;
             let by_age = if may_be_restarted { &format!("age(xmin) > age('{xid}'::xid)") } else { "true" };
+            // A row that has taken the position of a deleted one is newer.
+            let deleted = Vec::from_iter(rows.positions().map(|position| position.to_string())).join(",");
+            let is_original = format!("({sequence}::int8 = ANY ('{{{deleted}}}'::int8[])) IS FALSE");
             // IS TRUE keeps the planner from reading all older rows through the index of the sequence.
-            let is_older = format!("({sequence} < {position} AND {by_age}) IS TRUE");
+            let is_older = format!("({sequence} < {position} AND {by_age} AND {is_original}) IS TRUE");
             table.lock(reader, self.limits_lock_waits()).await?;
             reader.prefer_index(table.is_indexed()).await.map_err(replication_failed)?;
             let has_older = reader.has_rows(&format!("{} AND {is_older}", table.select_at_risk)).await;

@@ -29,6 +29,7 @@ use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, Wanted
 use crate::relay::session::{KnownTables, WaitingRowsPublisher};
 use crate::status::Telemetry;
 use crate::store::parked::ParkedStore;
+use crate::table::inserted_by::TrustedColumn;
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -110,7 +111,7 @@ impl Recovery<'_> {
             if is_operator || keeps_slot || is_losing_rows {
                 let mut cautious = wanted_table(facts);
                 if !is_replaced {
-                    cautious.row_filter = self.lookup(table, &watch, is_in_doubt).await?;
+                    cautious.lookup = self.lookup(table, &watch, is_in_doubt).await?;
                 }
                 wanted.push(SearchedTable { cautious, is_losing_rows });
             }
@@ -241,8 +242,10 @@ impl Recovery<'_> {
             }
             let watch = LastRowWatch::new(&rows.table, &rows.facts);
             let is_in_doubt = were_rewritten || self.may_lack_rows(&watch).await?;
-            table.row_filter = self.lookup(&rows.table, &watch, is_in_doubt).await?;
-            if table.row_filter.is_some() {
+            table.lookup = self.lookup(&rows.table, &watch, is_in_doubt).await?;
+            if let Some(lookup) = &mut table.lookup {
+                // The table does not send a row whose value in that column is false.
+                lookup.condition = rows.inserted_by.as_ref().map(TrustedColumn::condition);
                 continue;
             }
             if is_comparable(rows) || !(was_requested || is_in_doubt || self.suspects_deletions(&watch).await?) {
@@ -253,7 +256,7 @@ impl Recovery<'_> {
         self.wait_for_standby(plan).await?;
         let surviving = self.surviving_rows(&compared, reader).await?;
         let is_searched =
-            Vec::from_iter(wanted.iter().map(|table| table.row_filter.is_some() || surviving.includes(&table.facts)));
+            Vec::from_iter(wanted.iter().map(|table| table.lookup.is_some() || surviving.includes(&table.facts)));
         if is_searched.contains(&true) {
             self.free_slot(plan).await?;
             let searched = tables.iter().zip(&is_searched).filter(|(_, is_searched)| **is_searched);
@@ -264,7 +267,7 @@ impl Recovery<'_> {
                 self.merge(candidates, reader).await?;
             }
             for (table, _) in wanted.iter_mut().zip(is_searched).filter(|(_, is_searched)| *is_searched) {
-                table.row_filter = None;
+                table.lookup = None;
                 // A slot that is older than its publication always fails at the same row.
                 if is_complete || !plan.database.has_readable_slot() {
                     let last = last_deleted.get(&table.facts.oid).filter(|_| !reader.has_merged_rows(&table.facts));

@@ -50,7 +50,7 @@ pub(crate) struct TableRowSelection {
     pub(super) sequence: Option<String>,
     /// The condition for the selected rows that seem to be history, if there can be any.
     pub(super) history: Option<String>,
-    inserted_by: Option<TrustedColumn>,
+    pub(super) inserted_by: Option<TrustedColumn>,
 }
 
 /// Says whether a table is read for the whole slot, or for its own gap.

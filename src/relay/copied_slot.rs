@@ -21,8 +21,10 @@ use crate::relay::table_publisher::PublishError;
 use crate::store::checkpoint::HoldingCommand;
 use crate::units::Lsn;
 
+mod lookup;
 mod selection;
 
+pub(crate) use lookup::RowLookup;
 use selection::RowSelector;
 pub(crate) use selection::WantedTable;
 

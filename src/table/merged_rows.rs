@@ -42,6 +42,10 @@ impl MergedRows {
         Some(position)
     }
 
+    pub(crate) fn positions(&self) -> impl Iterator<Item = i64> {
+        self.rows.iter().map(|(position, _)| *position)
+    }
+
     /// Prepares a pass over the rows.
     pub(super) fn rewind(&mut self) {
         self.rows.sort_by_key(|(position, _)| *position);

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::CopiedSlotError;
+use super::{CopiedSlotError, RowLookup};
 use crate::catalog::lineage::{self, TableParts};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{PublicationFacts, TableFacts};
@@ -24,9 +24,9 @@ use crate::units::Lsn;
 pub struct WantedTable {
     pub facts: TableFacts,
     pub row_filter: Option<String>,
-    /// Whether a row passes if it lacks a column of the filter, if its value does not fit the column's current type, or if
-    /// the role lacks a privilege that the filter needs. Otherwise, such a row is an error.
-    filter_is_optional: bool,
+    /// Selects only the rows that the table lacks. A row is also selected if it lacks a necessary column, if its value does
+    /// not fit the column's current type, or if the role may not read the table.
+    pub lookup: Option<RowLookup>,
     /// Only the transactions that commit in this range are selected.
     pub commits: Range<Lsn>,
     parts: TableParts,
@@ -40,7 +40,7 @@ impl WantedTable {
     pub fn in_own_slot(facts: TableFacts, own: Option<&PublicationFacts>) -> WantedTable {
         WantedTable {
             row_filter: None,
-            filter_is_optional: true,
+            lookup: None,
             commits: Lsn::INVALID..Lsn(u64::MAX),
             parts: TableParts::of(&facts, own.is_none_or(|publication| publication.via_root)),
             requires_prefix: false,
@@ -55,7 +55,7 @@ impl WantedTable {
         let columns: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
         WantedTable {
             row_filter: own.row_filter().map(str::to_owned),
-            filter_is_optional: false,
+            lookup: None,
             commits: Lsn::INVALID..Lsn(u64::MAX),
             parts: TableParts::of(&facts, false),
             requires_prefix: true,
@@ -64,15 +64,35 @@ impl WantedTable {
         }
     }
 
-    /// Returns for each row whether it passes `filter`. Only Postgres can evaluate the condition.
-    async fn passes(&self, client: &Client, filter: &str, rows: &[&Row]) -> Result<Vec<bool>, CopiedSlotError> {
+    /// Returns for each row whether it is selected. The result is empty if there is no condition.
+    async fn selects(&self, client: &Client, rows: &[&Row]) -> Result<Vec<bool>, CopiedSlotError> {
+        let mut verdicts = Vec::new();
+        if let Some(lookup) = &self.lookup {
+            let columns = Vec::from_iter(rows.iter().map(|row| lookup.columns(&self.facts, row)));
+            for alike in columns.chunk_by(PartialEq::eq) {
+                let (used, rows) = (&alike[0], &rows[verdicts.len()..][..alike.len()]);
+                verdicts.extend(self.passes(client, &lookup.is_missing(&self.facts, used), used, rows).await?);
+            }
+        } else if let Some(filter) = self.row_filter.as_ref().filter(|_| !rows.is_empty()) {
+            verdicts = self.passes(client, filter, &RowFilter::columns_in(filter, &self.facts), rows).await?;
+        }
+        Ok(verdicts)
+    }
+
+    /// Returns for each row whether it passes `filter` on the columns `used`. Only Postgres can evaluate the condition.
+    async fn passes(
+        &self,
+        client: &Client,
+        filter: &str,
+        used: &[&str],
+        rows: &[&Row],
+    ) -> Result<Vec<bool>, CopiedSlotError> {
         let table = self.facts.sql();
         let places: Vec<i64> = (0..).take(rows.len()).collect();
         let mut typed = vec!["walpost_place".to_owned()];
         let mut names = typed.clone();
         let mut arrays = vec!["$1::int8[]".to_owned()];
         let mut values: Vec<Vec<Option<String>>> = Vec::new();
-        let used = RowFilter::columns_in(filter, &self.facts);
         for column in self.facts.columns.iter().filter(|column| used.contains(&column.name.as_str())) {
             let name = quote_ident(&column.name);
             // The second operand gives the value the column's collation.
@@ -83,7 +103,7 @@ impl WantedTable {
                 Some(row.text(index).map(|text| String::from_utf8_lossy(&text).into_owned()))
             };
             let texts = rows.iter().map(value).collect::<Option<Vec<_>>>();
-            if texts.is_none() && self.filter_is_optional {
+            if texts.is_none() && self.lookup.is_some() {
                 return Ok(vec![true; rows.len()]);
             }
             values.push(texts.ok_or_else(|| {
@@ -104,9 +124,9 @@ impl WantedTable {
         let mut params: Vec<&dyn Param> = vec![&places];
         params.extend(values.iter().map(|column| column as &dyn Param));
         let statement = fill(statement!(connector, passes_filter), &words);
-        let is_undecidable = |code: &str| code.starts_with("22") || code == "42501";
+        let is_undecidable = |code: &str| code.starts_with("22") || code.starts_with("23") || code == "42501";
         match query::to(client, "apply", "the row filter").all(&statement, &params).await {
-            Err(error) if self.filter_is_optional && error.sqlstate().is_some_and(is_undecidable) => {
+            Err(error) if self.lookup.is_some() && error.sqlstate().is_some_and(is_undecidable) => {
                 Ok(vec![true; rows.len()])
             }
             verdicts => Ok(verdicts?),
@@ -159,10 +179,7 @@ impl<'a> RowSelector<'a> {
                 _ => None,
             });
             let rows: Vec<&Row> = of_table.collect();
-            verdicts.push(match &table.row_filter {
-                Some(filter) if !rows.is_empty() => table.passes(client, filter, &rows).await?.into_iter(),
-                _ => Vec::new().into_iter(),
-            });
+            verdicts.push(table.selects(client, &rows).await?.into_iter());
         }
         let converted = wanted.into_iter().filter_map(|entry| match entry {
             (SourceEvent::Row(row), Some(conversion)) => {

@@ -10,6 +10,14 @@ fn add_omitted_and_third(outbox: &ShortPayloadOutbox) {
     outbox.add("3");
 }
 
+/// Publishes row 1, and lets the horizon pass it, so that a recovery does not duplicate it.
+fn publish_first_row(outbox: &ShortPayloadOutbox) {
+    outbox.add("1");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+}
+
 /// Returns what is published if `migration` and `VACUUM FULL` follow the cleanup of row 1 and the insertion of row 2.
 fn after_a_new_file(postgres: &Postgres, columns: &str, setup: &str, migration: &str) -> String {
     let table = format!("create table outbox_messages ({columns}, {EVENT_COLUMNS})");
@@ -85,15 +93,13 @@ fn the_slot_sends_a_row_whose_deletion_the_server_has_not_counted() {
             let table = format!("create table outbox_messages ({id} {EVENT_COLUMNS})");
             let outbox = ShortPayloadOutbox::with(&postgres, &table);
             outbox.run("setup");
-            outbox.add("1");
-            outbox.catch_up();
+            publish_first_row(&outbox);
             outbox.add("2");
             outbox.sql.execute("delete from outbox_messages where payload = '2'");
             omission.split(';').for_each(|statement| outbox.sql.execute(statement));
             outbox.add("3");
             outbox.run("recover --yes");
-            // Row 1 is duplicated unless the horizon has passed it.
-            assert_eq!(outbox.published().replace("2 1", "2"), "1 2 omitted 3", "{id} {omission}");
+            assert_eq!(outbox.published(), "1 2 omitted 3", "{id} {omission}");
         }
     }
 }
@@ -287,4 +293,97 @@ fn a_deleted_row_keeps_its_place_after_a_migration_has_added_and_filled_a_column
     );
     outbox.run("recover --yes");
     assert_eq!(outbox.published(), "1 1 omitted 3");
+}
+
+#[test]
+fn deleted_rows_arrive_although_the_sequence_was_set_back_and_their_ids_were_reused() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (columns, setup, (setting, value)) in [
+        ("", "setup --shards 2", ("ROUTE_ROW_FILTER", "payload <> 'excluded'")),
+        ("message_id uuid not null default gen_random_uuid()", "setup", ("KAFKA_PRODUCER", "direct")),
+        ("", "setup", ("AFTER_PUBLISH", "delete")),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, columns);
+        outbox.set(setting, value).run(setup);
+        publish_first_row(&outbox);
+        outbox.add("a b");
+        outbox.sql.execute("delete from outbox_messages where id > 1; select setval('outbox_messages_id_seq', 1)");
+        add_omitted_and_third(&outbox);
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 a b omitted 3", "{setting}");
+    }
+}
+
+#[test]
+fn a_surviving_row_does_not_look_deleted_because_of_its_types_or_a_migration() {
+    let postgres = Postgres::builder(MAJOR).conf("timezone = 'Asia/Kathmandu'").conf("datestyle = 'SQL, DMY'").start();
+    for (payload, migration) in [
+        ("json", "alter table outbox_messages add event_type text default 'created'"),
+        ("document", "alter table outbox_messages rename aggregate_id to aggregateid"),
+        ("bytea", "alter table outbox_messages alter aggregate_id type text"),
+    ] {
+        let table = format!(
+            "create domain document as jsonb not null;
+             create table outbox_messages (id serial primary key, aggregate_id varchar(9) collate \"C\" default 'k',
+                 payload {payload}, headers jsonb, created_at timestamptz default '2024-03-04 05:06:07.89Z')"
+        );
+        let outbox = ShortPayloadOutbox::with(&postgres, &table);
+        outbox.run("setup");
+        outbox.add("1");
+        outbox.sql.execute(migration);
+        outbox.add("2");
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 2", "{payload}");
+    }
+}
+
+#[test]
+fn a_merged_row_does_not_prevent_the_next_automatic_recovery() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("AUTO_RECOVER", "always").run("setup");
+    publish_first_row(&outbox);
+    add_omitted_and_third(&outbox);
+    outbox.sql.execute("delete from outbox_messages where payload = '3'");
+    outbox.run("recover --yes");
+    outbox.lose_slots();
+    outbox.add("4");
+    outbox.catch_up();
+    outbox.wait_first_arrivals("1 omitted 3 4");
+}
+
+#[test]
+fn the_slot_sends_the_deleted_rows_that_cannot_be_merged() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (statement, expected) in [
+        ("insert into outbox_messages (payload, published_at) values ('restored', now())", "1 2 1"),
+        ("alter table outbox_messages drop filler", "1 2 1"),
+        ("insert into outbox_messages (payload, filler) values ('3', repeat('x', 33 << 20))", "1 2 3 1"),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, filler text");
+        outbox.set("SKIP_MARKED_ROWS", "true").run("setup");
+        outbox.add("1 2");
+        outbox.sql.execute(&format!("{statement}; delete from outbox_messages where id > 1"));
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), expected, "{statement}");
+    }
+}
+
+#[test]
+fn rows_that_differ_only_in_the_column_of_an_expression_are_told_apart() {
+    let postgres = Postgres::start_major(MAJOR);
+    for key in ["primary key", ""] {
+        let table =
+            format!("create table outbox_messages (id serial {key}, aggregate_id text default 'k', payload text)");
+        let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+        outbox.set("COLUMNS_PAYLOAD", "payload|lower").run("setup");
+        publish_first_row(&outbox);
+        outbox.add("A");
+        outbox.sql.execute("delete from outbox_messages where id > 1; select setval('outbox_messages_id_seq', 1)");
+        add_omitted_and_third(&outbox);
+        outbox.run("recover --yes");
+        assert_eq!(outbox.published(), "1 a omitted 3", "{key}");
+    }
 }

@@ -46,6 +46,25 @@ fn the_statements_of_doctor_spare_the_scan_and_cleanup_keeps_a_row_with_a_false_
 }
 
 #[test]
+fn a_readable_slot_sends_the_row_with_a_false_value_that_the_shortcut_misses() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let outbox = large_outbox(&postgres);
+    follow_doctor(&outbox);
+    outbox.add("2");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.sql.execute("insert into outbox_messages (id, payload, inserted_by) values (0, 'restored', 5)");
+    outbox.add("3");
+    outbox.alter_publications("owner to pg_monitor");
+    let before = outbox.pages_read();
+    outbox.catch_up();
+    let pages = outbox.pages_read() - before;
+    assert_eq!(outbox.published(), "1 2 restored 3");
+    assert!(pages < 600, "{pages} of 2,400 pages were read");
+}
+
+#[test]
 fn a_column_that_is_younger_than_the_gap_is_not_trusted() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = large_outbox(&postgres);
