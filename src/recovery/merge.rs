@@ -5,13 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
 use crate::catalog::columns;
 use crate::failure::Fallible;
-use crate::message::outbox::MARK;
-use crate::names::quote_ident;
+use crate::message::outbox::{Field, MARK};
+use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::Row;
+use crate::table::evidence::created_at;
 use crate::table::last_row::LastRowWatch;
 use crate::table::merged_rows::MergedRows;
 use crate::table::reader::TableReader;
@@ -26,8 +29,8 @@ struct Candidate<'a> {
     sequence: &'a str,
     mapped: Vec<String>,
     rows: MergedRows,
-    /// The highest position among the rows, and the id of that row's transaction.
-    last: Option<(i64, u32)>,
+    /// The highest position among the rows, the id of that row's transaction, and its creation time.
+    last: Option<(i64, u32, Option<String>)>,
     bytes: usize,
 }
 
@@ -56,7 +59,9 @@ impl<'a> MergeCandidates<'a> {
             && !may_be_skipped(candidate.table, row)
             && let Some(position) = candidate.rows.add(row, &candidate.mapped)
         {
-            candidate.last = candidate.last.max(Some((position, xid)));
+            let time = candidate.table.mapping.column_name(Field::CreatedAt).and_then(|name| value(row, name));
+            let time = time.and_then(|text| String::from_utf8(text.to_vec()).ok());
+            candidate.last = candidate.last.take().max(Some((position, xid, time)));
             candidate.bytes += bytes;
             self.bytes += bytes;
         } else {
@@ -66,11 +71,37 @@ impl<'a> MergeCandidates<'a> {
     }
 }
 
+fn value(row: &Row, name: &str) -> Option<Bytes> {
+    row.text(row.relation.columns.iter().position(|column| column.name == name)?)
+}
+
 /// A row that was inserted with its mark may have been moved or restored, which only the stream's mapper can decide.
 fn may_be_skipped(table: &TableRowSelection, row: &Row) -> bool {
-    let value = |name: &str| row.text(row.relation.columns.iter().position(|column| column.name == name)?);
-    let is_marked = table.mapping.mark().is_some_and(|mark| value(&mark.column).is_some_and(|it| mark.is_set(&it)));
-    is_marked && table.table.skip_marked_rows || value(MARK).is_some() && !table.facts.moving_columns.is_empty()
+    let is_marked =
+        table.mapping.mark().is_some_and(|mark| value(row, &mark.column).is_some_and(|it| mark.is_set(&it)));
+    is_marked && table.table.skip_marked_rows || value(row, MARK).is_some() && !table.facts.moving_columns.is_empty()
+}
+
+/// Selects the lowest row at risk if it is newer than the highest deleted one, as after a restart of the sequence. An
+/// UPDATE also renews its transaction, so the creation times decide, or else `is_suspected`.
+fn select_restart(
+    table: &TableRowSelection,
+    sequence: &str,
+    xid: u32,
+    time: Option<&str>,
+    is_suspected: bool,
+) -> String {
+    let is_later =
+        match created_at(&table.facts, &table.mapping).and(table.mapping.column_name(Field::CreatedAt)).zip(time) {
+            Some((column, time)) => {
+                format!("{} {} {}", quote_ident(column), if is_suspected { ">=" } else { ">" }, quote_literal(time))
+            }
+            None => is_suspected.to_string(),
+        };
+    let at_risk = &table.select_at_risk;
+    // The addition keeps the planner from reading all older rows through the index of the sequence.
+    let lowest = format!("SELECT min({sequence} + 0) FROM ({at_risk}) at_risk");
+    format!("{at_risk} AND {sequence} = ({lowest}) AND age(xmin) < age('{xid}'::xid) AND ({is_later}) IS TRUE")
 }
 
 impl Recovery<'_> {
@@ -78,7 +109,7 @@ impl Recovery<'_> {
     /// restarted, that row's transaction must be older too.
     pub(super) async fn merge(&self, candidates: MergeCandidates<'_>, reader: &mut TableReader) -> Fallible {
         for Candidate { table, sequence, rows, last, .. } in candidates.tables.into_values() {
-            let Some((position, xid)) = last else { continue };
+            let Some((position, xid, time)) = last else { continue };
             let watch = LastRowWatch::new(&table.table, &table.facts);
             let may_be_restarted = self.may_lack_rows(&watch).await?
                 || watch.is_due(&self.control).await?
@@ -92,7 +123,10 @@ impl Recovery<'_> {
             table.lock(reader, self.limits_lock_waits()).await?;
             reader.prefer_index(table.is_indexed()).await.map_err(replication_failed)?;
             let has_older = reader.has_rows(&format!("{} AND {is_older}", table.select_at_risk)).await;
-            if has_older.map_err(|error| table.unreadable(error))? {
+            let restart = select_restart(table, sequence, xid, time.as_deref(), may_be_restarted);
+            if has_older.map_err(|error| table.unreadable(error))?
+                && !reader.has_rows(&restart).await.map_err(|error| table.unreadable(error))?
+            {
                 reader.merge(&table.facts, rows);
             }
             reader.unlock().await.map_err(replication_failed)?;

@@ -387,3 +387,22 @@ fn rows_that_differ_only_in_the_column_of_an_expression_are_told_apart() {
         assert_eq!(outbox.published(), "1 a omitted 3", "{key}");
     }
 }
+
+#[test]
+fn the_rows_of_a_restarted_sequence_do_not_overtake_deleted_ones() {
+    let postgres = Postgres::start_major(MAJOR);
+    // Row d takes the id of the last published row, which hides its deletion.
+    for (survivor, later) in [("a", "c"), ("none", "c d")] {
+        let outbox = ShortPayloadOutbox::new(&postgres, "");
+        outbox.run("setup");
+        outbox.add("0");
+        publish_first_row(&outbox);
+        outbox.add("a b");
+        outbox.sql.execute(&format!("delete from outbox_messages where payload <> '{survivor}'"));
+        outbox.sql.execute("alter sequence outbox_messages_id_seq restart");
+        outbox.add(later);
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.run("recover --yes");
+        outbox.wait_first_arrivals(&format!("0 1 a b {later}"));
+    }
+}
