@@ -6,6 +6,20 @@ use kit::*;
 const END_SQL_CONNECTIONS: &str =
     "select pg_terminate_backend(pid, 9000) from pg_stat_activity where application_name like 'walpost %'";
 
+/// Leaves the relay no SQL connection, even if it is just opening one.
+fn take_all_connections(postgres: &Postgres, sql: &Sql, relay: &Walpost) -> Vec<Sql> {
+    let clients = "from pg_stat_activity where backend_type = 'client backend' and application_name";
+    let mut taken = Vec::new();
+    relay.pause();
+    wait_for(seconds(60), "the test to hold every connection", || {
+        sql.execute(&format!("select pg_terminate_backend(pid, 9000) {clients} <> 'walpost-tests'"));
+        taken.extend(std::iter::from_fn(|| Sql::try_connect(&postgres.url("postgres")).ok()));
+        sql.is_true(&format!("select count(*) = current_setting('max_connections')::int {clients} = 'walpost-tests'"))
+    });
+    relay.resume();
+    taken
+}
+
 fn omit(outbox: &NumberedOutbox, insert: impl FnOnce()) {
     outbox.sql.execute("alter publication walpost drop table outbox_messages");
     insert();
@@ -47,11 +61,7 @@ fn without_sql_connections_rows_flow_until_the_publication_changes() {
     outbox.sql.execute("create table other (id int); alter publication walpost add table other");
     outbox.insert([2]);
     outbox.wait_arrived(&[1, 2]);
-    let url = postgres.url("postgres");
-    relay.pause();
-    outbox.sql.execute(END_SQL_CONNECTIONS);
-    let leaked = Vec::from_iter(std::iter::from_fn(|| Sql::try_connect(&url).ok()));
-    relay.resume();
+    let leaked = take_all_connections(&postgres, &outbox.sql, &relay);
     // The server announces the table again, as it does after a change of the publication.
     outbox.sql.execute("analyze outbox_messages");
     outbox.insert([3]);
@@ -74,10 +84,7 @@ fn without_sql_connections_rows_flow_in_order_with_shards_and_with_several_table
         outbox.add("first");
         let relay = outbox.walpost("run").spawn();
         outbox.wait_horizon();
-        relay.pause();
-        outbox.sql.execute(END_SQL_CONNECTIONS);
-        let leaked = Vec::from_iter(std::iter::from_fn(|| Sql::try_connect(&postgres.url("postgres")).ok()));
-        relay.resume();
+        let leaked = take_all_connections(&postgres, &outbox.sql, &relay);
         outbox.sql.execute("analyze outbox_messages");
         outbox.add("checked");
         outbox.wait_published("first checked");
