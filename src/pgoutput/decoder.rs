@@ -260,7 +260,7 @@ impl Decoder {
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
                 self.on_stream_commit(xid, commit_lsn, end_lsn, commit_time)?
             }
-            Message::StreamAbort { xid, subxid } => return Ok(self.on_stream_abort(xid, subxid)),
+            Message::StreamAbort { xid, subxid } => return self.on_stream_abort(xid, subxid),
         };
         Ok(Some(event))
     }
@@ -319,16 +319,16 @@ impl Decoder {
         Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
     }
 
-    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Option<SourceEvent> {
+    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Result<Option<SourceEvent>, DecodeError> {
         let Some(held) = self.held.as_mut().filter(|held| held.relations(xid).is_some()) else {
-            return Some(SourceEvent::Ignored(IgnoredChange::StreamAbort));
+            return Ok(Some(SourceEvent::Ignored(IgnoredChange::StreamAbort)));
         };
-        // The rows of a subtransaction are dropped at the commit. The server repeats its Relation messages.
-        if subxid == xid {
-            held.remove(xid);
-            self.outcome = Some(StreamedTransactionEnd::RolledBack);
+        if subxid != xid {
+            return Err(StreamingFallbackReason::RolledBackSavepoint { xid }.into());
         }
-        None
+        held.remove(xid);
+        self.outcome = Some(StreamedTransactionEnd::RolledBack);
+        Ok(None)
     }
 
     #[inline]

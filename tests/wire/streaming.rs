@@ -95,7 +95,7 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
     assert_eq!(reader.events.len(), 3, "only the marker is committed: {:?}", reader.events);
     aborts.batch_execute("ROLLBACK").await.unwrap();
     let rest = format!(
-        "ROLLBACK TO s; RELEASE s; INSERT INTO outbox VALUES (3, 'second'); {BULK};
+        "RELEASE s; INSERT INTO outbox VALUES (3, 'second'); {BULK};
          ALTER TABLE outbox ADD COLUMN added int DEFAULT 7; INSERT INTO outbox VALUES (4, 'third'); {BULK}; COMMIT"
     );
     commits.batch_execute(&rest).await.unwrap();
@@ -128,11 +128,14 @@ async fn savepoints_yield_the_events_of_protocol_1_even_if_they_were_spilled() {
     let undone = "SAVEPOINT s; SAVEPOINT nested; INSERT INTO outbox VALUES (1, 'undone'); RELEASE nested";
     writer.batch_execute(&format!("BEGIN; {kept} {undone}; {spill}")).await.unwrap();
     reader.catch_up(&session, 100).await.unwrap();
-    let migrate = "ALTER TABLE outbox ADD COLUMN undone int; INSERT INTO outbox VALUES (3, 'undone')";
-    let rest = format!("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); SAVEPOINT m; {migrate}; {spill}");
-    writer.batch_execute(&rest).await.unwrap();
-    writer.batch_execute("ROLLBACK TO m; COMMIT").await.unwrap();
-    reader.catch_up(&session, 101).await.unwrap();
+    writer.batch_execute("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); COMMIT").await.unwrap();
+    if let Err(error) = reader.catch_up(&session, 101).await {
+        // This version of Postgres reports the rollback.
+        assert!(matches!(error, DecodeError::Hold(StreamingFallbackReason::RolledBackSavepoint { .. })), "{error}");
+        let version: i32 =
+            session.query_one("SELECT current_setting('server_version_num')::int", &[]).await.unwrap().get(0);
+        return assert!(version >= 180_000, "{error}");
+    }
     assert_eq!(reader.outcomes, [StreamedTransactionEnd::Committed]);
 
     let mut plain = StreamReader::start(&server, "plain", false).await;

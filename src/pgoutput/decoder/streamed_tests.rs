@@ -96,6 +96,15 @@ fn only_the_rows_of_rolled_back_subtransactions_are_dropped() {
 }
 
 #[test]
+fn a_reported_rollback_to_a_savepoint_ends_streaming() {
+    let messages = [block(7, true, &[]), vec![encode::stream_abort(7, 8)]].concat();
+    assert_eq!(
+        events(&mut streaming(10_000), messages),
+        Err(StreamingFallbackReason::RolledBackSavepoint { xid: 7 }.into())
+    );
+}
+
+#[test]
 fn other_changes_in_a_block_are_ignored() {
     let changes = [encode::logical(true, 1, "others", b""), encode::truncate(&[TABLE], 0)];
     let events = events(&mut streaming(10_000), block(7, true, &changes)).unwrap();
@@ -173,7 +182,12 @@ fn messages(steps: &[(usize, Step)], streams: bool) -> Vec<Vec<u8>> {
             Step::Stream if streams => {
                 messages.extend(block(*xid, !std::mem::replace(is_streamed, true), &std::mem::take(changes)))
             }
-            Step::RollBackToSavepoint if *is_streamed => messages.push(encode::stream_abort(*xid, ROLLED_BACK)),
+            // The server does not report this rollback.
+            Step::RollBackToSavepoint if *is_streamed => messages.extend([
+                encode::stream_start(*xid, false),
+                in_block(ROLLED_BACK, insert("undone")),
+                encode::stream_stop(),
+            ]),
             Step::RollBack if *is_streamed => messages.push(encode::stream_abort(*xid, *xid)),
             Step::Commit if *is_streamed => {
                 messages.extend([block(*xid, false, changes), stream_commit(*xid, lsn)].concat())
