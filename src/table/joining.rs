@@ -333,7 +333,12 @@ impl Joining<'_> {
             filter.unwrap_or_default()
         ))
         .await?;
+        // The interval needs a newer transaction id than the rows that were written before the lock. Otherwise, a recovery
+        // would take them for history that has been updated since.
+        let first_rows = query::write(client, "walpost.first_rows");
+        first_rows.batch("SAVEPOINT first_row").await?;
         interval::restart(client, table, facts, &self.mapping).await?;
+        first_rows.batch("RELEASE first_row").await?;
         let horizon = self.copied.map(|_| oldest.unwrap_or(i64::MAX).min(watches.now.transaction));
         if !checkpoint::execute(client, statement!(joining, hold_horizon), &[slot, &horizon]).await?
             || !table_list::follow(client, version, &table.outbox, first, &[facts.oid]).await?

@@ -73,8 +73,8 @@ impl WorkloadSettings {
         self
     }
 
-    /// Makes each transaction also write about this many rows to the table `bulk (n int)`, which must exist. Half of
-    /// them are rolled back to a savepoint, now and then with a logical message that has the prefix `bulk`.
+    /// Makes each transaction also write about this many rows to the table `bulk (n int)`, which must exist. Now and
+    /// then, half of them are rolled back to a savepoint, with or without a logical message that has the prefix `bulk`.
     pub fn bulk_rows(mut self, rows: u64) -> Self {
         self.bulk_rows = rows;
         self
@@ -250,9 +250,12 @@ impl WorkloadWriter {
         self.insert(sql, before)?;
         if is_bulk {
             let fill = format!("insert into bulk select generate_series(1, {})", self.workload.bulk_rows / 2);
-            let emit =
-                if self.random.below(16) == 0 { "select pg_logical_emit_message(true, 'bulk', '');" } else { "" };
-            sql.try_execute(&format!("savepoint bulk; {emit} {fill}; rollback to bulk; release bulk; {fill}"))?;
+            let (emit, undo) = match self.random.below(32) {
+                0 => ("select pg_logical_emit_message(true, 'bulk', '');", "rollback to bulk;"),
+                1 => ("", "rollback to bulk;"),
+                _ => ("", ""),
+            };
+            sql.try_execute(&format!("savepoint bulk; {emit} {fill}; {undo} release bulk; {fill}"))?;
         }
         match fate {
             1 | 2 => {

@@ -88,3 +88,25 @@ fn a_shard_without_rows_recognizes_the_cleanup_of_another_shard() {
     outbox.catch_up();
     assert_eq!(outbox.published(), "1 2");
 }
+
+#[test]
+fn a_row_that_was_written_while_its_table_joined_needs_no_operator() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    outbox.set("TABLE", "public.outbox_*").set("AUTO_RECOVER", "always").run("setup");
+    outbox.catch_up();
+    // Like a concurrent writer, the exception block has a newer transaction id than the transaction that adds the table.
+    outbox.sql.execute(
+        "create table outbox_new (like outbox_messages including all);
+         alter table outbox_new alter created_at set default now() - interval '1 hour';
+         insert into outbox_new (payload) values (1);
+         create function write() returns trigger language plpgsql as 'begin
+             insert into public.outbox_new (id, payload) values (2, 2); return null;
+             exception when unique_violation then return null; end';
+         create trigger write after insert on walpost.joining_rows execute function write()",
+    );
+    outbox.run("setup");
+    outbox.lose_slots();
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 2");
+}
