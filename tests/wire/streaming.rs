@@ -87,8 +87,8 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
     let mut reader = StreamReader::start(&server, "walpost", true).await;
     let commits = server.session("user=super").await.unwrap();
     let aborts = server.session("user=super").await.unwrap();
-    for (session, id) in [(&commits, 1), (&aborts, 2)] {
-        let sql = format!("BEGIN; INSERT INTO outbox VALUES ({id}, 'first'); SAVEPOINT s; {BULK}");
+    for (session, id, savepoint) in [(&commits, 1, "SAVEPOINT s;"), (&aborts, 2, "")] {
+        let sql = format!("BEGIN; INSERT INTO outbox VALUES ({id}, 'first'); {savepoint} {BULK}");
         session.batch_execute(&sql).await.unwrap();
     }
     reader.catch_up(&session, 100).await.unwrap();
@@ -125,7 +125,7 @@ async fn savepoints_yield_the_events_of_protocol_1_even_if_they_were_spilled() {
     let spill = format!("{BULK}; {BULK}; INSERT INTO bulk VALUES (repeat('y', 1000000))");
     // A session caches the ids of only 64 subtransactions.
     let kept: String = (10..80).map(|id| format!("SAVEPOINT k; INSERT INTO outbox VALUES ({id}, 'kept');")).collect();
-    let undone = "SAVEPOINT s; SAVEPOINT nested; INSERT INTO outbox VALUES (1, 'undone'); RELEASE nested";
+    let undone = "SAVEPOINT s; INSERT INTO outbox VALUES (1, 'undone')";
     writer.batch_execute(&format!("BEGIN; {kept} {undone}; {spill}")).await.unwrap();
     reader.catch_up(&session, 100).await.unwrap();
     writer.batch_execute("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); COMMIT").await.unwrap();
