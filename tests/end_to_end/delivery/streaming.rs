@@ -5,13 +5,19 @@ use kit::*;
 /// This exceeds `logical_decoding_work_mem` several times.
 const BULK: &str = "insert into bulk select generate_series(1, 3000);";
 
+/// With [`SPILLING_MEMORY`], the server spills a savepoint within this TOAST value and then streams it. It does not report
+/// the rollback of that savepoint, so the relay must ask.
+const SPILL: &str =
+    "insert into bulk select generate_series(1, 6000); insert into bulk values (0, repeat('y', 1000000));";
+const SPILLING_MEMORY: &str = "logical_decoding_work_mem = 1MB";
+
 fn postgres() -> Postgres {
     Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 64kB").start()
 }
 
 fn outbox(postgres: &Postgres) -> NumberedOutbox<'static> {
     let outbox = NumberedOutbox::new(postgres, Kafka::shared());
-    outbox.sql.execute("create table bulk (n int)");
+    outbox.sql.execute("create table bulk (n int, t text); alter table bulk alter t set storage external");
     outbox
 }
 
@@ -86,6 +92,7 @@ fn rows_and_messages_of_a_rolled_back_savepoint_never_arrive() {
         let job = begin(&outbox, &format!("{} savepoint s; {} {BULK}", event(2), event(99)));
         outbox.insert([1]);
         outbox.wait_arrived(&[1]);
+        assert_eq!(outcomes(&relay), [0, 0, u64::from(uses_messages)]);
         job.execute(&format!("rollback to s; {} {BULK} commit", event(3)));
         outbox.wait_arrived(&[1, 2, 3]);
         assert_eq!(outcomes(&relay), [0, 0, 1]);
@@ -113,19 +120,17 @@ fn a_row_arrives_although_its_table_has_joined_during_a_savepoint_that_was_rolle
 
 #[test]
 fn savepoints_are_decided_while_their_commit_waits_for_a_standby() {
-    let builder = Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 64kB").conf("synchronous_commit = local");
+    let builder = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("synchronous_commit = local");
     let postgres = builder.conf("synchronous_standby_names = 'absent'").start();
     let outbox = outbox(&postgres);
     let relay = start(outbox.fixture.walpost("run").env("WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE", "false"));
     let (kept, undone) = (outbox.row("k", [1]), outbox.row("k", [99]));
-    let job = begin(
-        &outbox,
-        &format!("set synchronous_commit = on; savepoint a; {kept} savepoint b; {undone} rollback to b; {BULK}"),
-    );
+    let job =
+        begin(&outbox, &format!("set synchronous_commit = on; savepoint a; {kept} savepoint b; {undone} {SPILL}"));
     let pid = job.number("select pg_backend_pid()");
     outbox.insert([0]);
     outbox.wait_arrived(&[0]);
-    let commit = std::thread::spawn(move || job.execute("commit"));
+    let commit = std::thread::spawn(move || job.execute("rollback to b; commit"));
     outbox.wait_contains([1]);
     outbox.sql.execute(&format!("select pg_cancel_backend({pid})"));
     commit.join().unwrap();
@@ -211,7 +216,7 @@ fn a_fallback_inside_a_backlog_does_not_end_a_run_until_caught_up() {
 
 #[test]
 fn tokens_are_the_same_with_streaming_turned_off() {
-    let postgres = postgres();
+    let postgres = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).start();
     let outbox = outbox(&postgres);
     let plain = |arguments| {
         let command = walpost(arguments).env("WALPOST_DATABASE_URL", &outbox.fixture.url).slot("plain");
@@ -219,16 +224,11 @@ fn tokens_are_the_same_with_streaming_turned_off() {
     };
     plain("setup");
     let relay = start(outbox.fixture.walpost("run"));
-    begin(
-        &outbox,
-        &format!(
-            "{} savepoint s; {} rollback to s; {BULK} {} {BULK} commit",
-            outbox.row("k", [1, 2]),
-            outbox.row("k", [99]),
-            outbox.row("k", [3])
-        ),
-    );
-    outbox.wait_arrived(&[1, 2, 3]);
+    let job = begin(&outbox, &format!("{} savepoint s; {} {SPILL}", outbox.row("k", [1, 2]), outbox.row("k", [99])));
+    outbox.insert([0]);
+    outbox.wait_arrived(&[0]);
+    job.execute(&format!("rollback to s; {} {BULK} commit", outbox.row("k", [3])));
+    outbox.wait_arrived(&[0, 1, 2, 3]);
     assert_eq!(outcomes(&relay), [1, 0, 0]);
     let printed = plain("run --until-caught-up --to-stdout").stdout;
     let spilled = "select spill_txns > 0 and stream_txns = 0 from pg_stat_replication_slots where slot_name = 'plain'";
