@@ -22,6 +22,7 @@ use crate::store::checkpoint::HoldingCommand;
 use crate::units::Lsn;
 
 mod lookup;
+mod operand;
 mod selection;
 
 pub(crate) use lookup::RowLookup;

@@ -5,6 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::operand::Operand;
 use super::{CopiedSlotError, RowLookup};
 use crate::catalog::lineage::{self, TableParts};
 use crate::catalog::row_filter::RowFilter;
@@ -68,13 +69,15 @@ impl WantedTable {
     async fn selects(&self, client: &Client, rows: &[&Row]) -> Result<Vec<bool>, CopiedSlotError> {
         let mut verdicts = Vec::new();
         if let Some(lookup) = &self.lookup {
-            let columns = Vec::from_iter(rows.iter().map(|row| lookup.columns(&self.facts, row)));
-            for alike in columns.chunk_by(PartialEq::eq) {
+            let operands = Vec::from_iter(rows.iter().map(|row| lookup.operands(&self.facts, row)));
+            for alike in operands.chunk_by(PartialEq::eq) {
                 let (used, rows) = (&alike[0], &rows[verdicts.len()..][..alike.len()]);
                 verdicts.extend(self.passes(client, &lookup.is_missing(&self.facts, used), used, rows).await?);
             }
         } else if let Some(filter) = self.row_filter.as_ref().filter(|_| !rows.is_empty()) {
-            verdicts = self.passes(client, filter, &RowFilter::columns_in(filter, &self.facts), rows).await?;
+            let names = RowFilter::columns_in(filter, &self.facts);
+            let used = self.facts.columns.iter().filter(|column| names.contains(&column.name.as_str()));
+            verdicts = self.passes(client, filter, &Vec::from_iter(used.map(Operand::of)), rows).await?;
         }
         Ok(verdicts)
     }
@@ -84,7 +87,7 @@ impl WantedTable {
         &self,
         client: &Client,
         filter: &str,
-        used: &[&str],
+        used: &[Operand<'_>],
         rows: &[&Row],
     ) -> Result<Vec<bool>, CopiedSlotError> {
         let table = self.facts.sql();
@@ -93,16 +96,11 @@ impl WantedTable {
         let mut names = typed.clone();
         let mut arrays = vec!["$1::int8[]".to_owned()];
         let mut values: Vec<Vec<Option<String>>> = Vec::new();
-        for column in self.facts.columns.iter().filter(|column| used.contains(&column.name.as_str())) {
-            let name = quote_ident(&column.name);
-            // The second operand gives the value the column's collation.
-            typed.push(format!("coalesce({name}::{}, (NULL::{table}).{name}) AS {name}", column.type_name));
+        for operand in used {
+            let name = quote_ident(&operand.column.name);
+            typed.push(operand.typed(&table));
             arrays.push(format!("${}::text[]", arrays.len() + 1));
-            let value = |row: &&Row| {
-                let index = row.relation.columns.iter().position(|it| it.name == column.name)?;
-                Some(row.text(index).map(|text| String::from_utf8_lossy(&text).into_owned()))
-            };
-            let texts = rows.iter().map(value).collect::<Option<Vec<_>>>();
+            let texts = operand.texts(rows);
             if texts.is_none() && self.lookup.is_some() {
                 return Ok(vec![true; rows.len()]);
             }

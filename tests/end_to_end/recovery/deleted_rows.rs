@@ -339,6 +339,68 @@ fn a_surviving_row_does_not_look_deleted_because_of_its_types_or_a_migration() {
 }
 
 #[test]
+fn a_reused_id_does_not_hide_a_deleted_row_whose_column_was_renamed_or_converted() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (migration, (setting, value)) in [
+        ("rename aggregate_id to aggregateid", ("KAFKA_PRODUCER", "direct")),
+        ("alter aggregate_id type text", ("ROUTE_ROW_FILTER", "payload <> 'excluded'")),
+    ] {
+        let table =
+            "create table outbox_messages (id serial primary key, aggregate_id varchar(9) default 'k', payload text)";
+        let mut outbox = ShortPayloadOutbox::with(&postgres, table);
+        outbox.set(setting, value).run("setup");
+        publish_first_row(&outbox);
+        outbox.sql.execute("insert into outbox_messages values (2, 'deleted', '2')");
+        outbox.sql.execute("insert into outbox_messages values (3, 'kept', '3')");
+        outbox
+            .sql
+            .execute(&format!("delete from outbox_messages where id = 2; alter table outbox_messages {migration}"));
+        outbox.sql.execute("insert into outbox_messages values (2, 'later', '2')");
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.run("recover --yes");
+        let keys = outbox.records().into_iter().map(|record| String::from_utf8(record.key.unwrap()).unwrap());
+        assert_eq!(Vec::from_iter(keys), ["k", "deleted", "later", "kept"], "{migration}");
+    }
+}
+
+#[test]
+fn a_lookup_compares_values_that_are_large_or_not_valid_utf8() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (encoding, kind, filler, setup) in [
+        ("UTF8", "text", "repeat(chr(233), 600000)", "setup --shards 2"),
+        ("LATIN1", "text", "repeat(chr(233), 600000)", "setup"),
+        ("UTF8", "bytea", "repeat('x', 600000)", "setup"),
+        ("SQL_ASCII", "text", "chr(233)", "setup"),
+    ] {
+        let name = format!("encoded{}", unique());
+        postgres
+            .sql("postgres")
+            .execute(&format!("create database {name} template template0 locale 'C' encoding '{encoding}'"));
+        Kafka::shared().create_topic(&format!("{name}_large"), 1, &[("max.message.bytes", "9000000")]);
+        let mut outbox = ShortPayloadOutbox::in_database(&postgres, &name);
+        outbox.sql.execute(&format!(
+            "create table outbox_messages (id serial primary key, aggregate_id text default 'k', payload {kind})"
+        ));
+        outbox.set("TOPIC", &format!("{name}_large")).run(setup);
+        let insert = |id: u8, letter: char| {
+            outbox
+                .sql
+                .execute(&format!("insert into outbox_messages values ({id}, 'k', ({filler} || '{letter}')::{kind})"));
+        };
+        publish_first_row(&outbox);
+        insert(2, 'a');
+        outbox.sql.execute("delete from outbox_messages where id = 2");
+        insert(2, 'b');
+        insert(3, 'c');
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.run("recover --yes");
+        let records = Kafka::shared().read(&[&format!("{name}_large")]);
+        let letters = records.into_iter().map(|record| char::from(record.value.unwrap().pop().unwrap()));
+        assert_eq!(String::from_iter(letters), "1abc", "{encoding} {kind}");
+    }
+}
+
+#[test]
 fn a_merged_row_does_not_prevent_the_next_automatic_recovery() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
