@@ -192,7 +192,7 @@ old_minor := 17.4
 old-postgres: ## the tests of publication changes on an old minor version of Postgres; needs micromamba
 	bindir=$$(scripts/tools postgres $(old_minor)) && \
 	  WALPOST_TEST_MAJOR_BINDIR=$$bindir $(cargo_test) --test end_to_end -- --test-threads $(jobs) \
-	  postgres::publication:: omitted_rows:: readable_slot:: deleted_rows:: tables::foreign:: tables::added::
+	  postgres::publication:: omitted_rows:: readable_slot:: deleted_rows:: tables::foreign:: tables::added:: an_unreported_rollback
 
 torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (default: the current time)
 	SEED=$(SEED) MINUTES=$(MINUTES) $(cargo_test) --test torture -- --nocapture no_row

@@ -4,3 +4,18 @@
 SELECT CASE WHEN count(status) = count(*) THEN coalesce(array_agg(id) FILTER (WHERE status = 'aborted'), '{}') END
 FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8) snapshot (latest), unnest($1::oid[]) id,
      pg_xact_status((latest + (id::int8 - latest)::bit(32)::int4)::text::xid8) status
+
+-- name: has_stable_tables
+-- Whether no transaction other than the streamed one has recently changed the publication's tables, or the columns or
+-- partitions of the outboxes. An id before catalog_xmin had ended before any transaction that the slot decodes began.
+WITH RECURSIVE parts (oid, changed_by) AS (
+    SELECT unnest(table_oids::oid[]), NULL::xid
+    UNION ALL SELECT inhrelid, i.xmin FROM parts JOIN pg_inherits i ON inhparent = parts.oid
+), changes AS (
+    SELECT changed_by FROM parts
+    UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = ANY (table_oids::oid[]) AND attnum > 0
+    UNION ALL SELECT r.xmin FROM pg_publication_rel r JOIN pg_publication p ON p.oid = prpubid WHERE pubname = own_publication
+)
+SELECT EXISTS (
+    SELECT FROM pg_replication_slots WHERE slot_name = own_slot AND catalog_xmin IS NOT NULL AND NOT EXISTS (
+        SELECT FROM changes WHERE age(changed_by) BETWEEN 0 AND age(catalog_xmin) AND changed_by <> streamed_xid::xid))

@@ -1,12 +1,15 @@
-//! Asks Postgres which savepoints of a streamed transaction were rolled back. This reads no table.
+//! Asks Postgres how rollbacks to savepoints affect a streamed transaction. This reads no outbox.
 //!
 //! A session records a rollback to a savepoint before it can commit. Once the commit is in the stream, a subtransaction
 //! that is still in progress is therefore part of that commit, which may be waiting for a standby.
 
 use std::collections::BTreeSet;
 
+use crate::config::Settings;
+use crate::names::quote_literal;
 use crate::pgoutput::decoder::Subtransactions;
 use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
 
 /// Returns the subtransactions that were rolled back. `client` must be connected to the server that sent the commit.
 pub async fn rolled_back(client: &Client, of: &Subtransactions) -> Result<BTreeSet<u32>, QueryError> {
@@ -17,4 +20,16 @@ pub async fn rolled_back(client: &Client, of: &Subtransactions) -> Result<BTreeS
     // A server on which the parent has aborted does not have this commit.
     let found = found.filter(|found| !found.contains(&of.parent));
     found.map(BTreeSet::from_iter).ok_or_else(|| QueryError::NoRow { what: what.to_owned() })
+}
+
+/// Returns a query that is true if an outdated catalog would not change what the server sends of transaction `xid`. It
+/// has no parameters, so that a replication connection can run it.
+pub(crate) fn has_stable_tables(settings: &Settings, tables: impl Iterator<Item = u32>, xid: u32) -> String {
+    let words = [
+        ("table_oids", &*format!("'{{{}}}'", Vec::from_iter(tables.map(|oid| oid.to_string())).join(","))),
+        ("own_publication", &quote_literal(&settings.postgres.publication)),
+        ("own_slot", &quote_literal(&settings.postgres.slot)),
+        ("streamed_xid", &format!("'{xid}'")),
+    ];
+    fill(statement!(subtransactions, has_stable_tables), &words)
 }

@@ -103,6 +103,8 @@ pub struct Decoder {
     held: Option<HeldTransactions>,
     /// The id of the current transaction, between Stream Start and Stream Stop.
     block: Option<u32>,
+    /// See [`Decoder::unverified`]. It is set at the start of the block.
+    unverified: Option<u32>,
     /// The remaining rows and the `Commit` of a streamed transaction that has committed.
     released: Option<(VecDeque<(u32, Row)>, SourceEvent)>,
     undecided: Option<Subtransactions>,
@@ -121,7 +123,8 @@ impl Decoder {
     }
 
     /// Accepts streamed transactions, and holds at most `budget` bytes of them. Before each call of
-    /// [`Decoder::decode`], the caller must then resolve [`Decoder::undecided`] and exhaust [`Decoder::next_released`].
+    /// [`Decoder::decode`], the caller must then resolve [`Decoder::unverified`] and [`Decoder::undecided`], and exhaust
+    /// [`Decoder::next_released`].
     pub fn streaming(self, budget: usize) -> Self {
         Decoder { held: Some(HeldTransactions::new(budget)), ..self }
     }
@@ -146,6 +149,18 @@ impl Decoder {
     /// Returns whether the server is sending a block of a transaction that may not have committed.
     pub fn is_in_block(&self) -> bool {
         self.block.is_some()
+    }
+
+    /// Returns the transaction of a block that has just ended and was not its first. A rollback to a savepoint, which the
+    /// server does not always report, can have left that block with an outdated catalog.
+    #[inline]
+    pub fn unverified(&self) -> Option<u32> {
+        self.unverified.filter(|_| !self.is_in_block())
+    }
+
+    /// Accepts that block, because the outbox tables have not changed.
+    pub fn accept_block(&mut self) {
+        self.unverified = None;
     }
 
     /// Returns the subtransactions whose outcome must be passed to [`Decoder::decide`] before any row is released.
@@ -251,6 +266,7 @@ impl Decoder {
             Message::StreamStart { xid, is_first } => {
                 self.held_between_transactions("Stream Start")?.start_block(xid, is_first)?;
                 self.block = Some(xid);
+                self.unverified = (!is_first).then_some(xid);
                 return Ok(None);
             }
             Message::StreamStop => {

@@ -44,6 +44,7 @@ pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 pub use transactions::TransactionQuestion;
+use transactions::TransactionWorker;
 use worker::ControlWorker;
 
 /// The name of the connection in `pg_stat_activity`.
@@ -132,6 +133,8 @@ pub enum ControlConnectionEvent {
     Snapshot(Result<Snapshot, String>),
     /// The answer to [`TransactionQuestion::RolledBack`], or the reason why there is none.
     RolledBack(Result<BTreeSet<u32>, String>),
+    /// The answer to [`TransactionQuestion::StableTables`]. It is false in case of doubt.
+    StableTables(bool),
     Connected,
     Disconnected(String),
 }
@@ -179,9 +182,7 @@ impl ControlConnection {
     pub fn start(connector: Connector, session: SqlSession, context: ControlContext) -> ControlConnection {
         let (questions, asked) = mpsc::unbounded_channel();
         let mut connection = ControlConnection::over(|requests, events| async move {
-            let has_checkpoint = matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_));
-            let slot = has_checkpoint.then(|| context.outbox.postgres.slot.clone());
-            let answers = transactions::serve(connector.clone(), context.server.clone(), slot, asked, events.clone());
+            let answers = TransactionWorker::new(&connector, &context).serve(asked, events.clone());
             tokio::select! {
                 never = answers => match never {},
                 () = ControlWorker::new(connector, context, requests, events).run(session) => {}

@@ -51,6 +51,8 @@ pub enum FallbackCause {
     Server(String),
     #[error("it is unknown which savepoints of a transaction were rolled back: {0}")]
     Savepoints(String),
+    #[error("an outbox table may have been added or altered during that transaction, so the server could omit rows")]
+    ChangedTables,
 }
 
 /// Returns whether the server will never again decode a transaction that was in progress at `lsn`.

@@ -40,7 +40,7 @@ use crate::relay::control::{
 };
 use crate::relay::ending::Ending;
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::protocol::PgoutputMode;
+use crate::relay::protocol::{FallbackCause, PgoutputMode};
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
 use crate::relay::read_state::ReadState;
@@ -370,6 +370,8 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.read_state.visibility.on_snapshot(snapshot, now);
                 return Ok(None);
             }
+            ControlConnectionEvent::StableTables(true) => self.decoder.accept_block(),
+            ControlConnectionEvent::StableTables(false) => self.fall_back(FallbackCause::ChangedTables, now),
             ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
             ControlConnectionEvent::Synchronous(standbys) => {
                 let setting = publisher.outbox().postgres.wait_until_visible;

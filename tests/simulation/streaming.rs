@@ -265,7 +265,7 @@ impl WorldState {
             FallbackCause::Decode(error) => {
                 return self.violated(format!("relay {relay} cannot decode the stream: {error}"));
             }
-            FallbackCause::Server(_) | FallbackCause::Savepoints(_) => return,
+            FallbackCause::Server(_) | FallbackCause::Savepoints(_) | FallbackCause::ChangedTables => return,
         };
         let earlier = &mut self.relays[relay as usize].fell_back_for;
         if earlier.contains(&(epoch, xid)) {

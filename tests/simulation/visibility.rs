@@ -22,6 +22,12 @@ pub async fn answer(
         TransactionQuestion::Snapshot(pause, _) => {
             ControlConnectionEvent::Snapshot(snapshot(world, timeline, pause).await)
         }
+        TransactionQuestion::StableTables(_) => {
+            let round_trip = world.lock().rng.delay(10..=400);
+            world.pass(round_trip).await;
+            let is_up = *world.server.borrow() == PostgresStatus::Up;
+            ControlConnectionEvent::StableTables(is_up && !world.lock().rng.percent(2))
+        }
         TransactionQuestion::RolledBack(of) => {
             let round_trip = world.lock().rng.delay(10..=400);
             world.pass(round_trip).await;

@@ -27,6 +27,11 @@ impl FallbackCheck {
         FallbackCheck { statement: format!("SELECT {expression}"), accepted }
     }
 
+    /// Checks that a query returns true, instead of a fingerprint.
+    pub(super) fn of_condition(statement: String) -> FallbackCheck {
+        FallbackCheck { statement, accepted: "t".to_owned() }
+    }
+
     /// Returns whether `server`, whose stream has reached `received`, is known to have the accepted fingerprint.
     pub(super) async fn passes(&self, connector: &Connector, server: &DatabaseIdentity, received: Lsn) -> bool {
         let check = async {

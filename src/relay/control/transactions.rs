@@ -2,20 +2,22 @@
 //! at the first question, because the commit of a checkpoint can wait for the disk and for a standby.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::ControlConnectionEvent;
+use super::{ControlConnectionEvent, ControlContext, FallbackCheck, OptionalCheckpointWriter};
 use crate::catalog::{self, DatabaseIdentity, subtransactions};
-use crate::config::WaitUntilVisible;
+use crate::config::{Outbox, WaitUntilVisible};
 use crate::diagnosis::ErrorChainText as _;
 use crate::pgoutput::decoder::Subtransactions;
 use crate::postgres::query::{self, ParsedText, within};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::visibility::Snapshot;
 use crate::store::checkpoint;
+use crate::units::Lsn;
 
 const APPLICATION_NAME: &str = "walpost visibility";
 /// A timer cannot measure a shorter pause, and a round trip serves as one.
@@ -29,59 +31,92 @@ pub enum TransactionQuestion {
     Snapshot(Duration, SystemTime),
     /// Find out which of these subtransactions were rolled back.
     RolledBack(Subtransactions),
+    /// Find out whether others have left the outbox tables unchanged since this streamed transaction began.
+    StableTables(u32),
 }
 
-/// Puts each question to `server`. `slot` is `None` if the relay has no checkpoint.
-pub(super) async fn serve(
+/// Puts the questions to the server whose WAL is streamed.
+pub(super) struct TransactionWorker {
     connector: Connector,
     server: DatabaseIdentity,
-    slot: Option<String>,
-    mut questions: mpsc::UnboundedReceiver<TransactionQuestion>,
-    events: mpsc::UnboundedSender<ControlConnectionEvent>,
-) -> Infallible {
-    let mut session: Option<SqlSession> = None;
-    while let Some(question) = questions.recv().await {
-        if let TransactionQuestion::Snapshot(pause, _) = question
-            && pause >= PAUSE_MIN
-        {
-            sleep(pause).await;
-        }
-        session.take_if(|session| session.is_closed());
-        let was_connected = session.is_some();
-        let answer = ask(&connector, &server, slot.as_deref(), &mut session, &question).await;
-        let _ = events.send(answer.unwrap_or_else(|error| match question {
-            TransactionQuestion::Snapshot(..) => ControlConnectionEvent::Snapshot(Err(error)),
-            TransactionQuestion::RolledBack(_) => ControlConnectionEvent::RolledBack(Err(error)),
-        }));
-        if !was_connected && session.is_none() {
-            sleep(RECONNECT_DELAY).await;
-        }
-    }
-    std::future::pending().await
+    outbox: Arc<Outbox>,
+    recorded_table: u32,
+    has_checkpoint: bool,
+    session: Option<SqlSession>,
 }
 
-async fn ask(
-    connector: &Connector,
-    server: &DatabaseIdentity,
-    slot: Option<&str>,
-    open: &mut Option<SqlSession>,
-    question: &TransactionQuestion,
-) -> Result<ControlConnectionEvent, String> {
-    let session = match open.take() {
-        Some(session) => session,
-        None => connect(connector, server).await?,
-    };
-    let answer = match question {
-        TransactionQuestion::Snapshot(_, committed) => {
-            snapshot(&session, slot, *committed).await.map(Ok).map(ControlConnectionEvent::Snapshot)
+impl TransactionWorker {
+    pub(super) fn new(connector: &Connector, context: &ControlContext) -> TransactionWorker {
+        TransactionWorker {
+            connector: connector.clone(),
+            server: context.server.clone(),
+            outbox: context.outbox.clone(),
+            recorded_table: context.recorded_table.oid,
+            has_checkpoint: matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_)),
+            session: None,
         }
-        TransactionQuestion::RolledBack(of) => {
-            within(subtransactions::rolled_back(&session, of)).await.map(Ok).map(ControlConnectionEvent::RolledBack)
+    }
+
+    pub(super) async fn serve(
+        mut self,
+        mut questions: mpsc::UnboundedReceiver<TransactionQuestion>,
+        events: mpsc::UnboundedSender<ControlConnectionEvent>,
+    ) -> Infallible {
+        while let Some(question) = questions.recv().await {
+            if let TransactionQuestion::Snapshot(pause, _) = question
+                && pause >= PAUSE_MIN
+            {
+                sleep(pause).await;
+            }
+            self.session.take_if(|session| session.is_closed());
+            let was_connected = self.session.is_some();
+            let _ = events.send(match (self.ask(&question).await, question) {
+                (Ok(answer), _) => answer,
+                (Err(error), TransactionQuestion::Snapshot(..)) => ControlConnectionEvent::Snapshot(Err(error)),
+                (Err(error), TransactionQuestion::RolledBack(_)) => ControlConnectionEvent::RolledBack(Err(error)),
+                // If `max_connections` is used up, the relay could not begin the session of a fallback either.
+                (Err(_), TransactionQuestion::StableTables(xid)) => {
+                    let check = FallbackCheck::of_condition(self.has_stable_tables(xid));
+                    ControlConnectionEvent::StableTables(
+                        check.passes(&self.connector, &self.server, Lsn::INVALID).await,
+                    )
+                }
+            });
+            if !was_connected && self.session.is_none() {
+                sleep(RECONNECT_DELAY).await;
+            }
         }
-    };
-    let answer = answer.map_err(|error| error.text())?;
-    *open = Some(session);
-    Ok(answer)
+        std::future::pending().await
+    }
+
+    async fn ask(&mut self, question: &TransactionQuestion) -> Result<ControlConnectionEvent, String> {
+        let session = match self.session.take() {
+            Some(session) => session,
+            None => connect(&self.connector, &self.server).await?,
+        };
+        let answer = match question {
+            TransactionQuestion::Snapshot(_, committed) => {
+                let slot = self.has_checkpoint.then_some(self.outbox.postgres.slot.as_str());
+                snapshot(&session, slot, *committed).await.map(Ok).map(ControlConnectionEvent::Snapshot)
+            }
+            TransactionQuestion::RolledBack(of) => {
+                within(subtransactions::rolled_back(&session, of)).await.map(Ok).map(ControlConnectionEvent::RolledBack)
+            }
+            TransactionQuestion::StableTables(xid) => {
+                let (catalogs, statement) = (query::read(&session, "the catalogs"), self.has_stable_tables(*xid));
+                within(catalogs.one(&statement, &[])).await.map(ControlConnectionEvent::StableTables)
+            }
+        };
+        let answer = answer.map_err(|error| error.text())?;
+        self.session = Some(session);
+        Ok(answer)
+    }
+
+    fn has_stable_tables(&self, xid: u32) -> String {
+        let listed = self.outbox.list.tables();
+        let tables = listed.iter().map(|table| table.oid).chain([self.recorded_table]);
+        subtransactions::has_stable_tables(&self.outbox, tables, xid)
+    }
 }
 
 /// Takes a snapshot. A commit also becomes visible if its client gives up waiting for the standby. For a transaction that

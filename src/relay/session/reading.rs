@@ -29,6 +29,7 @@ const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 impl<S: Transport> Session<'_, S> {
     pub(super) fn may_read(&self) -> bool {
         self.read_state.is_open(self.publisher.parking().is_passed(self.stream.received()))
+            && self.decoder.unverified().is_none()
             && self.decoder.undecided().is_none()
             && self.publisher.can_send()
             && self.publisher.stopped().is_none()
@@ -104,6 +105,9 @@ impl<S: Transport> Session<'_, S> {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
             self.read_state.checking_since = Some(now);
             self.control.request(ControlConnectionRequest::CheckPublication);
+        }
+        if let Some(xid) = self.decoder.unverified() {
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::StableTables(xid)));
         }
         if let Some(undecided) = self.decoder.undecided() {
             self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::RolledBack(undecided.clone())));

@@ -118,6 +118,58 @@ fn a_row_arrives_although_its_table_has_joined_during_a_savepoint_that_was_rolle
     }
 }
 
+/// Begins a transaction whose later blocks will miss the next change of the catalog, without a Stream Abort. The server
+/// spills these changes after a reconnect, and notices their rollback only at the last one.
+fn begin_a_savepoint_before_a_restart(postgres: &Postgres, outbox: &ShortPayloadOutbox) -> Sql {
+    outbox.sql.execute("create table bulk (n int); create table last (n int)");
+    let (job, bulk) = (postgres.sql(&outbox.name), BULK.repeat(3));
+    job.execute(&format!("begin; {bulk} savepoint s; {bulk} insert into last values (0)"));
+    outbox.add("1");
+    outbox.catch_up();
+    job
+}
+
+#[test]
+fn an_unreported_rollback_hides_no_row_of_a_table_that_has_joined_the_publication() {
+    let postgres = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("autovacuum = off").start();
+    for (setting, value) in [("KAFKA_PRODUCER", "direct"), ("AFTER_PUBLISH", "delete"), ("ROUTE_ROW_FILTER", "id > 0")]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+        outbox.sql.execute("create table outbox_new (like outbox_messages including all)");
+        outbox.set("TABLE", "public.outbox_m*").set(setting, value).run("setup");
+        let job = begin_a_savepoint_before_a_restart(&postgres, &outbox);
+        outbox.set("TABLE", "public.outbox_*").run("setup");
+        job.execute(&format!("rollback to s; insert into outbox_new (payload) values (3); {}", BULK.repeat(3)));
+        outbox.sql.execute("insert into outbox_new (payload) values (2)");
+        job.execute("commit");
+        outbox.add("4");
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2 3 4", "{setting}");
+    }
+}
+
+#[test]
+fn an_unreported_rollback_hides_neither_a_new_partition_nor_a_new_column() {
+    let postgres = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("autovacuum = off").start();
+    let attach = "attach partition second for values from (100) to (200)";
+    let replace = "drop payload, add payload text";
+    for (setup, change, id) in [("setup", replace, 50), ("setup", attach, 100), ("setup --shards 2", attach, 100)] {
+        let tables = format!(
+            "create table outbox_messages (id serial primary key, {EVENT_COLUMNS}) partition by range (id);
+             create table first partition of outbox_messages for values from (0) to (100);
+             create table second (like outbox_messages)"
+        );
+        let outbox = ShortPayloadOutbox::with(&postgres, &tables);
+        outbox.run(setup);
+        let job = begin_a_savepoint_before_a_restart(&postgres, &outbox);
+        outbox.sql.execute(&format!("alter table outbox_messages {change}"));
+        job.execute(&format!("rollback to s; insert into outbox_messages (id, payload) values ({id}, 2); commit"));
+        outbox.add("3");
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2 3", "{setup}; {change}");
+    }
+}
+
 #[test]
 fn savepoints_are_decided_while_their_commit_waits_for_a_standby() {
     let builder = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("synchronous_commit = local");

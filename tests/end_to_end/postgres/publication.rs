@@ -75,6 +75,18 @@ fn without_sql_connections_rows_flow_until_the_publication_changes() {
 }
 
 #[test]
+fn without_sql_connections_a_large_transaction_is_still_streamed() {
+    let postgres = Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 1MB").start();
+    let outbox = NumberedOutbox::new(&postgres, Kafka::shared());
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    let _leaked = take_all_connections(&postgres, &outbox.sql, &relay);
+    outbox.sql.execute(&format!("create table bulk as select generate_series(1, 20000); {}", outbox.row("k", [1])));
+    outbox.wait_arrived(&[1]);
+    assert_eq!(relay.metric("walpost_streamed_transactions_total", "outcome=\"committed\""), Some(1.0));
+}
+
+#[test]
 fn without_sql_connections_rows_flow_in_order_with_shards_and_with_several_tables() {
     for (setup, tables) in [("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")] {
         let postgres = Postgres::start_major(MAJOR);
