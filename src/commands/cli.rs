@@ -112,7 +112,7 @@ pub enum Command {
     /// Use this command if the slot was dropped, invalidated, advanced or recreated, or if the publication was changed.
     /// It reads every row that may not have been published from the table, and publishes these rows in approximate
     /// commit order. Some of them may be duplicates. The records have their original message ids and the header
-    /// `origin`, but no token. A new slot then continues from exactly the point at which the table was read.
+    /// `origin`, but no token. The slot is kept if it is readable, and replaced otherwise.
     ///
     /// If the command is interrupted, run it again. It cannot recover rows that are neither in the table nor in the
     /// slot.

@@ -219,8 +219,8 @@ fn list(
             writeln!(out, "        {}", EscapedText(&message.error))?;
         }
         if let Some(topic) = message.topic.as_deref().filter(|_| message.reason == PoisonReason::TooLarge.as_str()) {
-            let command = commands.raise_limit(topic, message.value_bytes);
-            writeln!(out, "        raise the topic's limit: {command}")?;
+            let (advice, command) = commands.raise_limit(topic, message.value_bytes);
+            writeln!(out, "        {advice}: {command}")?;
             writeln!(out, "        then: walpost parked retry {}", message.id)?;
         }
     }

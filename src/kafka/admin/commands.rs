@@ -1,6 +1,7 @@
 //! Builds the command lines for Kafka's own tools that remedies suggest.
 
 use crate::config::Settings;
+use crate::kafka::properties::default_request_bytes;
 
 /// The bytes that are added to a suggested size limit, because the key, the headers and the framing also count.
 const HEADROOM: u64 = 16 << 10;
@@ -12,6 +13,8 @@ pub struct AdminCommands {
     principal: String,
     /// Whether the cluster uses AWS IAM, whose policies take the place of ACLs.
     aws_iam: bool,
+    /// The producer's `message.max.bytes`.
+    request_bytes: usize,
 }
 
 impl AdminCommands {
@@ -24,7 +27,14 @@ impl AdminCommands {
             (None, _) => "ANONYMOUS",
         };
         let brokers = settings.kafka.brokers.clone().unwrap_or_default();
-        AdminCommands { brokers, principal: format!("User:{principal}"), aws_iam: settings.kafka.token.aws_iam }
+        let configured = property("message.max.bytes").and_then(|bytes| bytes.parse().ok());
+        let request_bytes = configured.unwrap_or_else(|| default_request_bytes(settings));
+        AdminCommands {
+            brokers,
+            request_bytes,
+            principal: format!("User:{principal}"),
+            aws_iam: settings.kafka.token.aws_iam,
+        }
     }
 
     /// Grants operations on a topic, or on all whose names begin with it.
@@ -44,10 +54,17 @@ impl AdminCommands {
         self.command("kafka-topics.sh", &format!("--create --topic {topic}"))
     }
 
-    /// Lets a topic accept a record of this size.
-    pub fn raise_limit(&self, topic: &str, bytes: u64) -> String {
+    /// Returns what must be raised for a record of this size, and the command for the topic.
+    pub fn raise_limit(&self, topic: &str, bytes: u64) -> (String, String) {
         let limit = (bytes + HEADROOM).next_multiple_of(1 << 20);
-        self.set(topic, &format!("max.message.bytes={limit}"))
+        let advice = if bytes + HEADROOM > self.request_bytes as u64 {
+            format!(
+                "give the relay the Kafka property message.max.bytes={limit}; if the topic's limit is lower, raise it"
+            )
+        } else {
+            "raise the topic's limit".to_owned()
+        };
+        (advice, self.set(topic, &format!("max.message.bytes={limit}")))
     }
 
     /// Changes a setting of a topic.
@@ -93,12 +110,22 @@ mod tests {
     use crate::config::Secret;
 
     #[test]
+    fn the_producers_size_limit_is_named_if_a_record_exceeds_it() {
+        let mut settings = Settings::default();
+        let advice = |settings: &Settings, bytes| AdminCommands::new(settings).raise_limit("orders", bytes).0;
+        assert_eq!(advice(&settings, 50_000), "raise the topic's limit");
+        assert!(advice(&settings, 100_000_000).contains("message.max.bytes=100663296"));
+        settings.kafka.properties.insert("message.max.bytes".to_owned(), Secret::new("20000"));
+        assert!(advice(&settings, 50_000).contains("message.max.bytes=1048576"));
+    }
+
+    #[test]
     fn commands_can_be_pasted_as_they_are() {
         let mut settings = Settings::default();
         settings.kafka.brokers = Some("a:9092,b:9092".to_owned());
         let commands = AdminCommands::new(&settings);
         assert_eq!(
-            commands.raise_limit("orders", 1_900_000),
+            commands.raise_limit("orders", 1_900_000).1,
             "kafka-configs.sh --bootstrap-server a:9092,b:9092 --alter --entity-type topics --entity-name orders \
              --add-config max.message.bytes=2097152"
         );

@@ -157,8 +157,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.sink.freeze(ticket);
                 let fix = if reason == "too_large" {
                     let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
-                    let command = AdminCommands::new(self.outbox).raise_limit(&record.topic, bytes);
-                    format!("raise the topic's limit ({command})")
+                    let (advice, command) = AdminCommands::new(self.outbox).raise_limit(&record.topic, bytes);
+                    format!("{advice} ({command})")
                 } else {
                     "configure the topic to accept the message".to_owned()
                 };
