@@ -15,7 +15,13 @@ WITH RECURSIVE parts (oid, changed_by) AS (
     SELECT changed_by FROM parts
     UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = ANY (table_oids::oid[]) AND attnum > 0
     UNION ALL SELECT r.xmin FROM pg_publication_rel r JOIN pg_publication p ON p.oid = prpubid WHERE pubname = own_publication
+    further_changes
 )
 SELECT EXISTS (
     SELECT FROM pg_replication_slots WHERE slot_name = own_slot AND catalog_xmin IS NOT NULL AND NOT EXISTS (
         SELECT FROM changes WHERE age(changed_by) BETWEEN 0 AND age(catalog_xmin) AND changed_by <> streamed_xid::xid))
+
+-- name: dropped_tables
+-- The catalogs do not show when a dropped table had joined, but its stored definition does.
+UNION ALL SELECT d.xmin FROM walpost.definitions d
+WHERE table_oid <> 0 AND NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = table_oid)

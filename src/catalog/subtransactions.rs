@@ -24,10 +24,16 @@ pub async fn rolled_back(client: &Client, of: &Subtransactions) -> Result<BTreeS
 
 /// Returns a query that is true if an outdated catalog would not change what the server sends of transaction `xid`. It
 /// has no parameters, so that a replication connection can run it.
-pub(crate) fn has_stable_tables(settings: &Settings, tables: impl Iterator<Item = u32>, xid: u32) -> String {
+pub(crate) fn has_stable_tables(
+    settings: &Settings,
+    tables: impl Iterator<Item = u32>,
+    tables_can_join: bool,
+    xid: u32,
+) -> String {
     let words = [
         ("table_oids", &*format!("'{{{}}}'", Vec::from_iter(tables.map(|oid| oid.to_string())).join(","))),
         ("own_publication", &quote_literal(&settings.postgres.publication)),
+        ("further_changes", if tables_can_join { statement!(subtransactions, dropped_tables) } else { "" }),
         ("own_slot", &quote_literal(&settings.postgres.slot)),
         ("streamed_xid", &format!("'{xid}'")),
     ];

@@ -42,6 +42,7 @@ pub(super) struct TransactionWorker {
     outbox: Arc<Outbox>,
     recorded_table: u32,
     has_checkpoint: bool,
+    tables_can_join: bool,
     session: Option<SqlSession>,
 }
 
@@ -53,6 +54,7 @@ impl TransactionWorker {
             outbox: context.outbox.clone(),
             recorded_table: context.recorded_table.oid,
             has_checkpoint: matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_)),
+            tables_can_join: context.list.is_some(),
             session: None,
         }
     }
@@ -115,7 +117,7 @@ impl TransactionWorker {
     fn has_stable_tables(&self, xid: u32) -> String {
         let listed = self.outbox.list.tables();
         let tables = listed.iter().map(|table| table.oid).chain([self.recorded_table]);
-        subtransactions::has_stable_tables(&self.outbox, tables, xid)
+        subtransactions::has_stable_tables(&self.outbox, tables, self.tables_can_join, xid)
     }
 }
 

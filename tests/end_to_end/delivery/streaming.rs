@@ -132,8 +132,11 @@ fn begin_a_savepoint_before_a_restart(postgres: &Postgres, outbox: &ShortPayload
 #[test]
 fn an_unreported_rollback_hides_no_row_of_a_table_that_has_joined_the_publication() {
     let postgres = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("autovacuum = off").start();
-    for (setting, value) in [("KAFKA_PRODUCER", "direct"), ("AFTER_PUBLISH", "delete"), ("ROUTE_ROW_FILTER", "id > 0")]
-    {
+    for (setting, value, afterwards) in [
+        ("KAFKA_PRODUCER", "direct", ""),
+        ("AFTER_PUBLISH", "delete", "drop table outbox_new"),
+        ("ROUTE_ROW_FILTER", "id > 0", ""),
+    ] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
         outbox.sql.execute("create table outbox_new (like outbox_messages including all)");
         outbox.set("TABLE", "public.outbox_m*").set(setting, value).run("setup");
@@ -142,10 +145,24 @@ fn an_unreported_rollback_hides_no_row_of_a_table_that_has_joined_the_publicatio
         job.execute(&format!("rollback to s; insert into outbox_new (payload) values (3); {}", BULK.repeat(3)));
         outbox.sql.execute("insert into outbox_new (payload) values (2)");
         job.execute("commit");
+        outbox.sql.execute(afterwards);
         outbox.add("4");
         outbox.catch_up();
         assert_eq!(outbox.published(), "1 2 3 4", "{setting}");
     }
+}
+
+#[test]
+fn a_relay_that_owns_nothing_streams_while_its_tables_are_unchanged() {
+    let postgres = postgres();
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    let (role, url) = outbox.role(&postgres);
+    outbox.set("TABLE", "public.outbox_*").run(&format!("setup --grants {role}"));
+    let relay = start(outbox.set("DATABASE_URL", &url).walpost("run"));
+    outbox.sql.execute(&format!("create table bulk (n int); {BULK} insert into outbox_messages (payload) values (1)"));
+    outbox.wait_published("1");
+    let [committed, _, fallbacks] = outcomes(&relay);
+    assert!(committed > 0 && fallbacks == 0, "{}", relay.log());
 }
 
 #[test]
