@@ -198,75 +198,18 @@ fn anchor(heading: &str) -> String {
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// The pages and anchors to which the alerts, charts and messages of any release link. Entries are never removed.
-const RELEASED_LINKS: &[(&str, &[&str])] = &[
-    (
-        "alerts.md",
-        &[
-            "walpostabsent",
-            "walpostautorecovered",
-            "walpostcertificateends",
-            "walpostcleanupfailing",
-            "walpostclockskew",
-            "walpostdecisionneeded",
-            "walpostdown",
-            "walpostkafkalostrecords",
-            "walpostmessagesfail",
-            "walpostnoleader",
-            "walpostoldrelayrunning",
-            "walpostoutboxnotpruned",
-            "walpostparked",
-            "walpostphantoms",
-            "walpostpositionnotrecorded",
-            "walpostpostgressilent",
-            "walpostrecovering",
-            "walpostrecoverystuck",
-            "walpostslotatrisk",
-            "walpostslotlost",
-            "walpostslow",
-            "walpoststalled",
-            "walpostunsteady",
-            "walpostwalroomlow",
-            "walpostwalroomrunsout",
-            "walpostwalunbounded",
-            "state-starting",
-            "state-stalled",
-            "state-waiting_for_topic",
-            "state-stopped",
-            "state-draining",
-            "state-lost",
-            "state-gap",
-            "state-publication_changed",
-            "state-recovering",
-            "state-not_running",
-        ],
-    ),
-    ("architecture.md", &[]),
-    ("aws-credentials.md", &[]),
-    ("commands.md", &[]),
-    ("concepts.md", &["terms"]),
-    ("configuration.md", &[]),
-    ("guides/existing-topics.md", &[]),
-    ("guides/several-tables.md", &[]),
-    ("guides/systemd.md", &[]),
-    ("guides/tokens.md", &[]),
-    ("install.md", &["aws", "logins-with-cloud-identities", "managed-postgres"]),
-    ("operations.md", &["several-outboxes"]),
-    ("providers.md", &[]),
-    ("published-rows.md", &[]),
-    ("recovery.md", &["automatic-recovery"]),
-    ("security.md", &["kafka", "rotation", "secrets"]),
-    ("tables.md", &["column-expressions", "the-published-mark", "tools-that-compare-schemas"]),
-];
+/// The pages and anchors to which released alerts, charts, messages and runbooks link. Entries are never removed.
+const RELEASED_LINKS: &str = "tests/tidy/released_links.txt";
 
 #[test]
 fn released_links_still_resolve() {
     let mut violations = Vec::new();
-    for (page, places) in RELEASED_LINKS {
-        let text = RepositoryFile::read(&format!("docs/{page}")).text;
-        let anchors: BTreeSet<String> = headings(&text).map(anchor).collect();
-        let missing = places.iter().filter(|&&place| !anchors.contains(place));
-        violations.extend(missing.map(|place| format!("docs/{page}#{place}")));
+    for link in RepositoryFile::read(RELEASED_LINKS).text.lines() {
+        let (page, place) = link.split_once('#').unwrap_or((link, ""));
+        let text = RepositoryFile::read(page).text;
+        if !place.is_empty() && !headings(&text).any(|heading| anchor(heading) == place) {
+            violations.push(link.to_owned());
+        }
     }
     assert_no_violations("the manual keeps each anchor that a release links to:", violations);
 }
