@@ -41,6 +41,9 @@ Each entry on this page gives a setting's key and its default, followed in paren
   as in `32MiB` or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
   also use a TOML array or table.
+
+### Values with spaces, quotes or `#`
+
 - walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
   because they are SQL syntax.
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,

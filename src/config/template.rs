@@ -1,5 +1,4 @@
-//! Generates `walpost.example.toml`, which lists every setting as a comment. A test compares the result with the copy
-//! in the repository.
+//! Generates the output of `walpost config template`, which lists every setting as a comment.
 
 use std::fmt::Write as _;
 

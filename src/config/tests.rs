@@ -427,10 +427,15 @@ fn a_long_feedback_interval_is_warned_about() {
 }
 
 #[test]
-fn the_example_file_is_the_template_and_loads() {
+fn the_example_file_loads() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/walpost.example.toml");
-    let example = std::fs::read_to_string(path).unwrap();
-    assert!(example == template::template(), "run `walpost config template > walpost.example.toml`");
+    // The example's password files do not exist here, so their paths serve as the passwords.
+    from_file(&std::fs::read_to_string(path).unwrap().replace("password_file", "password")).unwrap();
+}
+
+#[test]
+fn the_template_lists_every_setting_and_loads() {
+    let example = template::template();
     let loaded = from_file(&example).unwrap();
     assert_eq!(everything(&loaded.settings), everything(&Settings::default()), "as it is, it changes nothing");
     for setting in SETTINGS {
