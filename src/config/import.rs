@@ -6,6 +6,7 @@
 //! - `tables` finds the outbox tables, `chain` follows their rows through the transformations, and `router` translates
 //!   the event router.
 //! - `converters` translates the record formats, `servers` the connections, and `remaining` all other options.
+//! - `strimzi` reads a worker from a `KafkaConnect`, and translates its TLS and login.
 //! - `output` collects and prints the result.
 
 use std::path::Path;
@@ -21,6 +22,7 @@ mod references;
 mod remaining;
 mod router;
 mod servers;
+mod strimzi;
 mod tables;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
+use super::strimzi;
 use crate::config::normalize;
 
 mod json;
@@ -63,12 +64,14 @@ pub(super) fn connector(text: &str) -> Result<Properties, String> {
 
 /// Returns the options of a worker: its properties, its container's variables, or a `KafkaConnect` of Strimzi.
 pub(super) fn worker(text: &str) -> Result<Properties, String> {
-    for mut document in documents(text)? {
-        if document["kind"] == "KafkaConnect" {
-            let mut options = document["spec"]["config"].as_object().cloned().unwrap_or_default();
-            options.insert("bootstrap.servers".to_owned(), document["spec"]["bootstrapServers"].clone());
-            return flatten(options);
-        }
+    let documents = documents(text)?;
+    let resources: Vec<&Value> = documents.iter().flat_map(strimzi::find_workers).collect();
+    match resources[..] {
+        [] => {}
+        [resource] => return flatten(strimzi::worker_options(resource)),
+        _ => return Err("it defines several workers; put the connector's KafkaConnect into a separate file".to_owned()),
+    }
+    for mut document in documents {
         let Some(options) = document.as_object_mut().map(std::mem::take) else { continue };
         let of_variable = |name: &str| name.trim_start_matches("CONNECT_").to_lowercase().replace('_', ".");
         let renamed =

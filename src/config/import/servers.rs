@@ -151,6 +151,17 @@ impl ConnectorTranslator<'_> {
                 self.out.step(format!("Set WALPOST_BROKERS to the brokers in {origin}."));
             }
         }
+        // The producer's own options follow, because they take precedence.
+        self.strimzi_security();
+        let worker_protocol = self.worker.as_ref().and_then(|worker| worker.peek("security.protocol"));
+        let is_secured = worker_protocol.is_some_and(|protocol| protocol != "PLAINTEXT");
+        if is_secured && !self.options.has(&format!("{PRODUCER}security.protocol")) {
+            self.out.step(
+                "Configure TLS and the SASL login that the worker's security.protocol requires, as described in \
+                 docs/security.md#kafka."
+                    .to_owned(),
+            );
+        }
         for key in self.options.remaining(PRODUCER) {
             self.producer_option(&key);
         }

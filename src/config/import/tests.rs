@@ -285,3 +285,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_nested_strimzi_worker_keeps_its_tls_and_its_login() {
+    for (spec, expected) in [
+        ("tls: {}, authentication: {type: scram-sha-512, username: hunter2}", ["\"SASL_SSL\"", "\"SCRAM-SHA-512\""]),
+        ("authentication: {type: plain}", ["\"SASL_PLAINTEXT\"", "WALPOST_KAFKA_SASL_PASSWORD"]),
+        ("tls: {trustedCertificates: [{secretName: hunter2}]}", ["\"SSL\"", "ssl.ca.location"]),
+        ("tls: {}, authentication: {type: tls}", ["\"SSL\"", "ssl.key.location"]),
+        ("authentication: {type: oauth}", ["spec.authentication", "tokens.md"]),
+        ("authentication: {type: custom}", ["spec.authentication", "security.md"]),
+    ] {
+        let worker = format!("- kind: KafkaConnect\n  spec: {{bootstrapServers: 'k:1', {spec}}}\n");
+        for outer in ["kind: List\nitems:\n", "kind: Template\nobjects:\n"] {
+            let import = |workers: &str| import_bytes(properties("").as_bytes(), Some(&format!("{outer}{workers}")));
+            let toml = import(&worker).unwrap();
+            assert!(expected.iter().all(|part| toml.contains(part)) && !toml.contains("hunter2"), "{toml}");
+            assert!(import(&worker.repeat(2)).unwrap_err().contains("several workers"));
+        }
+    }
+}
