@@ -68,6 +68,8 @@ pub(super) struct RecordReport {
     first_unsendable: Option<String>,
     /// The headers that walpost writes and the old relay does not.
     additional_headers: BTreeSet<String>,
+    /// The number of records to which only walpost gives a key.
+    additional_keys: u64,
 }
 
 fn size(record: &Record) -> usize {
@@ -133,6 +135,9 @@ impl RecordComparer {
                     names.filter(|name| theirs.is_some_and(|it| it.headers.iter().all(|(other, _)| other != name)));
                 let free = HEADERS_MAX.saturating_sub(self.report.additional_headers.len());
                 self.report.additional_headers.extend(additional.take(free).map(|name| EscapedText(name).to_string()));
+                if row.record.key.is_some() && theirs.is_some_and(|theirs| theirs.key.is_none()) {
+                    self.report.additional_keys += 1;
+                }
                 match theirs.map(|theirs| difference::first(row, theirs, sample.partitions)) {
                     Some(None) => self.report.same += 1,
                     Some(Some(difference)) => differences.push((*position, difference)),
@@ -180,6 +185,12 @@ impl RecordReport {
         if !self.additional_headers.is_empty() {
             let names = Vec::from_iter(self.additional_headers.iter().cloned()).join(", ");
             lines.push(format!("Only walpost writes these headers, which does not count as a difference: {names}"));
+        }
+        if self.additional_keys > 0 {
+            lines.push(format!(
+                "Only walpost writes a key for {}, which also decides the partition. That does not count as a difference.",
+                counted(self.additional_keys, "message")
+            ));
         }
         lines.extend(self.first_difference.iter().map(ToString::to_string));
         if let Some(first) = &self.first_without_record {

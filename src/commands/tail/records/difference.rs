@@ -50,15 +50,17 @@ impl fmt::Display for RecordDifference {
     }
 }
 
-/// Returns the first difference. It ignores the order of headers, and headers that only walpost writes.
+/// Returns the first difference. It ignores the order of headers, and a key or headers that only walpost writes.
 pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u32) -> Option<RecordDifference> {
     let ours = &row.record;
     let numbers = |theirs: i64, ours: i64| (theirs != ours).then(|| (theirs.to_string(), ours.to_string()));
-    let key = bytes(theirs.key.as_deref(), ours.key.as_deref())
-        .map(|it| ("key".to_owned(), it, "Check columns.aggregate_id and connect.key."));
+    let (mut key, mut partition) = (None, None);
     // A record without a key can be in any partition.
-    let partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into())
-        .filter(|_| ours.key.is_some());
+    if theirs.key.is_some() {
+        key = bytes(theirs.key.as_deref(), ours.key.as_deref());
+        partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into());
+    }
+    let key = key.map(|keys| ("key".to_owned(), keys, "Check columns.aggregate_id and connect.key."));
     let partition = partition.map(|it| {
         ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` reports which partitioner matches.")
     });
