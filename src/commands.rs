@@ -39,10 +39,16 @@ use cli::{Command, ParsedArguments};
 pub use console::Console;
 use console::{LineEditor, with_config_flag};
 
-use crate::config::{Environment, LogFormat, Settings, StoredSettingsUse};
+use crate::config::{Environment, LogFormat, SettingSource, Settings, StoredSettingsUse};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::printable::Printable;
 use crate::status::{Events, logging};
+
+/// The default log filter of the commands that use the relay's code, but print their own result. Apart from warnings, it
+/// passes only long waits, progress, and the use of stored settings.
+const QUIET_LOG: &str = "warn,walpost::commands::hand_back=info,walpost::commands::replay=info,\
+    walpost::commands::relay_settings=info,walpost::recovery=info,walpost::recovery::execute=warn,\
+    walpost::relay::table_publisher=info";
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &ParsedArguments) -> u8 {
@@ -111,7 +117,14 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
     if !matches!(cli.command, Command::Run(_)) && io::stdout().is_terminal() {
         log.format.get_or_insert(LogFormat::Pretty);
     }
+    let has_default_level = loaded
+        .sources
+        .iter()
+        .any(|setting| setting.key == "log.level" && matches!(setting.source, SettingSource::Default));
     match cli.command {
+        Command::Backfill(_) | Command::HandBack(_) | Command::Replay(_) if has_default_level => {
+            log.level = QUIET_LOG.to_owned()
+        }
         // The relay's log would hide the progress bars.
         Command::Bench(_) if log.level == Settings::default().log.level => log.level = "error".to_owned(),
         // A log line would garble the screen.

@@ -4,14 +4,14 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use crate::catalog::slot;
+use crate::catalog::{checkpoint, slot};
 use crate::commands::Console;
 use crate::config::{AutoRecover, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::{connect, shards};
 use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
-use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
+use crate::status::{RecentActivity, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
 use crate::store::shards::index_in_name;
 
 /// The timeout for reading the slot's state from Postgres.
@@ -64,6 +64,9 @@ async fn run(
             let (slot, parked) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
             let mut status = without_relay(settings, &error, slot);
             status.parked.messages = parked;
+            if !json && let Ok(Some(seconds)) = tokio::time::timeout(SLOT_WITHIN, time_left(settings, &status)).await {
+                status.recent = Some(RecentActivity { safe_wal_seconds: Some(seconds), ..RecentActivity::default() });
+            }
             if json { print_json(&status, out) } else { print_text(&status, None, &installed_runbook(), out) }?;
             Ok(false)
         }
@@ -182,6 +185,19 @@ async fn read_slot(settings: &Settings) -> Option<(SlotStatus, Option<u64>)> {
     }
     let worst = found.iter().max_by_key(|facts| (facts.lost().is_some(), facts.lag_bytes()))?;
     Some((slot_status(worst), worst.lag_bytes()))
+}
+
+/// Estimates the seconds until an idle slot is invalidated, from the WAL that was written since its last checkpoint.
+async fn time_left(settings: &Settings, status: &Status) -> Option<f64> {
+    const AGE_SECONDS_MIN: f64 = 10.0;
+    let headroom = status.slot.safe_wal_bytes?;
+    let lag = status.lag_bytes?;
+    if status.slot.active != Some(false) || lag == 0 {
+        return None;
+    }
+    let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
+    let age = checkpoint::read(&session, status.slot.name.as_deref()?).await.ok()??.age_seconds;
+    (age >= AGE_SECONDS_MIN).then(|| headroom as f64 / lag as f64 * age)
 }
 
 /// Returns `None` if nothing is parked, or if Postgres is unavailable.

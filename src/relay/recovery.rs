@@ -91,16 +91,12 @@ impl Relay {
                 Ok(STANDBY_EVERY)
             }
             RecoveryOutcome::Waiting(problem) => {
-                let reason =
-                    format!("the recovery is waiting, because {}. It is needed because {}", problem.reason, why.reason);
+                let reason = format!("{}; the recovery is waiting, because {}", why.reason, problem.reason);
                 let state = if state == State::Recovering { State::Lost } else { state };
                 self.blocked(state, Diagnosis::new(reason, problem.remedy), FailureKind::Decision)
             }
             RecoveryOutcome::Refused(because) => {
-                let reason = format!(
-                    "walpost does not recover by itself, because {}. A recovery is needed because {}",
-                    because.reason, why.reason
-                );
+                let reason = format!("{}. walpost does not recover by itself, because {}", why.reason, because.reason);
                 let remedy = if because.remedy.is_empty() { why.remedy } else { because.remedy };
                 let state = if state == State::Recovering { State::Lost } else { state };
                 self.blocked(state, Diagnosis::new(reason, remedy), FailureKind::Decision)

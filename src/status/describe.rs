@@ -2,7 +2,7 @@
 
 use super::health::{ConnectionStatus, ShardStatus, SlotStatus, Status, WalStatus};
 use super::metrics::LATENCY_BUCKETS;
-use crate::units::{counted, human_bytes, human_seconds};
+use crate::units::{counted, human_bytes, human_estimate, human_seconds};
 
 /// The amount of WAL that a healthy slot may retain beyond its lag. Postgres retains whole segments, and advances
 /// `restart_lsn` only periodically.
@@ -19,7 +19,7 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         ("position", of_slot(position(&status.slot))),
         ("lag", of_slot(status.lag_bytes.map(|bytes| format!("{} of WAL not yet confirmed", human_bytes(bytes))))),
         ("WAL retained", of_slot(retained(status))),
-        ("WAL headroom", of_slot(headroom(&status.slot))),
+        ("WAL headroom", of_slot(headroom(status))),
         ("oldest row", oldest(status)),
         ("in flight", in_flight(status)),
         ("parked", parked(status)),
@@ -90,9 +90,14 @@ fn retained(status: &Status) -> Option<String> {
     Some(text)
 }
 
-fn headroom(slot: &SlotStatus) -> Option<String> {
+fn headroom(status: &Status) -> Option<String> {
+    let slot = &status.slot;
+    let seconds = status.recent.as_ref().and_then(|recent| recent.safe_wal_seconds);
+    let time = seconds
+        .map(|seconds| format!(", in about {} at the current rate", human_estimate(seconds)))
+        .unwrap_or_default();
     Some(match slot.safe_wal_bytes {
-        Some(bytes @ 0..) => format!("{} until Postgres invalidates the slot", human_bytes(bytes.unsigned_abs())),
+        Some(bytes @ 0..) => format!("{} until Postgres invalidates the slot{time}", human_bytes(bytes.unsigned_abs())),
         Some(_) => "none: Postgres may invalidate the slot at its next checkpoint".to_owned(),
         None if slot.wal_status? == WalStatus::Lost => "none: the slot is lost".to_owned(),
         None => "no limit is set (max_slot_wal_keep_size): the slot can retain WAL until the disk is full".to_owned(),
@@ -140,7 +145,7 @@ fn shard_line(shard: &ShardStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::State;
+    use crate::status::{RecentActivity, State};
 
     fn fact(status: &Status, label: &str) -> String {
         or_unknown(facts(status).into_iter().find(|(name, _)| *name == label).unwrap().1)
@@ -171,6 +176,7 @@ mod tests {
         let mut status = Status::of(State::Streaming);
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
         assert_eq!(fact(&status, "parked"), "2 messages, blocking 1 key; see `walpost parked list`");
+        assert!(status.reason().starts_with("parked messages are blocking"));
     }
 
     #[test]
@@ -181,6 +187,8 @@ mod tests {
         assert!(fact(&status, "WAL headroom").starts_with("no limit is set"));
         status.slot.safe_wal_bytes = Some(1 << 30);
         assert_eq!(fact(&status, "WAL headroom"), "1.0 GiB until Postgres invalidates the slot");
+        status.recent = Some(RecentActivity { safe_wal_seconds: Some(20_000.0), ..RecentActivity::default() });
+        assert!(fact(&status, "WAL headroom").ends_with("in about 5 h at the current rate"));
         status.slot.safe_wal_bytes = Some(-1);
         assert!(fact(&status, "WAL headroom").starts_with("none"));
     }

@@ -188,7 +188,27 @@ impl Status {
 
     /// Returns the reason, or else a general description of the state.
     pub fn reason(&self) -> &str {
-        self.reason.as_deref().unwrap_or_else(|| self.state.meaning())
+        match &self.reason {
+            Some(reason) => reason,
+            None if self.state == State::Streaming && self.parked.messages > Some(0) => {
+                "parked messages are blocking the later rows with their keys; all other rows are being published"
+            }
+            None => self.state.meaning(),
+        }
+    }
+
+    /// Returns for how many seconds the oldest row has been waiting, if that is far longer than a delivery takes.
+    pub(super) fn unusual_wait(&self) -> Option<f64> {
+        const USUAL_SECONDS_MAX: f64 = 5.0;
+        if !self.reads_rows() {
+            return None;
+        }
+        self.oldest_unconfirmed_seconds.filter(|seconds| *seconds > USUAL_SECONDS_MAX)
+    }
+
+    /// Returns whether rows are not being published, or only with a delay.
+    pub(super) fn is_delayed(&self) -> bool {
+        !self.outbox_state().is_ready() || self.state == State::CatchingUp || self.unusual_wait().is_some()
     }
 }
 

@@ -12,6 +12,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use indicatif::{ProgressBar, WeakProgressBar};
 use tracing::Subscriber;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
@@ -84,6 +85,16 @@ pub(crate) enum LoggingError {
 
 /// The queue of the process, which is set when logging starts.
 static LINES: OnceLock<Arc<LogQueue>> = OnceLock::new();
+
+/// The progress bar that shares standard error with the log.
+static PROGRESS_BAR: Mutex<Option<WeakProgressBar>> = Mutex::new(None);
+
+/// Makes log lines appear above a progress bar for as long as it exists.
+pub(crate) fn write_above(bar: &ProgressBar) {
+    if !bar.is_hidden() {
+        *PROGRESS_BAR.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
+    }
+}
 
 /// Waits up to a second for the queued lines to be written.
 pub(crate) fn flush() {
@@ -226,10 +237,18 @@ impl LogQueue {
             let waiting = self.changed.wait_while(self.lock(), empty);
             std::mem::take(&mut waiting.unwrap_or_else(PoisonError::into_inner).lines)
         };
-        for line in &lines {
-            let _ = out.write_all(line);
+        let mut write = || {
+            for line in &lines {
+                let _ = out.write_all(line);
+            }
+            let _ = out.flush();
+        };
+        let bar =
+            PROGRESS_BAR.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(WeakProgressBar::upgrade);
+        match bar {
+            Some(bar) => bar.suspend(write),
+            None => write(),
         }
-        let _ = out.flush();
         let dropped = {
             let mut waiting = self.lock();
             waiting.bytes -= lines.iter().map(Vec::len).sum::<usize>();

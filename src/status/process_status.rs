@@ -203,7 +203,8 @@ const BY_SEVERITY: [State; 13] = [
 /// slowest shard. Counts are summed.
 fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     let worst_by = |state: fn(&Status) -> State| {
-        shards.iter().min_by_key(|status| BY_SEVERITY.iter().position(|known| *known == state(status))).cloned()
+        let severity = |status: &Status| BY_SEVERITY.iter().position(|known| *known == state(status));
+        shards.iter().min_by_key(|status| (severity(status), std::cmp::Reverse(status.parked.messages))).cloned()
     };
     // Readiness depends only on this process, but the reason may be that of a shard whose leader is blocked.
     let Some((own, worst)) = worst_by(|status| status.state).zip(worst_by(Status::outbox_state)) else {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::health::Status;
-use crate::units::utc;
+use crate::units::{Lsn, utc};
 
 /// How often a sample is taken.
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -107,7 +107,9 @@ struct Sample {
     lag_bytes: Option<u64>,
     retained_wal_bytes: Option<u64>,
     safe_wal_bytes: Option<i64>,
+    confirmed_lsn: Option<Lsn>,
     is_ready: bool,
+    is_delayed: bool,
 }
 
 /// The samples of the last ten minutes.
@@ -128,6 +130,8 @@ impl Samples {
             lag_bytes: status.lag_bytes.filter(|_| seen),
             retained_wal_bytes: status.slot.retained_wal_bytes.filter(|_| seen),
             safe_wal_bytes: status.slot.safe_wal_bytes.filter(|_| seen),
+            confirmed_lsn: status.slot.confirmed_flush_lsn,
+            is_delayed: status.is_delayed(),
             is_ready: status.outbox_state().is_ready(),
         });
         self.topics.push_back((at, topics));
@@ -142,7 +146,10 @@ impl Samples {
     /// Computes the recent activity, except for its events. `topics` and `failed` hold the current numbers of published
     /// and failed messages for each topic.
     pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> RecentActivity {
-        let growth = self.rate(WAL_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64));
+        let while_blocked = self.growth_while_blocked();
+        let accumulates = while_blocked.is_some() || self.retained_wal_accumulates();
+        let growth = while_blocked
+            .or_else(|| self.rate(WAL_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64)));
         let left = self.samples.back().and_then(|sample| sample.safe_wal_bytes);
         RecentActivity {
             published_per_second: self.rate(RATE_OVER, |sample| Some(sample.published as f64)).map(at_least_zero),
@@ -150,7 +157,7 @@ impl Samples {
             // The fall of `safe_wal_size` predicts nothing: it falls within each WAL segment, and then jumps back.
             safe_wal_seconds: growth
                 .zip(left)
-                .filter(|(growth, left)| *growth > 0.0 && *left > 0 && self.retained_wal_accumulates())
+                .filter(|(growth, left)| *growth > 0.0 && *left > 0 && accumulates)
                 .map(|(growth, left)| (left as f64 / growth).round()),
             latency_p50_seconds: None,
             latency_p99_seconds: None,
@@ -161,6 +168,15 @@ impl Samples {
             topics: self.topics(topics, failed),
             events: Vec::new(),
         }
+    }
+
+    /// Returns the rate at which WAL has been written since the slot stopped advancing. All of that WAL is retained, so
+    /// two samples are enough.
+    fn growth_while_blocked(&self) -> Option<f64> {
+        let last = self.samples.back().filter(|sample| sample.is_delayed)?;
+        self.rate(WAL_RATE_OVER, |sample| {
+            if sample.confirmed_lsn == last.confirmed_lsn { sample.lag_bytes.map(|bytes| bytes as f64) } else { None }
+        })
     }
 
     /// Returns whether the lowest recent value of the retained WAL exceeds the highest value of up to two minutes ago.
@@ -273,6 +289,19 @@ mod tests {
         }
         let recent = samples.recent(HashMap::new(), &BTreeMap::new());
         assert_eq!((recent.safe_wal_seconds, recent.retained_wal_bytes_per_second), (None, Some(0.0)));
+    }
+
+    #[test]
+    fn the_remaining_time_is_known_seconds_after_the_slot_has_stopped() {
+        let mut samples = Samples::default();
+        let start = Instant::now();
+        let steps = [(State::Streaming, 1, 90_000), (State::Streaming, 2, 0), (State::Stalled, 2, 5_000)];
+        for (step, (state, confirmed, lag)) in (0..).zip(steps) {
+            let mut status = Status { state, ..status(0, lag, Some(600_000)) };
+            status.slot.confirmed_flush_lsn = Some(Lsn(confirmed));
+            samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
+        }
+        assert_eq!(samples.recent(HashMap::new(), &BTreeMap::new()).safe_wal_seconds, Some(600.0));
     }
 
     /// Whether any time is predicted within an hour of streaming. The server is idle for `idle_steps`, and then writes

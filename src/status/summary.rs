@@ -102,6 +102,14 @@ fn latency(status: &Status) -> KeyFigure {
     let Some(recent) = status.recent.as_ref().filter(|_| status.reads_rows()) else {
         return normal(LABEL, "unknown".to_owned(), String::new());
     };
+    // The percentiles describe only the rows that have arrived.
+    if let Some(seconds) = status.unusual_wait() {
+        let value = format!("> {}", human_seconds(seconds));
+        return KeyFigure { label: LABEL, value, detail: "for the oldest waiting row".to_owned(), alarming: true };
+    }
+    if matches!(status.state, State::Stalled | State::Stopped) {
+        return normal(LABEL, "unknown".to_owned(), "no rows are being published".to_owned());
+    }
     let Some((median, p99)) = recent.latency_p50_seconds.zip(recent.latency_p99_seconds) else {
         return normal(LABEL, "unknown".to_owned(), "no rows in the last minute".to_owned());
     };
@@ -151,6 +159,9 @@ fn headroom(status: &Status) -> KeyFigure {
                     detail: format!("{bytes} left, at the current rate"),
                     alarming: seconds < HEADROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
                 },
+                None if status.is_delayed() => {
+                    normal(LABEL, bytes, status.staleness().unwrap_or("until the slot is invalidated").to_owned())
+                }
                 None => normal(LABEL, bytes, "retained WAL is not accumulating".to_owned()),
             }
         }
@@ -235,6 +246,18 @@ mod tests {
             RecentActivity { latency_p50_seconds: Some(0.0025), latency_p99_seconds: Some(2.5), ..Default::default() };
         let status = Status { recent: Some(recent), ..Status::of(State::Streaming) };
         assert_eq!(answer(&status, "Latency"), ("< 2.5 ms".into(), "median; p99 < 2.5 s".into(), false));
+    }
+
+    #[test]
+    fn an_outage_shows_no_figure_of_a_healthy_relay() {
+        let recent =
+            RecentActivity { latency_p50_seconds: Some(0.025), latency_p99_seconds: Some(0.025), ..Default::default() };
+        let mut status = Status { recent: Some(recent), ..Status::of(State::Stalled) };
+        status.slot.safe_wal_bytes = Some(3 << 30);
+        assert_eq!(answer(&status, "WAL headroom").1, "until the slot is invalidated");
+        assert_eq!(answer(&status, "Latency").0, "unknown");
+        status.oldest_unconfirmed_seconds = Some(34.0);
+        assert_eq!(answer(&status, "Latency").0, "> 34.0 s");
     }
 
     #[test]
