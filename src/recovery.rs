@@ -65,6 +65,7 @@ pub(crate) use decision::{SlotHandling, Work};
 pub(crate) use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
 pub(crate) use plan::RecoveryPlan;
 pub(crate) use replaced::ReplacedTables;
+pub(crate) use rows::TableRowSelection;
 
 /// The name of the connection that reads the tables, in `pg_stat_activity`.
 const RECOVER: &str = HoldingCommand::Recover.as_str();

@@ -44,6 +44,7 @@ mod checkpoint_tracker;
 pub(crate) mod joiner;
 mod parking;
 pub(crate) mod phantoms;
+pub(crate) mod polled_rows;
 pub mod protocol;
 mod publisher;
 pub mod read_coalescer;

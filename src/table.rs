@@ -17,6 +17,7 @@ pub(crate) mod merged_rows;
 pub(crate) mod order;
 pub(crate) mod newest_rows;
 pub(crate) mod polling_relay;
+pub(crate) mod poller_marks;
 pub mod reader;
 pub mod receipts;
 pub mod recovery;

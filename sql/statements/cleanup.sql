@@ -136,10 +136,8 @@ SELECT coalesce((
 SELECT pg_try_advisory_lock(hashtextextended('walpost sweep ' || $1::text, 0))
 
 -- name: right
--- Returns whether this role has a privilege on the table. $1 the table's oid, $2 UPDATE or DELETE. For UPDATE, a
--- privilege on one column is enough.
-SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDATE')
-    ELSE has_table_privilege($1::oid, $2::text) END IS TRUE
+-- Returns whether this role has a privilege on the table. $1 the table's oid, $2 the privilege.
+SELECT has_table_privilege($1::oid, $2::text) IS TRUE
 
 -- name: readable
 -- Returns the name of one of these tables that the role may read. $1 their oids.

@@ -26,3 +26,16 @@ SELECT pg_snapshot_xmax(pg_current_snapshot())::text
 -- row_status, outbox_messages and is_unmarked.
 SELECT row_due::text, (has_failed) IS TRUE, row_status::text, count(*) FROM outbox_messages WHERE is_unmarked
 GROUP BY 1, 2, 3 ORDER BY 4 DESC LIMIT 100000
+
+-- name: may_mark
+-- Returns whether this role may update all of some columns. $1 the table's oid, $2 the columns.
+SELECT bool_and(has_column_privilege($1::oid, name, 'UPDATE')) IS TRUE FROM unnest($2::text[]) columns (name)
+
+-- name: row_states
+-- Returns the combinations of a status and of other marks that occur in some rows. The placeholders are row_status,
+-- row_marks and examined_rows.
+SELECT DISTINCT row_status::text, ARRAY[row_marks]::bool[] FROM examined_rows LIMIT 100
+
+-- name: queue_length
+-- Counts a bounded number of rows. The placeholders are outbox_messages and row_filter.
+SELECT count(*) FROM (SELECT FROM outbox_messages WHERE (row_filter) LIMIT 100000) queue

@@ -89,7 +89,7 @@ pub(crate) fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
 /// `available_at`.
 fn changing_columns(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Vec<String> {
     let moving = moving_columns_of(&facts.moving_columns, table, mapping).into_iter().map(str::to_owned);
-    let mark = mapping.mark().map(|mark| mark.column.clone());
+    let mark = mapping.mark().into_iter().flat_map(|mark| mark.columns().cloned());
     moving.chain(mark).chain(mapping.column_name(Field::AvailableAt).map(ToString::to_string)).collect()
 }
 

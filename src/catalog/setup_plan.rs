@@ -40,8 +40,8 @@ pub struct DesiredState<'a> {
     pub row_filter: Option<&'a str>,
     /// Add `row_filter` to an existing publication that has none.
     pub add_row_filter: bool,
-    /// The column that the role may update, to mark published rows. A new table gets it too.
-    pub grant_update: Option<String>,
+    /// The columns that the role may update, to mark published rows. A new table gets its mark too.
+    pub grant_update: Option<Vec<String>>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
     /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
@@ -180,7 +180,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     if let Some(preset) = wanted.create_table.filter(|_| !wanted.without_table) {
         let title = format!("table {table}");
         let create = |file: &str| {
-            let lacks_mark = wanted.grant_update.as_ref().filter(|mark| !preset_table(preset).has_column(mark));
+            let lacks_mark = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark));
             let add = |mark: &String| format!("\nALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark));
             // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
             let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
@@ -226,7 +226,10 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let file = include_str!("../../sql/003_grants.sql");
         let start = file.find("GRANT USAGE ON SCHEMA walpost").filter(|_| wanted.without_table);
         let mut sql = fill(&file[start.unwrap_or(0)..], &words);
-        let update = wanted.grant_update.as_deref().map(|column| format!("UPDATE ({})", quote_ident(column)));
+        let update = wanted.grant_update.as_deref().map(|columns| {
+            let names: Vec<String> = columns.iter().map(|column| quote_ident(column)).collect();
+            format!("UPDATE ({})", names.join(", "))
+        });
         for right in update
             .as_deref()
             .into_iter()

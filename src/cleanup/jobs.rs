@@ -135,6 +135,10 @@ impl AfterPublishJob {
             if self.sweeps.is_due(evidence.progress, gets_receipts, started) || is_last && self.sweeps.owes_id() {
                 let sweep = context.sweep(cleaner, &evidence, self.sweeps.begins_after()).await?;
                 has_marked = true;
+                if cleaner.mode != CleanupMode::Mark {
+                    // The next pass cannot tell these deletions from those of another program.
+                    self.passes_with_marks = None;
+                }
                 if let Some(id) = self.sweeps.on_swept(&sweep, evidence.progress, started..Instant::now()) {
                     definition::set_swept_to(session, context.table, &outbox.table, id).await?;
                     self.sweeps.on_first_id_stored(Instant::now());

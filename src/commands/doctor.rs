@@ -15,6 +15,7 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
 use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::relay::polled_rows;
 use crate::store::{self, backlog, definition, parked};
 use crate::table::polling_relay::{skipped_backfill, unmarked_rows};
 
@@ -84,7 +85,7 @@ pub async fn run(
 async fn rows_and_kafka(settings: &Settings, samples: Vec<rows::TableSample>) -> ServerCheckResults {
     let mut results = kafka::look(settings, rows::topics(&samples)).await;
     results.checks.extend(samples.iter().flat_map(rows::TableSample::checks));
-    let verdict = tokio::task::spawn_blocking(move || switch::verdict(&samples));
+    let verdict = tokio::task::spawn_blocking(move || switch::verdicts(&samples));
     results.checks.extend(verdict.await.expect("a panic ends the process"));
     results
 }
@@ -255,7 +256,8 @@ async fn inspect(
         let tables = inspection.all_tables(session, &table.outbox).await?;
         let why = "`walpost run` will not start streaming";
         if let Ok(tables) = &tables {
-            let skipped = skipped_backfill(session, &table.outbox, inspection.checkpoint.as_ref(), tables).await;
+            let marked = skipped_backfill(session, &table.outbox, inspection.checkpoint.as_ref(), tables).await;
+            let skipped = marked.or(polled_rows::skipped_backfill(session, &table.outbox, &inspection, tables).await);
             checks.extend(skipped.map(|skipped| {
                 CheckResult::of(
                     CheckSeverity::Warn,
@@ -350,14 +352,10 @@ async fn unpublished(session: &SqlSession, table: &Table, facts: Option<&catalog
         ));
     }
     if let Some(facts) = facts
-        && let Ok(Some(rows)) = backlog::of_slot(session, table, facts).await
+        && let Ok(Some(warning)) = backlog::warning(session, table, facts).await
     {
-        checks.push(CheckResult::warn(
-            "table.backlog",
-            rows,
-            "a slot sends only the rows that commit after its creation",
-            backlog::REMEDY,
-        ));
+        let why = "a slot sends only the rows that commit after its creation";
+        checks.push(CheckResult::of(CheckSeverity::Warn, "table.backlog", why, warning));
     }
     checks
 }

@@ -4,7 +4,7 @@
 //!
 //! The command first marks the rows that are already published. It then creates a temporary slot, whose consistent
 //! point is that LSN, and relays up to it. Finally, it marks the published rows in the slot's snapshot, and tears the
-//! outbox down.
+//! outbox down. With `after_publish = "delete"`, it deletes the rows instead of marking them.
 //!
 //! If the command is interrupted, it can be run again as long as the polling relay has not been started.
 
@@ -13,15 +13,17 @@ use std::sync::Arc;
 
 use super::teardown::{self, TeardownArgs};
 use super::{Console, relay_settings};
-use crate::catalog::slot;
+use crate::catalog::{row_moves, slot};
 use crate::config::{OnPoison, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
-use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
-use crate::operations::{outbox, shards};
+use crate::operations::shards;
+use crate::operations::slot_admin::{
+    CREATION_TIMEOUT, SlotInUseError, inspect, refuse, require_free, wait_for_creation,
+};
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::{Connector, SqlSession, grants_command};
+use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
@@ -52,7 +54,7 @@ pub struct HandBackArgs {
 impl HandBackArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let session = Connector::new(&settings.postgres)?.sql(APPLICATION_NAME).await?;
-        let consequence = "rows would be marked although the relay's records are not in Kafka";
+        let consequence = "rows would be marked or deleted although the relay's records are not in Kafka";
         let outbox = &relay_settings::follow(&session, settings, consequence, false, console).await?;
         if !outbox.differences_from_relay().is_empty() {
             let remedy = "omit these settings, or run the relay with them first";
@@ -77,7 +79,7 @@ impl HandBackArgs {
             checkpoint.is_held_by(HoldingCommand::HandBack) && checkpoint.state == LastHolderState::Recovering
         });
         if !is_marked {
-            self.publish_and_mark(&session, outbox, &relayed, console).await?;
+            self.publish_and_clean(&session, outbox, &relayed, console).await?;
             // This state prevents any relay from streaming.
             match checkpoint::read(&session, slot).await? {
                 Some(checkpoint) if recovery::begin(&session, &checkpoint, HoldingCommand::HandBack).await? => {}
@@ -88,7 +90,7 @@ impl HandBackArgs {
         Ok(writeln!(console, "the polling relay can be started")?)
     }
 
-    async fn publish_and_mark(
+    async fn publish_and_clean(
         &self,
         session: &SqlSession,
         outbox: &Outbox,
@@ -110,26 +112,31 @@ impl HandBackArgs {
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
         receipts::create_if_missing(session, outbox).await?;
-        let cleaner = &outbox::usable_cleaner(session, &only, CleanupMode::Mark).await?;
-        if !cleaner.is_permitted(session).await? {
-            let reason =
-                format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
-            let remedy = format!("run `WALPOST_AFTER_PUBLISH=mark {}` as the owner", grants_command());
-            return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
-        }
+        let mut cleaner = polling_relay::cleaner(session, &only).await?;
+        let deletes = cleaner.mode != CleanupMode::Mark;
+        let (cleaned, remaining) = if deletes { ("deleted", "rows") } else { ("marked", "unmarked rows") };
         // A role without REPLICATION fails here, before anything is marked.
         let connector = Connector::new(&outbox.postgres)?;
         drop(TableReader::connect(&connector, APPLICATION_NAME).await?);
         require_idle(session, outbox).await?;
-        polling_relay::require_not_started(session, &connector, &only, relayed).await?;
-        let evidence = &cleaner.outbox.horizon(session, false).await??;
+        polling_relay::require_not_started(session, &only, relayed).await?;
+        let mut evidence = cleaner.outbox.horizon(session, false).await??;
+        if let Some(mark) = cleaner.outbox.mapping.mark()
+            && deletes
+            && !row_moves::new_rows_are_marked(&cleaner.outbox.table)
+        {
+            // The polling relay does not send a marked row, so that is neither deleted nor reported.
+            let is_unmarked = format!("{} IS NULL", mark.value);
+            cleaner.restrict(&mut evidence, &is_unmarked);
+        }
+        let (cleaner, evidence) = (&cleaner, &evidence);
         // Unconfirmed rows are about to be published.
         let rows = DueRowCounts { unconfirmed: 0, ..cleaner.count(session, evidence).await? };
         if let count @ 1.. = rows.without_evidence() {
             write!(
                 console,
-                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so \
-                 first mark any rows that must not be sent.\n\
+                "{remaining} that are not known to be in Kafka: {count}. The polling relay will publish them, so \
+                 any that must not be sent must first be {cleaned}.\n\
                  {rows}"
             )?;
         }
@@ -137,7 +144,7 @@ impl HandBackArgs {
         if !self.yes {
             writeln!(
                 console,
-                "All rows that have been committed so far will be published and marked, and slot {slot} will be \
+                "All rows that have been committed so far will be published and {cleaned}, and slot {slot} will be \
                  dropped."
             )?;
             console.confirm(slot, "hand the outbox back")?;
@@ -145,14 +152,16 @@ impl HandBackArgs {
 
         // Most rows are marked now, before a snapshot is held.
         let mut pass = CleanupScan::after(i64::MIN);
-        let mut marked = mark_by_receipts(session, cleaner).await?;
+        let mut changed = clean_by_receipts(session, cleaner).await?;
         while !pass.is_over {
-            marked += cleaner.sweep(session, evidence, &mut pass).await?;
+            changed += cleaner.sweep(session, evidence, &mut pass).await?;
         }
         let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
         reader.begin().await?;
-        tracing::info!("waiting for the transactions that are open on the server to end");
-        let end = reader.create_temporary_slot().await?;
+        let pid = reader.pid();
+        let report = |line: String| tracing::info!("{line}");
+        let end = wait_for_creation(slot, reader.create_temporary_slot(), Some(session), pid, CREATION_TIMEOUT, report)
+            .await??;
         let columns = ["id", "xmin"].map(|name| Column { name: name.to_owned(), type_oid: 0, key: false }).into();
         reader
             .open(&cleaner.versions(evidence), Arc::new(Relation { columns, ..cleaner.outbox.table.relation() }))
@@ -171,16 +180,17 @@ impl HandBackArgs {
                 rows.extend(id.zip(text(1)).map(|(id, written_by)| RowVersion { id, written_by }));
             }
             if rows.len() >= BATCH_ROWS || reader.is_at_end() {
-                marked += cleaner.clean_rows(session, &in_snapshot, &rows).await?;
+                changed += cleaner.clean_rows(session, &in_snapshot, &rows).await?;
                 rows.clear();
             }
         }
         reader.end().await?;
-        marked += mark_by_receipts(session, cleaner).await?;
-        writeln!(console, "all rows that committed before {end} are in Kafka; {} marked", counted(marked, "row"))?;
+        changed += clean_by_receipts(session, cleaner).await?;
+        writeln!(console, "all rows that committed before {end} are in Kafka; {} {cleaned}", counted(changed, "row"))?;
         let left = cleaner.count(session, evidence).await?;
         if let count @ 1.. = left.with_evidence {
-            let reason = format!("{} could not be marked, probably because of locks", counted(count, "published row"));
+            let reason =
+                format!("{} could not be {cleaned}, probably because of locks", counted(count, "published row"));
             return Err(Failure::new(
                 FailureKind::Temporary,
                 reason,
@@ -188,19 +198,19 @@ impl HandBackArgs {
             ));
         }
         if let count @ 1.. = left.without_evidence() {
-            write!(console, "unmarked rows that are left to the polling relay: {count}\n{left}")?;
+            write!(console, "{remaining} that are left to the polling relay: {count}\n{left}")?;
         }
         Ok(())
     }
 }
 
-async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u64> {
+async fn clean_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u64> {
     let mut pass = ReceiptScan::default();
-    let mut marked = 0;
+    let mut changed = 0;
     while !pass.is_over() {
-        marked += pass.step(session, &cleaner.outbox, Some(cleaner)).await?;
+        changed += pass.step(session, &cleaner.outbox, Some(cleaner)).await?;
     }
-    Ok(marked)
+    Ok(changed)
 }
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
@@ -235,7 +245,7 @@ async fn relay_until(
     end: Lsn,
     shutdown: Shutdown,
 ) -> Fallible {
-    tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
+    tracing::debug!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.
     let router = Router::new(outbox)?;

@@ -4,22 +4,20 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::Console;
-use super::console::warn;
 use super::relay_settings::{self, NO_EVIDENCE};
-use crate::config::{Outbox, Settings};
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
-use crate::operations::{connect, outbox, shards};
-use crate::postgres::SqlSession;
+use crate::operations::{connect, shards};
 use crate::recovery::{
     self, FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
 };
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
 use crate::table::added_entries::{self, Acceptor};
-use crate::table::polling_relay::{self, HeldRows};
 
 mod gaps;
+mod polling_relay;
 mod replaced;
 mod report;
 
@@ -71,7 +69,8 @@ pub enum FilteredRows {
 /// The arguments of `walpost backfill`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BackfillArgs {
-    /// Publish the rows that are not marked as published (see the setting columns.published_at)
+    /// Publish the rows that are not marked as published (see the setting columns.published_at), or all rows if the table
+    /// has no mark and after_publish is "delete"
     #[arg(long, required = true)]
     pub where_unpublished: bool,
     /// Show which rows would be published, without changing anything
@@ -150,22 +149,13 @@ impl RecoveryCommand {
         Ok(())
     }
 
-    /// Warns about what walpost does differently from the polling relay, while the operator can still react.
-    async fn warn_about_polling_relay(&self, session: &SqlSession, outbox: &Outbox) {
-        polling_relay::unmarked_rows(session, outbox).await.inspect(|warning| warn(&warning.to_string()));
-        for table in outbox.sample_tables().iter().filter(|_| self.dry_run || !self.yes) {
-            let Ok(facts) = outbox::find_table(session, table).await else { continue };
-            let Some(held) = HeldRows::count(session, table, &facts).await else { continue };
-            held.failures().iter().for_each(|warning| warn(&format!("{}: {warning}", facts.sql())));
-        }
-    }
-
     async fn recover_slot(&self, recovery: &Recovery<'_>, sink: &mut KafkaSink, console: &mut Console<'_>) -> Fallible {
         let outbox = recovery.outbox;
         let plan = match recovery.plan().await? {
             Work::Nothing { reason } => return self.recover_gaps(recovery, &reason, console).await,
             Work::Rows(plan) => plan,
         };
+        self.check_progress(outbox, &plan).await?;
         match recovery.check_topics(&plan).await {
             Err(error) if self.dry_run => tracing::warn!("the backfill will not start: {error}"),
             checked => checked?,
@@ -227,19 +217,25 @@ impl RecoveryCommand {
         }
         console.dialog(self.json, |console| {
             self.print_preview(outbox, plan, &tally, console)?;
-            if self.dry_run {
-                return Ok(writeln!(console, "nothing was changed")?);
-            }
             let effect = match plan.slot {
                 _ if plan.drains_slot() => "first send the events that the tables lack",
                 SlotHandling::Replace => "be recreated",
                 SlotHandling::Keep | SlotHandling::Leave => "stay unchanged",
             };
-            writeln!(
-                console,
-                "These rows will be published (consumers discard duplicates by their id), and slot {slot} will \
-                 {effect}."
-            )?;
+            let outcome = format!(
+                "rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}"
+            );
+            if self.dry_run {
+                writeln!(
+                    console,
+                    "next: without --dry-run, these {outcome}; a running relay then continues by itself"
+                )?;
+                return Ok(writeln!(
+                    console,
+                    "nothing was changed; --json also shows the query that selects the rows"
+                )?);
+            }
+            writeln!(console, "These {outcome}.")?;
             console.confirm(slot, action)
         })
     }

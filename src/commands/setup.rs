@@ -149,7 +149,7 @@ impl SetupArgs {
             all_columns: self.all_columns,
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),
-            grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
+            grant_update: cleanup.contains(&CleanupMode::Mark).then(|| vec![MARK.to_owned()]),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. }))
                 || table.is_pruned_by_relay(),
             row_filter: Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
@@ -189,8 +189,8 @@ impl SetupArgs {
         wanted.add_row_filter = shard_filter.is_none();
         let Some(facts) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
         let mapping = columns::mapping(table, facts)?;
-        if let (Some(column), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {
-            *column = mark.column.to_string();
+        if let (Some(columns), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {
+            *columns = mark.columns().cloned().collect();
         }
         let mut plan = setup_plan::plan(&wanted, present);
         if mapping.found(Field::AggregateId).is_none() {

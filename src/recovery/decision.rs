@@ -139,9 +139,7 @@ impl SlotSituation<'_> {
             _ if self.is_unused && matches!(kind, RecoveryKind::FirstRows(_)) => {
                 Ok(Work::Rows("the first rows were written before the slot existed".to_owned()))
             }
-            _ if self.is_unused => {
-                Ok(Work::Rows("the polling relay has left rows that are not marked as published".to_owned()))
-            }
+            _ if self.is_unused => Ok(Work::Rows("walpost continues where the polling relay has stopped".to_owned())),
             // The marks are no longer reliable, because walpost marks its own rows later or not at all
             // (`after_publish`).
             _ => refuse(

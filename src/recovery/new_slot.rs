@@ -173,6 +173,7 @@ impl Recovery<'_> {
             match slot::drop(&self.control, name).await {
                 // undefined_object is expected, because a slot disappears if its recovery is killed while creating it.
                 Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
+                _ if self.kind.is_backfill() => {}
                 _ => tracing::info!("slot {name}: dropped the old slot"),
             }
         }

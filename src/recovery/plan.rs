@@ -262,20 +262,14 @@ impl Recovery<'_> {
             // The rows that a table has left when it joined can be told from the others without a mark.
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == inspected.facts.oid);
             let has_mark = backlog::mark(&inspected.table, &inspected.facts).is_some();
-            if has_mark || is_undecided || !self.kind.skips_marked_rows() {
+            let is_first_backfill = matches!(self.kind, RecoveryKind::Backfill) && situation.is_unused;
+            let is_left_by_poller = is_first_backfill && backlog::is_queue(&inspected.table, &inspected.facts);
+            if has_mark || is_undecided || is_left_by_poller || !self.kind.skips_marked_rows() {
                 let rows =
                     self.table_rows(inspected, &database, range, occasion, joined.get(&inspected.facts.oid)).await;
                 tables.extend(self.tolerate(&inspected.table, &inspected.facts, rows)?);
             } else if undecided.is_empty() {
-                let reason = format!(
-                    "{} has no column published_at, so it is unknown which rows another relay has published",
-                    inspected.facts.sql()
-                );
-                return Err(Failure::new(
-                    FailureKind::Usage,
-                    reason,
-                    "set columns.published_at to the column that the other relay marks",
-                ));
+                return Err(self.missing_mark(inspected, situation));
             }
         }
         self.require_a_table(&tables)?;
@@ -296,6 +290,21 @@ impl Recovery<'_> {
             is_other_table,
             only_copies,
         })
+    }
+
+    fn missing_mark(&self, inspected: &InspectedTable, situation: &SlotSituation<'_>) -> Failure {
+        let reason = format!(
+            "{} has no column published_at, so it is unknown which rows another relay has published",
+            inspected.facts.sql()
+        );
+        let mut remedy = "set columns.published_at to the column that the other relay marks".to_owned();
+        if situation.is_late_backfill {
+            remedy += ". If it has deleted each sent row instead, a backfill is possible only before the first \
+                       `walpost run`, so publish the remaining rows with `walpost replay`";
+        } else if self.kind.is_backfill() {
+            remedy += ", or set after_publish = \"delete\" if it deletes each row that it has sent";
+        }
+        Failure::new(FailureKind::Usage, reason, remedy)
     }
 
     /// Returns whether the horizon can remain evidence after a change of the publication. It has stopped at that change,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::selection::{SelectionFacts, changing_columns, select};
-use super::{Recovery, SlotHandling, earlier_rows, log_lock_wait, replication_failed, try_again};
+use super::{Recovery, RecoveryKind, SlotHandling, earlier_rows, log_lock_wait, replication_failed, try_again};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
 use crate::config::{AfterPublish, Table, TableState};
@@ -21,7 +21,7 @@ use crate::store::definition::JoinRecord;
 use crate::store::gaps::Gap;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{interval, shards};
+use crate::store::{backlog, interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
@@ -216,9 +216,12 @@ impl Recovery<'_> {
             return Err(filter_needs_decision(table, &outbox, row_filter.as_deref(), rows));
         }
         let mark = mapping.mark().map(|mark| mark.value.as_str());
-        let order_by = match mark.filter(|_| self.kind.is_backfill()) {
-            Some(mark) => order::of_old_rows(client, facts, &mapping, &columns, &format!("{mark} IS NULL")).await?,
-            None => recent.order_by,
+        let is_backfill_of_queue = matches!(self.kind, RecoveryKind::Backfill) && backlog::is_queue(table, facts);
+        let order_by = if is_backfill_of_queue || (self.kind.is_backfill() && mark.is_some()) {
+            let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
+            order::of_old_rows(client, facts, &mapping, &columns, &is_unpublished).await?
+        } else {
+            recent.order_by
         };
         let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), &mapping)?;
         let successors = selection.successors.as_deref().zip(recent.column.as_ref());

@@ -17,7 +17,7 @@ use crate::message::router::TableReadingCommand;
 use crate::operations::slot_admin::lock;
 use crate::postgres::query;
 use crate::relay::receipts::ReceiptPolicy;
-use crate::relay::table_publisher::TablePublisher;
+use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::definition::{self, JoinRecord};
 use crate::store::gaps::{self, Gap};
@@ -52,6 +52,29 @@ impl Recovery<'_> {
         let mut gaps = gaps::list(&self.control, &self.outbox.postgres.slot).await?;
         gaps.retain(|gap| !held_tables::is_held(gap, self.outbox));
         Ok(gaps)
+    }
+
+    /// Counts the rows of the gaps, including the later rows that are parked behind them.
+    pub(crate) async fn count_gaps(&self) -> Fallible<RowCounts> {
+        query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
+        let database = self.inspect(self.outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, self.outbox).await?;
+        let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
+        let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
+        for gap in self.gaps().await? {
+            let oid = gap.details.table_oid;
+            let listed = self.outbox.tables_where(|table| table.oid_or(database.recorded.oid) == oid);
+            let Some(table) = catalog::inspect_tables(&self.control, database.version, listed).await?.pop() else {
+                continue;
+            };
+            let range = if self.kind.reads_all_rows() { RowRange::All } else { gap.details.range() };
+            let rows = self.table_rows(&table, &database, range, Occasion::Gap(&gap), joined.get(&oid)).await?;
+            rows.begin(&mut reader, true).await?;
+            let mut source = rows.open(&mut publisher, &mut reader, None).await?;
+            publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
+            reader.end().await.map_err(replication_failed)?;
+        }
+        Ok(publisher.tally)
     }
 
     /// Takes the lock if there are gaps, and tries to close each of them. The future may be dropped at any time.

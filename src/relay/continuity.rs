@@ -100,13 +100,17 @@ pub(crate) async fn check_tables(client: &Client, outbox: &Outbox) -> Vec<TopicF
 
 /// Returns whether one of those topics has another producer's records, or cannot be read.
 pub(super) async fn may_have_other_producer(client: &Client, outbox: &Outbox) -> bool {
-    let records = records_by_topic(client, outbox).await;
+    may_have_other_records(outbox, records_by_topic(client, outbox).await.into_keys().collect()).await
+}
+
+/// Does the same for these topics.
+pub(super) async fn may_have_other_records(outbox: &Outbox, topics: Vec<Arc<str>>) -> bool {
     let (sampler, settings) = (TopicSampler::default(), outbox.settings());
     let has_only_own_records = move |topic: Arc<str>| {
         let sample = sampler.read(&settings, &topic, SampleSize::SMALL);
         sample.is_ok_and(|sample| sample.records.iter().all(|record| compare::is_own(&settings, record)))
     };
-    tokio::task::spawn_blocking(move || !records.into_keys().all(has_only_own_records)).await.unwrap_or(true)
+    tokio::task::spawn_blocking(move || !topics.into_iter().all(has_only_own_records)).await.unwrap_or(true)
 }
 
 async fn records_by_topic(client: &Client, outbox: &Outbox) -> BTreeMap<Arc<str>, Record> {

@@ -37,6 +37,7 @@ use crate::relay::control::{self, ControlConnection};
 use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::{Joiner, TableProblem};
 use crate::relay::phantoms::PhantomWatch;
+use crate::relay::polled_rows;
 use crate::relay::protocol::PgoutputMode;
 use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{SessionCarryover, SessionStart};
@@ -264,6 +265,9 @@ impl SessionStarter {
                     return Err(StartBlocked::Misconfigured(why));
                 }
                 tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
+            }
+            if let Some(why) = polled_rows::skipped_backfill(&control, &self.outbox, &inspection, &tables).await {
+                return Err(StartBlocked::Misconfigured(why));
             }
             self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
             self.prepare_topic_gate(&control, &inspection).await?;

@@ -389,6 +389,7 @@ impl<'a> TablePublisher<'a> {
             Ok(message) => message,
             Err(poison) => return TableRowRouting::Routed(Err(unreadable(poison))),
         };
+        tally.note_creation(message.created_at.as_deref());
         let mut routed = router.route_from_table(&message, row, self.origin);
         if let Ok(PublishOrSkip::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {

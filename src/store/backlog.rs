@@ -4,7 +4,8 @@
 use tokio_postgres::Client;
 
 use crate::catalog::{self, TableFacts, checkpoint};
-use crate::config::Table;
+use crate::config::{AfterPublish, Table};
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::query::{self, QueryError};
 
@@ -41,7 +42,35 @@ pub(crate) fn mark(table: &Table, facts: &TableFacts) -> Option<PublishedMark> {
     Mapping::resolve(&facts.relation(), &table.own.columns, table.own.preset).ok()?.mark().cloned()
 }
 
-/// Returns a warning about unpublished rows from before the slot, or `None` if there are none or they are unknown.
+/// Returns whether the table is a *queue*, which has no mark, and from which each published row is deleted.
+pub(crate) fn is_queue(table: &Table, facts: &TableFacts) -> bool {
+    table.own.after_publish == AfterPublish::Delete && mark(table, facts).is_none()
+}
+
+/// Returns the warning for the rows of a queue that are older than the slot.
+pub(crate) fn left_in_queue(facts: &TableFacts, rows: i64) -> Diagnosis {
+    Diagnosis::new(
+        format!("rows of {} that are older than the slot: {rows}. `walpost run` does not publish them", facts.sql()),
+        "if a polling relay deletes each row that it has sent, stop it, and run `walpost backfill --where-unpublished` \
+         before the first `walpost run`. After that run, publish them with `walpost replay --all`",
+    )
+}
+
+/// Returns the warning for the rows from before the slot that may be unpublished, if there are any.
+pub(crate) async fn warning(
+    client: &Client,
+    table: &Table,
+    facts: &TableFacts,
+) -> Result<Option<Diagnosis>, QueryError> {
+    if !is_queue(table, facts) {
+        return Ok(of_slot(client, table, facts).await?.map(|rows| Diagnosis::new(rows, REMEDY)));
+    }
+    let Some(backlog) = read(client, &table.postgres.slot, facts.oid).await? else { return Ok(None) };
+    let rows = backlog.count(client, table, facts).await.filter(|rows| *rows > 0);
+    Ok(rows.map(|rows| left_in_queue(facts, rows)))
+}
+
+/// Returns a warning about unmarked rows from before the slot, or `None` if there are none or they are unknown.
 pub(crate) async fn of_slot(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<String>, QueryError> {
     let slot = &table.postgres.slot;
     let mut backlog = read(client, slot, facts.oid).await?;

@@ -153,12 +153,14 @@ impl Cleaner {
                 return unsupported(format!("{name} has no column {MARK} that could be marked"), &remedy);
             }
             (CleanupMode::Mark, Some(mark), _) => {
-                let column = &mark.column;
-                let moves = format!("{name} is partitioned by {column}, so a marked row would be published again");
-                if table.moving_columns.contains(column) && (column != MARK || new_rows_are_marked(table)) {
-                    return unsupported(moves, "set columns.published_at to another column");
-                } else if table.moving_columns.contains(column) && !outbox.publishes_mark() {
-                    return unsupported(moves, "run `walpost setup`, which adds the column to the publication");
+                for column in mark.columns().filter(|column| table.moving_columns.contains(column)) {
+                    let moves = format!("{name} is partitioned by {column}, so a marked row would be published again");
+                    if column != MARK || new_rows_are_marked(table) {
+                        return unsupported(moves, "set columns.published_at to another column");
+                    }
+                    if !outbox.publishes_mark() {
+                        return unsupported(moves, "run `walpost setup`, which adds the column to the publication");
+                    }
                 }
                 (candidate, assignment) = (format!("{} IS NULL", mark.value), mark.assignment.clone());
             }
@@ -272,8 +274,12 @@ impl Cleaner {
     /// Returns whether the session's role has the privilege that the mode requires.
     pub(crate) async fn is_permitted(&self, client: &Client) -> Result<bool, QueryError> {
         let table = &self.outbox.table;
-        let right = if self.mode == CleanupMode::Mark { "UPDATE" } else { "DELETE" };
-        query::read(client, "the table's privileges").one(statement!(cleanup, right), &[&table.oid, &right]).await
+        let privileges = query::read(client, "the table's privileges");
+        if let (CleanupMode::Mark, Some(mark)) = (self.mode, self.outbox.mapping.mark()) {
+            let columns: Vec<String> = mark.columns().cloned().collect();
+            return privileges.one(statement!(polling_relay, may_mark), &[&table.oid, &columns]).await;
+        }
+        privileges.one(statement!(cleanup, right), &[&table.oid, &"DELETE"]).await
     }
 
     /// Returns `FROM ... WHERE ...` for the rows of `table` that lack evidence. `table` is the outbox or one of its

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use super::newest_rows;
+use super::poller_marks::{WAITING, status_column};
 use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
 use crate::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
 use crate::config::{AfterPublish, Outbox, Table};
@@ -27,10 +28,7 @@ pub(crate) async fn skipped_backfill(
     tables: &[InspectedTable],
 ) -> Option<Diagnosis> {
     let checkpoint = checkpoint.filter(|it| it.is_unused() && !it.is_held_by(HoldingCommand::Backfill))?;
-    // A backfill needs a mark in every table, and would give up the slot's logical messages.
-    let can_backfill =
-        outbox.messages.prefix.is_none() && tables.iter().all(|it| backlog::mark(&it.table, &it.facts).is_some());
-    if !can_backfill || outbox.skip_marked_rows || outbox.is_development {
+    if !can_backfill(outbox, tables) || outbox.skip_marked_rows || outbox.is_development {
         return None;
     }
     let is_sharded = shard_layout::read(client, outbox.postgres.outbox()).await.ok()?.is_divided();
@@ -49,6 +47,22 @@ pub(crate) async fn skipped_backfill(
         }
     }
     None
+}
+
+/// A backfill must be able to identify the unpublished rows of every table, and would give up the slot's logical messages.
+pub(crate) fn can_backfill(outbox: &Outbox, tables: &[InspectedTable]) -> bool {
+    let shows_progress = |InspectedTable { table, facts, .. }: &InspectedTable| {
+        backlog::mark(table, facts).is_some() || backlog::is_queue(table, facts)
+    };
+    outbox.messages.prefix.is_none() && tables.iter().all(shows_progress)
+}
+
+/// Counts the rows of a queue that pass a row filter, up to a bound.
+pub(crate) async fn queue_length(client: &Client, facts: &TableFacts, row_filter: Option<&str>) -> Option<i64> {
+    let name = facts.sql();
+    let words = [("outbox_messages", name.as_str()), ("row_filter", row_filter.unwrap_or("true"))];
+    let statement = fill(statement!(polling_relay, queue_length), &words);
+    query::read(client, &name).one_with(QUICKLY, &statement, &[]).await.ok()
 }
 
 async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint: &Checkpoint) -> Option<bool> {
@@ -108,12 +122,12 @@ impl MarkProbe {
     }
 }
 
-/// Describes the marks that another program sets while walpost is streaming.
+/// Describes the marks or deletions of another program while walpost is streaming.
 pub(crate) fn still_running(table: &str) -> Diagnosis {
     Diagnosis::new(
         format!(
-            "another program marks the new rows of {table} as published. If it is a polling relay, events are \
-             published twice"
+            "another program marks the new rows of {table} as published, or deletes them. If it is a polling relay, \
+             events are published twice"
         ),
         "stop that relay, and disable whatever restarts it",
     )
@@ -151,12 +165,26 @@ pub(crate) struct RetryColumns {
     pub attempts: Option<usize>,
     /// The time at which the relay gave up.
     failed_at: Option<usize>,
+    /// The text of the last error.
+    error: Option<usize>,
 }
 
 impl RetryColumns {
     pub(crate) fn of(table: &TableFacts, mapping: &Mapping) -> RetryColumns {
-        const ATTEMPTS: [&str; 6] = ["attempts", "attemptcount", "retries", "retrycount", "tries", "failures"];
+        const ATTEMPTS: [&str; 10] = [
+            "attempt",
+            "retry",
+            "failurecount",
+            "errorcount",
+            "attempts",
+            "attemptcount",
+            "retries",
+            "retrycount",
+            "tries",
+            "failures",
+        ];
         const FAILED_AT: [&str; 4] = ["failedat", "deadat", "deadletteredat", "abandonedat"];
+        const ERROR: [&str; 4] = ["lasterror", "error", "errormessage", "failurereason"];
         let named = |names: &[&str]| table.columns.iter().position(|it| names.contains(&&*plain_name(&it.name)));
         let mark = mapping.mark().map(|mark| &mark.column);
         let schedule = table.columns.iter().position(|it| is_schedule(&it.name) && Some(&it.name) != mark);
@@ -164,6 +192,7 @@ impl RetryColumns {
             due: mapping.column(Field::AvailableAt).or(schedule),
             attempts: named(&ATTEMPTS).filter(|index| INTEGERS.contains(&table.columns[*index].value_type_oid)),
             failed_at: named(&FAILED_AT),
+            error: named(&ERROR),
         }
     }
 }
@@ -176,22 +205,35 @@ pub(crate) struct HeldRows {
     pub scheduled: u64,
     /// The rows that wait for another attempt, or that the relay has given up on.
     failed: u64,
-    /// If the mark is one value of a status column, the rows with each other value.
+    /// The columns that show these failures.
+    failure_columns: Vec<String>,
+    /// The rows with each value of the status column, if there is one.
     statuses: BTreeMap<String, u64>,
 }
 
 impl HeldRows {
     pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<HeldRows> {
         let mapping = columns::mapping(table, facts).ok()?;
-        let mark = mapping.mark()?;
-        let RetryColumns { due, attempts, failed_at } = RetryColumns::of(facts, &mapping);
+        let mark = mapping.mark();
+        if mark.is_none() && !backlog::is_queue(table, facts) {
+            return None;
+        }
+        let RetryColumns { due, attempts, failed_at, error } = RetryColumns::of(facts, &mapping);
         let name = |index: usize| quote_ident(&facts.columns[index].name);
-        let failures = [attempts.map(|it| name(it) + " > 0"), failed_at.map(|it| name(it) + " IS NOT NULL")];
+        let failures = [
+            attempts.map(|index| name(index) + " > 0"),
+            failed_at.map(|index| name(index) + " IS NOT NULL"),
+            error.map(|index| name(index) + "::text NOT IN ('', 'false', '0')"),
+        ];
+        let failure_columns = [attempts, failed_at, error].into_iter().flatten().map(name).collect();
         let has_failed = Vec::from_iter(failures.into_iter().flatten().chain(["false".to_owned()])).join(" OR ");
         let due_column = due.map_or("NULL".to_owned(), name);
-        let status = if mark.is_status() { quote_ident(&mark.column) } else { "NULL".to_owned() };
+        let status = match mark {
+            Some(mark) if mark.is_status() => quote_ident(&mark.column),
+            _ => status_column(facts).map_or("NULL".to_owned(), |column| quote_ident(&column.name)),
+        };
         let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
-        let is_unmarked = format!("{} IS NULL AND ({filter})", mark.value);
+        let is_unmarked = format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value));
         let table_name = facts.sql();
         let words = [
             ("row_due", &*due_column),
@@ -205,7 +247,7 @@ impl HeldRows {
             .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
             .await
             .ok()?;
-        let mut held = HeldRows { due_column, ..HeldRows::default() };
+        let mut held = HeldRows { due_column, failure_columns, ..HeldRows::default() };
         for (due, has_failed, status, rows) in groups {
             let rows = rows.unsigned_abs();
             if has_failed {
@@ -223,11 +265,12 @@ impl HeldRows {
     /// Describes the rows that the polling relay has failed to send or may have set aside.
     pub(crate) fn failures(&self) -> Vec<Diagnosis> {
         const STATUSES_SHOWN: usize = 5;
-        const WAITING: [&str; 5] = ["pending", "new", "created", "ready", "unsent"];
         let remedy = "mark or delete the rows that must not be sent";
         let mut kinds = Vec::new();
         if self.failed > 0 {
-            kinds.push(format!("the polling relay has failed to send {}", counted(self.failed, "row")));
+            let rows = counted(self.failed, "row");
+            let columns = self.failure_columns.join(" or ");
+            kinds.push(format!("according to {columns}, the polling relay has given up on or failed to send {rows}"));
         }
         let unusual = self.statuses.iter().filter(|(status, _)| !WAITING.contains(&&*status.to_lowercase()));
         kinds.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {

@@ -57,7 +57,7 @@ pub struct ReceiptScan {
     pub young_batches: u32,
     /// Whether a row still needs its receipt, because it was locked or is too young.
     pub has_left_rows: bool,
-    /// The number of newly published rows that were found to be marked already.
+    /// The number of newly published rows that were found to be marked or deleted already.
     pub marked_before: u64,
     /// If this is set, only the marks of this and later transactions count.
     marks_since: Option<u64>,
@@ -189,6 +189,15 @@ async fn apply(
             let statement = fill(statement!(cleanup, marked), &[("is_recent", &is_recent)]);
             let marked: i64 = rows.one(&sql(&statement, ""), &params).await?;
             marked_before = marked.unsigned_abs().saturating_sub(changed);
+        }
+        // No polling relay has read walpost's own table.
+        let may_be_polled = outbox.mapping.mark().is_none() && !outbox.table.has_column("inserted_by");
+        // A receipt that waits for a locked row also lists the rows that earlier passes have deleted.
+        let lacks_rows = changed < witnesses.len() as u64 && remaining.is_empty();
+        if mode == Some(CleanupMode::DELETE_ALL) && may_be_polled && lacks_rows {
+            // A row that was published twice has two receipts.
+            let published: HashSet<&[u8]> = witnesses.iter().copied().collect();
+            marked_before = (published.len() as u64).saturating_sub(changed);
         }
     } else {
         transaction = rows.begin("").await?;

@@ -7,23 +7,23 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::timeout;
 
+use super::switch::progress::PollerProgress;
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{TableFacts, columns};
 use crate::config::{OnPoison, Settings, Table};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{
-    EscapedText, Field, Mapping, OutboxMessage, PoisonError, is_ahead, is_delayed, plain_name,
-};
+use crate::message::outbox::{EscapedText, Field, Mapping, OutboxMessage, PoisonError, is_ahead, is_delayed};
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::quote_ident;
 use crate::operations::{connect, outbox};
 use crate::pgoutput::Row;
-use crate::pgoutput::oid::{BOOL, TIMES};
 use crate::postgres::{Connector, SqlSession};
 use crate::store::{checkpoint, definition, shard_layout};
 use crate::table::newest_rows;
 use crate::table::polling_relay::{HeldRows, INSERT_WHEN_DUE, RetryColumns};
 use crate::units::counted;
+
+mod headers;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const SCHEDULE: &str = "table.schedule";
@@ -36,8 +36,8 @@ pub(super) struct TableSample {
     pub rows: Vec<SampledRow>,
     /// Whether walpost has yet to publish from this outbox.
     pub is_before_switch: bool,
-    /// The column that seems to be the published mark, if the settings name none.
-    pub guessed_mark: Option<String>,
+    /// It is examined only before the switch.
+    pub progress: PollerProgress,
     /// The unmarked rows of the whole table. They are counted only before the switch.
     pub held: HeldRows,
 }
@@ -87,9 +87,11 @@ async fn read_table(
     is_before_switch: bool,
 ) -> Option<TableSample> {
     let facts = outbox::find_table(session, &table).await.ok()?;
-    let has_mark = columns::mapping(&table, &facts).ok()?.mark().is_some();
-    let guessed_mark = likely_mark(&facts).filter(|_| !has_mark);
-    table.own.columns.published_at.extend(guessed_mark.clone());
+    let progress =
+        if is_before_switch { PollerProgress::read(session, &table, &facts).await? } else { PollerProgress::default() };
+    if let Some(mark) = &progress.proposed_mark {
+        table.own.columns.published_at.clone_from(mark);
+    }
     let mapping = columns::mapping(&table, &facts).ok()?;
     let relation = Arc::new(facts.relation());
     let mut router = Router::of_table(&table).ok()?;
@@ -109,19 +111,7 @@ async fn read_table(
     };
     let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
     let held = if is_before_switch { HeldRows::count(session, &table, &facts).await } else { None };
-    Some(TableSample { table, facts, mapping, rows, is_before_switch, guessed_mark, held: held.unwrap_or_default() })
-}
-
-fn likely_mark(table: &TableFacts) -> Option<String> {
-    const VERBS: [&str; 6] = ["published", "processed", "sent", "dispatched", "delivered", "relayed"];
-    let is_mark = |name: &str| {
-        let name = plain_name(name);
-        let mut endings = VERBS.iter().filter_map(|verb| name.trim_start_matches("is").strip_prefix(verb));
-        endings.any(|ending| ["", "at", "on", "onutc", "date"].contains(&ending))
-    };
-    let mut columns =
-        table.columns.iter().filter(|it| it.type_oid == BOOL || TIMES.contains(&it.type_oid) && !it.not_null);
-    columns.find(|column| is_mark(&column.name)).map(|column| column.name.clone())
+    Some(TableSample { table, facts, mapping, rows, is_before_switch, progress, held: held.unwrap_or_default() })
 }
 
 /// Returns the topics to which the rows go.
@@ -146,6 +136,7 @@ impl TableSample {
         }
         let why = "walpost publishes a row when it commits, which would be too early";
         checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
+        checks.extend(headers::check(self));
         checks
     }
 

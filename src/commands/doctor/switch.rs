@@ -14,6 +14,7 @@ use crate::units::counted;
 
 mod inference;
 mod old_records;
+pub(super) mod progress;
 
 pub(super) const NAME: &str = "switch";
 
@@ -34,18 +35,38 @@ impl Findings {
     }
 }
 
-/// Returns the verdict on the first table in which a polling relay has marked rows. It blocks while it reads Kafka.
-pub(super) fn verdict(samples: &[TableSample]) -> Option<CheckResult> {
-    let sample =
-        samples.iter().find(|sample| sample.is_before_switch && sample.rows.iter().any(|row| row.is_marked))?;
+/// Returns the verdicts on the first table whose marks are known, and on every table whose marks are unknown or differ
+/// from the settings. It blocks while it reads Kafka.
+pub(super) fn verdicts(samples: &[TableSample]) -> Vec<CheckResult> {
+    let mut verdicts = Vec::new();
+    let mut has_compared = false;
+    for sample in samples.iter().filter(|sample| sample.is_before_switch) {
+        let has_known_marks = sample.progress.doubt.is_none() && sample.rows.iter().any(|row| row.is_marked);
+        if !has_known_marks {
+            verdicts.extend(progress::verdict_without_marks(sample));
+        } else if !has_compared || sample.progress.proposed_mark.is_some() {
+            verdicts.extend(compare(sample));
+            has_compared = true;
+        }
+    }
+    verdicts
+}
+
+fn compare(sample: &TableSample) -> Option<CheckResult> {
     let mut findings = Findings::default();
-    let column = quote_ident(&sample.mapping.mark()?.column);
-    if let Some(mark) = &sample.guessed_mark {
-        findings.propose("columns.published_at", &**mark, format!("it would not know that {column} marks sent rows"));
+    let columns: Vec<String> = sample.mapping.mark()?.columns().map(|column| quote_ident(column)).collect();
+    let columns = columns.join(" and ");
+    if let Some(entries) = &sample.progress.proposed_mark {
+        let value = if let [only] = entries.as_slice() { json!(only) } else { json!(entries) };
+        findings.propose(
+            "columns.published_at",
+            value,
+            format!("it would not know that sent rows are marked in {columns}"),
+        );
     }
     let is_chosen = sample.table.record_settings.own.is_given("after_publish");
     if sample.table.own.after_publish == AfterPublish::Keep && !is_chosen {
-        let difference = format!("it would not set {column}, which your alert or your cleanup job may read");
+        let difference = format!("it would not set {columns}, which your alert or your cleanup job may read");
         findings.propose("after_publish", "mark", difference);
     }
     let pairs = old_records::find(sample).unwrap_or_else(|problem| {
@@ -66,7 +87,11 @@ fn result(sample: &TableSample, compared: usize, Findings { corrected, settings,
     let table = sample.facts.sql();
     let records = counted(compared as u64, "record");
     if corrected.is_empty() && open.is_empty() {
-        let saw = format!("walpost can replace the polling relay of {table} with these settings ({records} compared)");
+        let mut saw =
+            format!("walpost can replace the polling relay of {table} with these settings ({records} compared)");
+        for column in &sample.progress.omitted_columns {
+            saw += &format!("; it will not set {}, which columns.published_at omits", quote_ident(column));
+        }
         return CheckResult::ok(NAME, saw);
     }
     let differences = corrected.iter().cloned().chain(open.iter().map(ToString::to_string));

@@ -1,32 +1,68 @@
-//! Notices a polling relay that was started before `hand-back`. That relay takes the oldest unmarked rows first, so it
-//! has marked the first row that waits in the slot.
-
-use std::sync::Arc;
+//! Decides how published rows are hidden from the polling relay, and notices if that relay was started too early.
 
 use crate::catalog::checkpoint::LastHolderState;
-use crate::catalog::{columns, row_moves};
-use crate::config::{Outbox, Table};
+use crate::catalog::{InspectedTable, columns, row_moves};
+use crate::commands::console::warn;
+use crate::config::{AfterPublish, Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::message::identity::IdentityReader;
+use crate::names::quote_ident;
+use crate::operations::outbox;
 use crate::operations::slot_admin::inspect;
-use crate::postgres::{Connector, SqlSession};
-use crate::relay::copied_slot::{CopiedSlot, SlotSection, WantedTable};
+use crate::postgres::{SqlSession, grants_command};
+use crate::relay::polled_rows::FirstWaitingRow;
 use crate::store::backlog;
-use crate::table::last_row::LastRowWatch;
+use crate::table::cleanup::{Cleaner, CleanupMode};
+use crate::table::poller_marks::status_column;
+
+/// Returns a cleaner that deletes published rows if the relay does, and otherwise marks them.
+pub(super) async fn cleaner(session: &SqlSession, table: &Table) -> Fallible<Cleaner> {
+    let deletes = table.own.after_publish == AfterPublish::Delete;
+    if !deletes {
+        check_mark(session, table).await?;
+    }
+    let (mode, setting) = if deletes { (CleanupMode::DELETE_ALL, "delete") } else { (CleanupMode::Mark, "mark") };
+    let cleaner = outbox::usable_cleaner(session, table, mode).await?;
+    if !cleaner.is_permitted(session).await? {
+        let reason = format!("this role lacks the privilege to {} {}", mode.verb(), cleaner.outbox.table.sql());
+        let remedy = format!("run `WALPOST_AFTER_PUBLISH={setting} {}` as the owner", grants_command());
+        return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
+    }
+    Ok(cleaner)
+}
+
+async fn check_mark(session: &SqlSession, table: &Table) -> Fallible {
+    let facts = outbox::find_table(session, table).await?;
+    let mapping = columns::mapping(table, &facts)?;
+    let name = facts.sql();
+    let Some(mark) = mapping.mark() else {
+        return Err(Failure::new(
+            FailureKind::Configuration,
+            format!("{name} has no column published_at that could be marked"),
+            "set columns.published_at to the polling relay's mark, or set after_publish = \"delete\" if that relay \
+             deletes each row that it has sent",
+        ));
+    };
+    if let Some(status) = status_column(&facts)
+        && mark.columns().all(|column| *column != status.name)
+    {
+        warn(&format!(
+            "walpost marks the rows of {name} in {}, and does not set {}. If the polling relay selects rows by that \
+             column, update it in the marked rows before you start the relay, or they are published again",
+            quote_ident(&mark.column),
+            quote_ident(&status.name)
+        ));
+    }
+    Ok(())
+}
 
 /// Fails if the slot's rows seem to be published already. `relayed` has the settings of the slot.
-pub(super) async fn require_not_started(
-    session: &SqlSession,
-    connector: &Connector,
-    table: &Table,
-    relayed: &Outbox,
-) -> Fallible {
-    match is_first_row_marked(session, connector, table, relayed).await {
+pub(super) async fn require_not_started(session: &SqlSession, table: &Table, relayed: &Outbox) -> Fallible {
+    match is_first_row_sent(session, table, relayed).await {
         Ok(true) => Err(Failure::new(
             FailureKind::Decision,
             format!(
-                "rows that were committed after walpost stopped are marked as published, probably by the polling relay, \
-                 and this command would publish them again from slot {}",
+                "rows that were committed after walpost stopped are marked as published or deleted, probably by the \
+                 polling relay, and this command would publish them again from slot {}",
                 relayed.postgres.slot
             ),
             "if the polling relay has taken over, run `walpost teardown` as the owner instead. Otherwise, run \
@@ -41,32 +77,24 @@ pub(super) async fn require_not_started(
     }
 }
 
-async fn is_first_row_marked(
-    session: &SqlSession,
-    connector: &Connector,
-    table: &Table,
-    relayed: &Outbox,
-) -> Fallible<bool> {
+async fn is_first_row_sent(session: &SqlSession, table: &Table, relayed: &Outbox) -> Fallible<bool> {
     let database = inspect(session, relayed).await?;
     let facts = database.usable_table()?;
-    // A relay that was killed may itself have marked rows beyond its checkpoint.
-    let checkpoint = database.checkpoint.as_ref().filter(|checkpoint| checkpoint.state == LastHolderState::SignedOff);
-    let (Some(checkpoint), Some(mark)) = (checkpoint, backlog::mark(table, facts)) else { return Ok(false) };
-    if !facts.has_primary_key || table.skip_marked_rows || row_moves::new_rows_are_marked(facts) {
+    // A relay that was killed may itself have marked or deleted rows beyond its checkpoint.
+    if database.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.state != LastHolderState::SignedOff) {
         return Ok(false);
     }
-    let wanted = WantedTable::in_own_slot(facts.clone(), database.publication.as_ref());
-    let section = SlotSection {
-        slot: &relayed.postgres.slot,
-        publications: std::slice::from_ref(&relayed.postgres.publication),
-        tables: vec![&wanted],
-        messages: None,
-        from: checkpoint.confirmed_lsn,
-        to: database.identity.flush_lsn,
+    let inspected =
+        InspectedTable { table: table.clone(), facts: facts.clone(), publication: database.publication.clone() };
+    let Some(first) = FirstWaitingRow::read(session, relayed, &database, vec![&inspected]).await? else {
+        return Ok(false);
     };
-    let Some(row) = CopiedSlot::open(connector, &section).await?.first_row(session).await? else { return Ok(false) };
-    let identity = IdentityReader::new(&Arc::new(columns::identity(table, facts)), &row.relation);
-    let Some(key) = identity.and_then(|identity| identity.read(&row)) else { return Ok(false) };
-    let is_marked = format!("{} IS NOT NULL", mark.value);
-    Ok(LastRowWatch::new(table, facts).has_row(session, &key, &is_marked).await?)
+    if table.own.after_publish == AfterPublish::Delete && first.is_deleted(session).await? {
+        return Ok(true);
+    }
+    if table.skip_marked_rows || row_moves::new_rows_are_marked(facts) {
+        return Ok(false);
+    }
+    let Some(mark) = backlog::mark(table, facts) else { return Ok(false) };
+    first.meets(session, &format!("{} IS NOT NULL", mark.value)).await
 }

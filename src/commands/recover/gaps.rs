@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use super::RecoveryCommand;
+use super::report::print_oldest;
 use crate::commands::Console;
 use crate::failure::Fallible;
 use crate::recovery::Recovery;
@@ -26,8 +27,16 @@ impl RecoveryCommand {
         let mut report = self.report(outbox, &reason, None, None);
         report["tables"] = names.iter().map(|table| serde_json::json!({ "table": table })).collect();
         if self.dry_run || !self.yes {
+            let tally = recovery.count_gaps().await;
             console.dialog(self.json, |console| {
                 writeln!(console, "{reason}; they would be read from there, and the other tables are not affected")?;
+                match &tally {
+                    Ok(tally) => {
+                        writeln!(console, "rows that are possibly missing from Kafka: {}", tally.rows)?;
+                        print_oldest(tally, console)?;
+                    }
+                    Err(error) => writeln!(console, "the rows cannot be counted: {error}")?,
+                }
                 if self.dry_run { Ok(()) } else { console.confirm(&outbox.postgres.slot, "publish the rows") }
             })?;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::time::{Duration, SystemTime};
 
 use super::RecoveryCommand;
 use crate::config::{OnPoison, Settings};
@@ -9,11 +10,14 @@ use crate::failure::Fallible;
 use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
 use crate::relay::table_publisher::RowCounts;
 use crate::store::checkpoint::NewEpochValues;
+use crate::store::table_list::some_of;
 use crate::table::cleanup::CleanupMode;
-use crate::units::counted;
+use crate::units::{ago, counted, utc};
 
 /// The text output lists this many topics, and only counts the rest.
-const TOPICS_SHOWN: usize = 20;
+const TOPICS_SHOWN: usize = 10;
+/// The text output shows the row filters of this many tables.
+const FILTERS_SHOWN: usize = 3;
 
 impl RecoveryCommand {
     /// Returns the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
@@ -49,6 +53,7 @@ impl RecoveryCommand {
             "marked": tally.filter(|_| has_mark).map(|tally| tally.marked),
             "first_id": tally.map(|tally| &tally.first_id),
             "last_id": tally.map(|tally| &tally.last_id),
+            "oldest_created_at": tally.and_then(|tally| tally.oldest_created_at.as_deref()).map(String::from_utf8_lossy),
             "topics": tally.map(topics),
             "select": first.map(|rows| &rows.select),
             "row_filter": first.map(|rows| &rows.row_filter),
@@ -83,12 +88,14 @@ impl RecoveryCommand {
         tally: &RowCounts,
         out: &mut dyn Write,
     ) -> Fallible {
-        // The queries are long, so they come first, and the result stays on the screen.
-        for rows in plan.tables().filter(|_| self.dry_run) {
-            writeln!(out, "this query selects the rows of {}:\n  {}\n", rows.facts.sql(), rows.select)?;
-        }
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
+        print_oldest(tally, out)?;
+        if tally.oldest_created_at.is_none() && plan.horizon.is_some() {
+            let age = plan.checkpoint.age_seconds as u64;
+            let time = utc(SystemTime::now() - Duration::from_secs(age));
+            writeln!(out, "since: the checkpoint was last written at {time} ({})", ago(age))?;
+        }
         if let Some(first) = &tally.first_unsendable {
             let effect = match settings.on_poison {
                 OnPoison::Park => {
@@ -137,7 +144,8 @@ impl RecoveryCommand {
 
     fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         let which = match plan.horizon {
-            Some(horizon) => &format!("written by transaction {horizon} or later"),
+            Some(_) => "possibly missing from Kafka",
+            None if !self.queues(plan).is_empty() => "left by the polling relay",
             None if self.kind.is_backfill() => "not marked as published",
             None => "all of them",
         };
@@ -145,7 +153,7 @@ impl RecoveryCommand {
         // The ids of different tables do not form a range.
         let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref()).filter(|_| tables.len() == 1);
         let ids = ids.map_or(String::new(), |(first, last)| format!(", from id {first} to {last}"));
-        writeln!(out, "rows of {}, {which}: {}{ids}", tables.join(" and "), tally.rows)?;
+        writeln!(out, "rows of {}, {which}: {}{ids}", some_of(&tables), tally.rows)?;
         let topics = topics(tally);
         for (topic, count) in topics.iter().take(TOPICS_SHOWN) {
             writeln!(out, "  {topic}: {count}")?;
@@ -183,7 +191,8 @@ impl RecoveryCommand {
                 counted(tally.early, "row")
             )?;
         }
-        let mut cleanup = plan.tables().flat_map(|rows| CleanupMode::asked_for(&rows.table));
+        let with_mark = plan.tables().filter(|rows| rows.mapping.mark().is_some());
+        let mut cleanup = with_mark.flat_map(|rows| CleanupMode::asked_for(&rows.table));
         if self.kind.is_backfill() && cleanup.any(|mode| mode != CleanupMode::Mark) {
             writeln!(
                 out,
@@ -191,9 +200,9 @@ impl RecoveryCommand {
                  `walpost prune --include-earlier`"
             )?;
         }
-        for rows in plan.tables().filter(|_| self.kind.filtered_rows() != Some(FilteredRowsPolicy::Publish)) {
-            if let Some(filter) = &rows.row_filter {
-                let table = rows.facts.sql();
+        if self.kind.filtered_rows() != Some(FilteredRowsPolicy::Publish) {
+            let filters = plan.tables().filter_map(|rows| Some((rows.facts.sql(), rows.row_filter.as_ref()?)));
+            for (table, filter) in filters.take(FILTERS_SHOWN) {
                 writeln!(
                     out,
                     "note: like the publication, this command skips every row of {table} for which {filter} is not true"
@@ -210,16 +219,24 @@ impl RecoveryCommand {
         if let Some(warning) = plan.unknown_order().filter(|_| !self.kind.is_backfill()) {
             writeln!(out, "warning: {warning}")?;
         }
-        let caveat = match self.kind.is_backfill() {
-            true => "a row is duplicated if the polling relay published it but stopped before marking it",
-            false if plan.reads_slot() => {
-                "a deleted row is recovered only if the slot has it; in some cases, that reorders rows \
-                 (docs/limits.md#reordered-rows)"
-            }
-            false => "rows that were already deleted from the table cannot be recovered",
+        let caveat = if !self.queues(plan).is_empty() {
+            "with after_publish = \"delete\" and no published mark, every remaining row counts as unpublished, and \
+             every deleted row as sent; the polling relay must be stopped"
+        } else if self.kind.is_backfill() {
+            "a row is duplicated if the polling relay published it but stopped before marking it"
+        } else if plan.reads_slot() {
+            "a deleted row is recovered only if the slot has it; in some cases, that reorders rows \
+             (docs/limits.md#reordered-rows)"
+        } else {
+            "rows that were already deleted from the table cannot be recovered"
         };
         Ok(writeln!(out, "note: {caveat}")?)
     }
+}
+
+pub(super) fn print_oldest(tally: &RowCounts, out: &mut dyn Write) -> Fallible {
+    let Some(time) = &tally.oldest_created_at else { return Ok(()) };
+    Ok(writeln!(out, "since: the oldest of these rows was created at {}", String::from_utf8_lossy(time))?)
 }
 
 fn topics(tally: &RowCounts) -> BTreeMap<&str, u64> {

@@ -88,6 +88,9 @@ impl Setup<'_> {
             (Some(rows), Some(mark)) => {
                 format!("warning: {}; {remedy}", backlog::description(facts, &mark, rows))
             }
+            (Some(rows), None) if backlog::is_queue(table, facts) => {
+                format!("warning: {}", backlog::left_in_queue(facts, rows))
+            }
             (Some(rows), None) => {
                 format!(
                     "note: rows of {name} that are older than the slot and will not be published: {rows} (a parked \

@@ -1,5 +1,5 @@
 //! The mark by which a polling relay records that it has published a row. `columns.published_at` specifies it as a
-//! column or as a condition such as `status = 'SENT'`.
+//! column or as a condition such as `status = 'SENT'`. A condition may be followed by columns that are set with it.
 
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
@@ -11,8 +11,10 @@ pub const MARK: &str = "published_at";
 /// The SQL fragments that read and set a table's published mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedMark {
-    /// The column that is written.
+    /// The column that shows whether a row is published.
     pub column: String,
+    /// The columns that `assignment` sets too.
+    other_columns: Vec<String>,
     /// An expression that is NULL for an unmarked row.
     pub value: String,
     /// The assignment that marks a row in an UPDATE.
@@ -35,41 +37,63 @@ impl PublishedMark {
         self.marked.as_deref().is_some_and(|value| !matches!(value, "t" | "f"))
     }
 
+    /// Returns all columns that marking a row sets.
+    pub fn columns(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.column).chain(&self.other_columns)
+    }
+
     /// Resolves the setting `texts`. If it is empty, the mark is the column `published_at`, provided that it exists.
     pub fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
-        let column = |name: &str| {
-            let same = |column: &&Column| column.name == name;
-            let folded = name.to_lowercase();
-            relation.columns.iter().find(same).or_else(|| relation.columns.iter().find(|column| column.name == folded))
-        };
         if texts.is_empty() {
-            return Ok(column(MARK).map(of_column).transpose().unwrap_or_default());
+            return Ok(find_column(relation, MARK).map(of_column).transpose().unwrap_or_default());
         }
-        for text in texts {
-            if let Some(found) = column(text.trim_matches('"')) {
-                return of_column(found).map(Some);
-            }
-            if let Some((name, value)) = text.split_once('=')
-                && let Some(found) = column(name.trim().trim_matches('"'))
-            {
-                let name = quote_ident(&found.name);
-                let mut marked = value.trim().trim_matches('\'').replace("''", "'");
-                if found.type_oid == BOOL {
-                    marked = marked.to_lowercase().chars().take(1).collect();
+        let mut entries = texts.iter().filter_map(|text| of_entry(relation, text));
+        let Some(mut mark) = entries.next().transpose()? else {
+            let texts = texts.join(", ");
+            return Err(format!("{texts:?} is neither a column of the table nor a condition such as status = 'SENT'"));
+        };
+        let is_condition = mark.marked.is_some();
+        if is_condition {
+            for other in entries {
+                let other = other?;
+                if mark.columns().all(|column| *column != other.column) {
+                    mark.assignment += &format!(", {}", other.assignment);
+                    mark.other_columns.push(other.column);
                 }
-                let value = literal(value.trim())?;
-                let condition = format!("{name} = {value}");
-                return Ok(Some(PublishedMark {
-                    column: found.name.clone(),
-                    value: format!("(CASE WHEN {condition} THEN true END)"),
-                    assignment: condition,
-                    marked: Some(marked),
-                    unmarked: None,
-                }));
             }
         }
-        Err(format!("{:?} is neither a column of the table nor a condition such as status = 'SENT'", texts.join(", ")))
+        Ok(Some(mark))
     }
+}
+
+fn find_column<'a>(relation: &'a Relation, name: &str) -> Option<&'a Column> {
+    let named = |name: &str| relation.columns.iter().find(|column| column.name == name);
+    named(name).or_else(|| named(&name.to_lowercase()))
+}
+
+/// Resolves one entry of the setting. Returns `None` if the table lacks its column.
+fn of_entry(relation: &Relation, text: &str) -> Option<Result<PublishedMark, String>> {
+    if let Some(column) = find_column(relation, text.trim_matches('"')) {
+        return Some(of_column(column));
+    }
+    let (name, value) = text.split_once('=')?;
+    Some(of_condition(find_column(relation, name.trim().trim_matches('"'))?, value.trim()))
+}
+
+fn of_condition(column: &Column, value: &str) -> Result<PublishedMark, String> {
+    let mut marked = value.trim_matches('\'').replace("''", "'");
+    if column.type_oid == BOOL {
+        marked = marked.to_lowercase().chars().take(1).collect();
+    }
+    let condition = format!("{} = {}", quote_ident(&column.name), literal(value)?);
+    Ok(PublishedMark {
+        column: column.name.clone(),
+        other_columns: Vec::new(),
+        value: format!("(CASE WHEN {condition} THEN true END)"),
+        assignment: condition,
+        marked: Some(marked),
+        unmarked: None,
+    })
 }
 
 fn of_column(column: &Column) -> Result<PublishedMark, String> {
@@ -90,7 +114,14 @@ fn of_column(column: &Column) -> Result<PublishedMark, String> {
         }
     };
     let unmarked = (value != name).then_some(if column.type_oid == BOOL { "f" } else { "0" });
-    Ok(PublishedMark { column: column.name.clone(), value, assignment, marked: None, unmarked })
+    Ok(PublishedMark {
+        column: column.name.clone(),
+        other_columns: Vec::new(),
+        value,
+        assignment,
+        marked: None,
+        unmarked,
+    })
 }
 
 /// Accepts only a quoted string, an integer, true or false, so that no other SQL reaches a statement.
@@ -129,6 +160,13 @@ mod tests {
         ] {
             let mark = find(text).unwrap().unwrap();
             assert_eq!((&*mark.value, &*mark.assignment), (value, assignment), "{text}");
+        }
+        for (texts, assignment) in [
+            (["status = 2", "absent", "published_at"], "status = 2, published_at = now()"),
+            (["absent", "sent", "published_at"], "sent = true"),
+        ] {
+            let mark = PublishedMark::find(&relation, &texts.map(str::to_owned)).unwrap().unwrap();
+            assert_eq!(mark.assignment, assignment);
         }
         for text in ["status", "absent", "status = now()", "status = 'a' OR true", "status = 'a' OR status = 'b'"] {
             assert!(find(text).is_err(), "{text}");

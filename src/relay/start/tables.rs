@@ -7,7 +7,7 @@ use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
 use crate::catalog::{self, InspectedTable, Inspection, columns};
 use crate::config::{Outbox, TableState};
-use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError, grants_command};
 use crate::relay::continuity::TopicGate;
@@ -101,8 +101,8 @@ impl SessionStarter {
         tables: &[InspectedTable],
     ) -> Result<(), QueryError> {
         for inspected in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
-            if let Some(rows) = backlog::of_slot(client, &inspected.table, &inspected.facts).await? {
-                self.telemetry.warn(WarningKind::Backlog, &Diagnosis::new(rows, backlog::REMEDY));
+            if let Some(warning) = backlog::warning(client, &inspected.table, &inspected.facts).await? {
+                self.telemetry.warn(WarningKind::Backlog, &warning);
             }
         }
         // A relay with the default settings does not read the table without a reason.

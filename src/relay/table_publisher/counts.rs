@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::kafka::KafkaSink;
 use crate::relay::publisher::{DeliveredRecord, PublishObserver};
 use crate::store::parked_queues::ParkingCause;
@@ -37,12 +39,23 @@ pub(crate) struct RowCounts {
     /// The `id` (or message id) of the first and the last of `rows` in the last table.
     pub first_id: Option<String>,
     pub last_id: Option<String>,
+    /// The earliest creation time among the rows, as Postgres prints it.
+    pub oldest_created_at: Option<Bytes>,
     pub topics: BTreeMap<Arc<str>, u64>,
     pub(super) delivered: u64,
     pub(super) delivered_bytes: u64,
 }
 
 impl RowCounts {
+    /// The session prints times in ISO style and UTC, so their texts are ordered.
+    pub(super) fn note_creation(&mut self, created_at: Option<&[u8]>) {
+        if let Some(time) = created_at
+            && self.oldest_created_at.as_deref().is_none_or(|oldest| time < oldest)
+        {
+            self.oldest_created_at = Some(Bytes::copy_from_slice(time));
+        }
+    }
+
     pub(super) fn topic(&mut self, topic: &Arc<str>) -> &mut u64 {
         let by_name = self.topics.contains_key(topic) || self.topics.len() < TOPICS_MAX;
         self.topics.entry(if by_name { topic.clone() } else { "(other topics)".into() }).or_default()

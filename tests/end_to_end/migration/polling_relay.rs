@@ -20,6 +20,17 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// One in this many rows fails at the first attempt.
 const FAILS_EVERY: u64 = 499;
 
+/// The SQL with which a polling relay tracks its progress.
+#[derive(Clone, Copy)]
+struct Progress {
+    is_pending: &'static str,
+    /// The statement for sent rows, without its WHERE clause.
+    settle: &'static str,
+}
+
+const BY_TIME: Progress =
+    Progress { is_pending: "published_at is null", settle: "update outbox_messages set published_at = now()" };
+
 /// A typical Laravel polling relay. It claims a batch of unpublished rows in id order, publishes them, waits for the
 /// acknowledgements, and marks them. At the first failure, it counts the attempt and postpones the row. Later rows then
 /// wait, which preserves the order of each key.
@@ -30,7 +41,7 @@ struct PollingRelay {
 }
 
 impl PollingRelay {
-    fn start(fixture: &OutboxFixture, kafka: &Kafka) -> PollingRelay {
+    fn start(fixture: &OutboxFixture, kafka: &Kafka, progress: Progress) -> PollingRelay {
         let (stop, published) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&published));
         let (sql, table) = (fixture.sql(), fixture.table);
@@ -39,7 +50,7 @@ impl PollingRelay {
         let producer: BaseProducer = config.create().expect("a producer");
         let thread = thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                let rows = round(&sql, table, &producer);
+                let rows = round(&sql, table, progress, &producer);
                 count.fetch_add(rows, Ordering::Relaxed);
                 if rows < BATCH {
                     pace(std::time::Instant::now() + POLL_EVERY);
@@ -61,7 +72,8 @@ impl PollingRelay {
 }
 
 /// Processes one batch, and returns the number of rows that were published.
-fn round(sql: &Sql, table: TablePreset, producer: &BaseProducer) -> u64 {
+fn round(sql: &Sql, table: TablePreset, progress: Progress, producer: &BaseProducer) -> u64 {
+    let Progress { is_pending, settle } = progress;
     let (topic, event_type, is_due) = match table {
         TablePreset::LaravelTopic => ("topic", "null", "available_at <= clock_timestamp()"),
         _ => ("'outbox.event.' || aggregate_type", "event_type", "true"),
@@ -70,7 +82,7 @@ fn round(sql: &Sql, table: TablePreset, producer: &BaseProducer) -> u64 {
     let rows = sql.rows(&format!(
         "select message_id, {topic}, aggregate_id, {event_type}, payload::text, \
                 (id % {FAILS_EVERY} = 0 and attempts = 0)::text, ({is_due})::text \
-         from outbox_messages where published_at is null order by id limit {BATCH} for update skip locked"
+         from outbox_messages where {is_pending} order by id limit {BATCH} for update skip locked"
     ));
     let is = |row: &[Option<String>], column: usize| row[column].as_deref() == Some("true");
     let sent = rows.iter().take_while(|row| !is(row, 5) && is(row, 6)).count();
@@ -92,10 +104,7 @@ fn round(sql: &Sql, table: TablePreset, producer: &BaseProducer) -> u64 {
         ids.join(",")
     };
     if sent > 0 {
-        sql.execute(&format!(
-            "update outbox_messages set published_at = now() where message_id in ({})",
-            ids(&rows[..sent])
-        ));
+        sql.execute(&format!("{settle} where message_id in ({})", ids(&rows[..sent])));
     }
     if let Some(failed) = rows.get(sent).filter(|row| is(row, 5)) {
         let put_off = match table {
@@ -116,7 +125,7 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         let fixture = OutboxFixture::without_setup(&postgres, kafka, table);
         let workload = fixture.workload().transactions_per_second(30);
         let load = workload.start();
-        let poller = PollingRelay::start(&fixture, kafka);
+        let poller = PollingRelay::start(&fixture, kafka, BY_TIME);
         wait_for(seconds(40), "the polling relay to publish", || poller.published() > 500);
 
         // Both relays are installed side by side, and no row is published twice.
@@ -173,7 +182,7 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         // walpost hands the outbox back to the polling relay.
         let back = fixture.walpost("hand-back --yes").succeeds(seconds(90));
         assert!(back.stdout.contains("the polling relay can be started"), "{}", back.stdout);
-        let poller = PollingRelay::start(&fixture, kafka);
+        let poller = PollingRelay::start(&fixture, kafka, BY_TIME);
         wait_for(seconds(40), "the polling relay to publish", || poller.published() > 300);
         let expected = load.stop();
         let sql = fixture.sql();
@@ -185,6 +194,66 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         report.assert_exactly_once();
         println!("{}: {report}", table.preset());
     }
+}
+
+/// Switches and returns under load, as a role that has only the privileges from `setup --grants`.
+fn assert_exact_round_trip(migration: &str, progress: Progress, settings: &str) {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Laravel);
+    let sql = fixture.sql();
+    sql.execute(&format!("alter table outbox_messages {migration}; create role relay login replication"));
+    let file = new_dir("settings").join("walpost.toml");
+    std::fs::write(&file, settings).expect("a file");
+    let as_owner = |arguments: &str| fixture.walpost(arguments).env_path("WALPOST_CONFIG", &file);
+    let as_relay =
+        |arguments: &str| as_owner(arguments).env("WALPOST_DATABASE_URL", postgres.url_as("relay", &fixture.name));
+    let workload = fixture.workload().transactions_per_second(30);
+    let load = workload.start();
+    let wait_for_new_rows = || {
+        let before = load.committed();
+        wait_for(seconds(40), "new rows", || load.committed() > before + 100);
+    };
+    let poller = PollingRelay::start(&fixture, kafka, progress);
+    as_owner("setup --grants relay").succeeds(seconds(30));
+    let before_slot = load.committed();
+    wait_for(seconds(40), "the polling relay to publish rows of the slot", || poller.published() > before_slot + 100);
+    poller.stop();
+    wait_for_new_rows();
+
+    as_relay("backfill --where-unpublished --yes").succeeds(seconds(60));
+    let relay = as_relay("run").spawn();
+    relay.wait_published(100, seconds(40));
+    wait_for_new_rows();
+    assert_eq!(relay.metric("walpost_warning", "polling_relay"), Some(0.0));
+    relay.stop();
+    wait_for_new_rows();
+
+    as_relay("hand-back --yes").succeeds(seconds(90));
+    let poller = PollingRelay::start(&fixture, kafka, progress);
+    wait_for_new_rows();
+    let expected = load.stop();
+    let is_drained = format!("select not exists (select from outbox_messages where {})", progress.is_pending);
+    wait_for(seconds(60), "the polling relay to finish", || sql.is_true(&is_drained));
+    poller.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+#[test]
+fn a_relay_that_deletes_rows_is_replaced_and_returns_without_a_duplicate_slow() {
+    let progress = Progress { is_pending: "true", settle: "delete from outbox_messages" };
+    assert_exact_round_trip("drop published_at", progress, "after_publish = 'delete'");
+}
+
+#[test]
+fn a_relay_that_sets_a_status_and_a_time_is_replaced_and_returns_without_a_duplicate_slow() {
+    assert_exact_round_trip(
+        "add status text not null default 'PENDING', add check ((status = 'SENT') = (published_at is not null))",
+        Progress {
+            is_pending: "status = 'PENDING'",
+            settle: "update outbox_messages set status = 'SENT', published_at = now()",
+        },
+        "after_publish = 'mark'\ncolumns.published_at = [\"status = 'SENT'\", 'published_at']",
+    );
 }
 
 /// No relay streams until the backfill is complete. `recover` cannot complete it, because it uses the checkpoint and

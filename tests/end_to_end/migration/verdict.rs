@@ -6,20 +6,21 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use kit::*;
 
 /// Does the work of a polling relay. `select` returns each row's topic, key and value, and then the headers.
-fn poll(outbox: &ShortPayloadOutbox, select: &str, header_names: &[&str]) {
+pub(super) fn poll(outbox: &ShortPayloadOutbox, select: &str, header_names: &[&str]) {
     let producer: BaseProducer = Kafka::shared().client_config().create().expect("a producer");
     for row in outbox.sql.rows(select) {
         let text = |index: usize| row[index].as_deref().expect("a value");
         let headers = header_names.iter().enumerate().fold(OwnedHeaders::new(), |headers, (index, key)| {
             headers.insert(Header { key, value: Some(text(index + 3)) })
         });
-        let record = BaseRecord::to(text(0)).key(text(1)).payload(text(2)).headers(headers);
+        let mut record = BaseRecord::to(text(0)).payload(text(2)).headers(headers);
+        record.key = row[1].as_deref();
         producer.send(record).map_err(|(error, _)| error).expect("room for a record");
     }
     producer.flush(seconds(60)).expect("acknowledgements");
 }
 
-fn verdict(command: &WalpostCommand) -> (String, String, String) {
+pub(super) fn verdict(command: &WalpostCommand) -> (String, String, String) {
     let report = command.output(seconds(90)).json();
     let check = report["checks"].as_array().and_then(|all| all.iter().find(|check| check["name"] == "switch"));
     let text = |field: &str| check.and_then(|check| check[field].as_str()).expect("a verdict").to_owned();
@@ -97,6 +98,7 @@ fn doctor_and_the_dry_run_count_the_rows_that_the_polling_relay_holds_back() {
     outbox.run("setup");
     let dry_run = outbox.run("backfill --where-unpublished --dry-run");
     assert!(dry_run.stderr.contains("failed to send 2 rows"), "{dry_run:?}");
+    assert!(dry_run.stderr.contains("according to attempts"), "{dry_run:?}");
     assert!(dry_run.stdout.contains("in the future for 2 rows") && dry_run.stdout.contains("1 row cannot be sent"));
 }
 
@@ -105,13 +107,13 @@ fn equal_json_is_the_same_event_and_a_scheduled_row_is_named_as_the_difference()
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamptz default now()");
     outbox.run("setup");
-    let compare = |insert: &str, is_polled: bool| {
+    let compare = |insert: &str, record: Option<&str>| {
         let tail = outbox.walpost("tail --compare --records").spawn();
         tail.wait_log("listening", seconds(60));
         outbox.sql.execute(insert);
         let inserted = outbox.sql.value("select pg_current_wal_lsn()");
-        if is_polled {
-            poll(&outbox, r#"select current_database(), 'k', '{"b":2,"a":1}', 1"#, &["id"]);
+        if let Some(record) = record {
+            poll(&outbox, &format!("select current_database(), {record}"), &["id"]);
         }
         let is_behind = format!(
             "select exists (select from pg_replication_slots where temporary and confirmed_flush_lsn < '{inserted}')"
@@ -120,10 +122,16 @@ fn equal_json_is_the_same_event_and_a_scheduled_row_is_named_as_the_difference()
         tail.sigterm();
         (tail.wait_exit(seconds(60)), tail.stdout())
     };
-    let (code, report) = compare(r#"insert into outbox_messages (payload) values ('{"a": 1, "b": 2}')"#, true);
+    let (code, report) = compare(
+        r#"insert into outbox_messages (payload) values ('{"a": 1, "b": 2}')"#,
+        Some(r#"'k', '{"b":2,"a":1}', 1"#),
+    );
     assert!(code == 0 && report.contains("1 with equivalent JSON"), "{report}");
     assert_eq!(outbox.run("find --id 1 --json").json()["fate"], "published");
     let (code, report) =
-        compare("insert into outbox_messages (payload, available_at) values ('x', now() + '1 day')", false);
+        compare("insert into outbox_messages (payload, available_at) values ('x', now() + '1 day')", None);
     assert!(code == 1 && report.contains("available_at lies in the future for 1 message"), "{report}");
+    // A key that only walpost writes is no difference.
+    let (code, report) = compare("insert into outbox_messages (payload) values ('y')", Some("null, 'y', 3"));
+    assert!(code == 0 && report.contains("Only walpost writes a key for 1 message"), "{report}");
 }

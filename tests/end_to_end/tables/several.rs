@@ -336,8 +336,9 @@ fn tables_in_one_slot_are_recovered_together() {
     let preview = walpost("recover --dry-run").succeeds(seconds(60)).stdout;
     let summary = preview.lines().find(|line| line.starts_with("rows of ")).expect("a summary");
     assert!(summary.contains("public.odd") && !summary.contains("from id"), "{preview}");
-    let begins_a_query = |line: &&str| line.starts_with("  SELECT ") || line.starts_with("  WITH ");
-    assert_eq!(preview.lines().filter(begins_a_query).count(), 3, "{preview}");
+    let details = walpost("recover --dry-run --json").succeeds(seconds(60)).json();
+    let queries = details["tables"].as_array().expect("a list").iter().filter_map(|table| table["select"].as_str());
+    assert_eq!(queries.filter(|query| query.contains("SELECT ")).count(), 3, "{details}");
     let result = walpost("recover --yes --json").succeeds(seconds(60)).json();
     assert_eq!(result["healed"], true);
     let tables: Vec<_> = result["tables"].as_array().expect("a list").iter().map(|entry| &entry["table"]).collect();

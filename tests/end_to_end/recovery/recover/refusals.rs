@@ -31,7 +31,9 @@ fn a_dry_run_shows_what_would_be_published_and_changes_nothing() {
     let before = fixture.sql().value(everything);
     let text = fixture.walpost("recover --dry-run").succeeds(seconds(30)).stdout;
     let topics = workload.topics();
-    for word in ["200", "SELECT ", "age(xmin)", &topics[0], &topics[1], "deleted"] {
+    let oldest = fixture.sql().value("select min(created_at) at time zone 'UTC' from outbox_messages");
+    assert!(text.len() < 2_000 && !text.contains("SELECT"), "{text}");
+    for word in ["200", &oldest, "will be recreated", &topics[0], &topics[1], "deleted"] {
         assert!(text.contains(word), "no {word:?} in {text}");
     }
     let seen = fixture.walpost("recover --dry-run --json").succeeds(seconds(30)).json();

@@ -1,0 +1,124 @@
+//! Checks what a backfill assumes about the polling relay, while the operator can still react.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{APPLICATION_NAME, RecoveryCommand};
+use crate::commands::console::warn;
+use crate::config::Outbox;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::operations::{connect, outbox};
+use crate::pgoutput::oid::TIMES;
+use crate::postgres::SqlSession;
+use crate::recovery::{RecoveryPlan, TableRowSelection};
+use crate::store::backlog;
+use crate::table::last_row::LastRowWatch;
+use crate::table::poller_marks::PollerMarks;
+use crate::table::polling_relay::{self, HeldRows, queue_length};
+
+/// The queues must not shrink for this long. A polling relay with a longer interval can go unnoticed.
+const WATCH_FOR: Duration = Duration::from_secs(2);
+const WATCH_EVERY: Duration = Duration::from_millis(50);
+
+impl RecoveryCommand {
+    /// Warns about what walpost does differently from the polling relay.
+    pub(super) async fn warn_about_polling_relay(&self, session: &SqlSession, outbox: &Outbox) {
+        if let Some(warning) = polling_relay::unmarked_rows(session, outbox).await {
+            warn(&warning.to_string());
+        }
+        if self.yes && !self.dry_run {
+            return;
+        }
+        for table in &outbox.sample_tables() {
+            let Ok(facts) = outbox::find_table(session, table).await else { continue };
+            let Some(held) = HeldRows::count(session, table, &facts).await else { continue };
+            for warning in held.failures() {
+                warn(&format!("{}: {warning}", facts.sql()));
+            }
+        }
+    }
+
+    /// Returns the tables of which every row is taken to be unpublished, because the polling relay deletes the others.
+    pub(super) fn queues<'a>(&self, plan: &'a RecoveryPlan) -> Vec<&'a TableRowSelection> {
+        if !self.is_switch(plan) {
+            return Vec::new();
+        }
+        plan.tables().filter(|rows| backlog::is_queue(&rows.table, &rows.facts)).collect()
+    }
+
+    fn is_switch(&self, plan: &RecoveryPlan) -> bool {
+        self.kind.is_backfill() && plan.checkpoint.is_unused()
+    }
+
+    /// Fails if the tables contradict what the settings say about the polling relay's progress.
+    pub(super) async fn check_progress(&self, outbox: &Outbox, plan: &RecoveryPlan) -> Fallible {
+        if self.is_switch(plan) {
+            plan.tables().try_for_each(require_usable_mark)?;
+        }
+        let queues = self.queues(plan);
+        if queues.is_empty() {
+            return Ok(());
+        }
+        let (_, session) = connect::postgres(outbox, APPLICATION_NAME).await?;
+        let mut has_deletions = false;
+        for queue in &queues {
+            require_no_marks(&session, queue).await?;
+            has_deletions |= LastRowWatch::new(&queue.table, &queue.facts).has_deletions(&session).await?;
+        }
+        if !has_deletions {
+            warn(
+                "Postgres has counted no deletion from the outbox. If the polling relay keeps the rows that it has \
+                 sent, the backfill publishes them again",
+            );
+        }
+        if self.dry_run { Ok(()) } else { require_stopped(&session, &queues).await }
+    }
+}
+
+/// With a mark that every row has, the backfill would publish nothing, and give up the rows in the slot.
+fn require_usable_mark(rows: &TableRowSelection) -> Fallible {
+    let Some(column) = rows.mapping.mark().and_then(|mark| rows.facts.column(&mark.column)) else { return Ok(()) };
+    if column.not_null && TIMES.contains(&column.type_oid) {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("{} of {} is never NULL, so it does not show which rows were sent", column.name, rows.facts.sql()),
+            NAME_THE_MARK,
+        ));
+    }
+    Ok(())
+}
+
+const NAME_THE_MARK: &str = "set columns.published_at to the polling relay's mark. If that relay deletes each row that \
+    it has sent, set it to a condition that no row meets, and set after_publish = \"delete\"";
+
+async fn require_no_marks(session: &SqlSession, queue: &TableRowSelection) -> Fallible {
+    let doubt = match PollerMarks::of_all_rows(session, &queue.facts).await? {
+        PollerMarks::Absent => return Ok(()),
+        PollerMarks::Found(entries) => format!("some rows have the mark {entries:?}"),
+        PollerMarks::Unclear(why) => why,
+    };
+    let reason = format!("the backfill would publish every row of {}, but {doubt}", queue.facts.sql());
+    Err(Failure::new(FailureKind::Usage, reason, NAME_THE_MARK))
+}
+
+async fn require_stopped(session: &SqlSession, queues: &[&TableRowSelection]) -> Fallible {
+    let deadline = Instant::now() + WATCH_FOR;
+    let mut lengths = vec![0; queues.len()];
+    while Instant::now() < deadline {
+        for (queue, previous) in queues.iter().zip(&mut lengths) {
+            let Some(length) = queue_length(session, &queue.facts, queue.row_filter.as_deref()).await else { continue };
+            if length < *previous {
+                let table = queue.facts.sql();
+                return Err(Failure::new(
+                    FailureKind::Temporary,
+                    format!("rows of {table} are still being deleted, so both relays would publish the same rows"),
+                    "stop the polling relay, and run this command again",
+                ));
+            }
+            *previous = length;
+        }
+        sleep(WATCH_EVERY).await;
+    }
+    Ok(())
+}
