@@ -11,6 +11,7 @@
 //!  cluster      the cluster that every client of a sink must reach
 //!  refusal      the meaning of each error code, and its remedy
 //!  properties   librdkafka's settings
+//!  timeouts     the time limits of both producers
 //!  credentials  creation of all clients, and renewal of their credentials; `login` explains a rejected login
 //!  worker       a thread for blocking requests
 //!  mock_broker  the broker of the demo and of `--to-stdout`
@@ -43,6 +44,7 @@ pub mod reading;
 pub mod refusal;
 mod repeats;
 pub(crate) mod sink;
+pub mod timeouts;
 mod worker;
 
 pub use properties::InvalidKafkaSettings;
@@ -116,6 +118,8 @@ pub struct OldestPendingRecord {
     pub partition: u32,
     /// Whether the partition is known to have no leader.
     pub lacks_leader: bool,
+    /// Describes the broker that the record waits for, if the rest of the cluster responds.
+    pub silent_broker: Option<String>,
 }
 
 /// The metric labels of producer restarts. `linger` stays at zero: its series is part of the released interface.

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
@@ -34,6 +35,12 @@ pub trait RecordProducer: Send {
 
     /// Asks the producer to send its records without waiting for `linger.ms`. It may ignore the request.
     fn flush(&self) {}
+
+    /// Asks the producer to look up the brokers and the topic's leaders, because one of its records is overdue.
+    fn refresh_leaders(&self, _topic: &Arc<str>) {}
+
+    /// Sets the time limit of later requests. Those in flight keep theirs.
+    fn set_response_timeout(&self, _limit: Duration) {}
 
     /// Returns the id of the cluster that the producer has reached, or `None` until a broker has responded. The id is
     /// empty for compatible brokers that have none. A producer that reaches another cluster later gets a fatal error.

@@ -2,7 +2,7 @@
 //! may lead to another cluster by then. No new client is therefore trusted before it has reported this cluster's id.
 
 use std::ffi::CString;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use rdkafka::bindings as native;
@@ -10,6 +10,7 @@ use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
 use crate::diagnosis::Diagnosis;
+use crate::kafka::direct::FailedAddresses;
 use crate::kafka::ffi;
 
 /// A client that has no response after this time also tries the addresses that the brokers have advertised.
@@ -24,6 +25,8 @@ pub struct KnownCluster {
     id: OnceLock<String>,
     /// The advertised addresses of its brokers, separated by commas.
     addresses: Mutex<String>,
+    /// This outlives each direct producer, so that its replacement does not repeat a choice that has failed.
+    pub(super) failed_addresses: Arc<FailedAddresses>,
 }
 
 impl KnownCluster {
@@ -86,7 +89,7 @@ pub(super) fn stable_id(id: String) -> String {
     if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id }
 }
 
-fn address(broker: &MetadataBroker) -> String {
+pub(super) fn address(broker: &MetadataBroker) -> String {
     let (host, port) = (broker.host(), broker.port());
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

@@ -16,6 +16,7 @@ use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerCon
 
 use crate::config::Settings;
 use crate::config::kafka::{is_event_hubs, without_secrets};
+use crate::diagnosis::Diagnosis;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
 use crate::kafka::login::ConnectionDiagnoser;
@@ -94,6 +95,12 @@ impl ReportingContext {
         }
     }
 
+    fn report_broker_error(&self, text: &str, error: Diagnosis) {
+        if let Some(broker) = broker_of(text) {
+            self.mailbox.put(|inbox| _ = inbox.broker_errors.insert(broker, error));
+        }
+    }
+
     fn is_new_warning(&self, text: &str) -> bool {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.admit(&sanitized(text), tokio::time::Instant::now())
@@ -143,12 +150,18 @@ impl ClientContext for ReportingContext {
         // librdkafka reports a connection that the broker closed only here, and not at all if it was idle.
         let is_disconnect =
             facility == "FAIL" && matches!(level, Level::Info | Level::Warning) && text.contains("Disconnected");
+        let message = without_thread(&text);
         if is_disconnect && !self.muted.load(Relaxed) {
-            let without_thread =
-                text.split_once("]: ").filter(|_| text.starts_with("[thrd:")).map_or(&*text, |(_, rest)| rest);
             // The rest is librdkafka's guess at the cause.
-            let (connection, _) = without_thread.split_once("Disconnected").unwrap_or_default();
-            self.mailbox.put(|inbox| inbox.disconnect = Some(format!("{connection}Disconnected")));
+            let (connection, _) = message.split_once("Disconnected").unwrap_or_default();
+            let disconnect = format!("{connection}Disconnected");
+            self.report_broker_error(message, Diagnosis::new(&disconnect, ""));
+            self.mailbox.put(|inbox| inbox.disconnect = Some(disconnect));
+        }
+        // A request that has timed out does not reach the error callback either.
+        if facility == "REQTMOUT" && !self.muted.load(Relaxed) {
+            let (connection, _) = message.split_once(": ").unwrap_or_default();
+            self.report_broker_error(message, Diagnosis::new(format!("{connection}: a request timed out"), ""));
         }
         let is_silenced = expected || is_disconnect || self.quiet.load(Relaxed) || self.muted.load(Relaxed);
         match if is_silenced { Level::Info } else { level } {
@@ -173,6 +186,7 @@ impl ClientContext for ReportingContext {
         if !diagnosis.remedy.is_empty() && !self.quiet.load(Relaxed) {
             self.credentials.on_refusal();
         }
+        self.report_broker_error(reason, diagnosis.clone());
         self.mailbox.put(|inbox| inbox.error = Some(diagnosis));
     }
 }
@@ -252,6 +266,17 @@ impl ProducerContext for LastErrorContext {
     fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
 }
 
+fn without_thread(text: &str) -> &str {
+    let parts = text.strip_prefix("[thrd:").and_then(|rest| rest.split_once("]: "));
+    parts.map_or(text, |(_, message)| message)
+}
+
+/// Returns the id in the prefix `host:port/id: `, which is librdkafka's only way to identify the broker of an error.
+fn broker_of(text: &str) -> Option<i32> {
+    let (connection, _) = text.split_once(": ")?;
+    connection.rsplit_once('/')?.1.parse().ok()
+}
+
 /// Removes secrets, and the duration and repeat count, which change while the error does not.
 fn sanitized(reason: &str) -> String {
     without_secrets(&without_guess(reason.split_once(" (after ").map_or(reason, |(error, _)| error)))
@@ -264,6 +289,13 @@ fn without_guess(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn an_error_belongs_to_the_broker_in_its_prefix() {
+        let texts =
+            ["[thrd:b:1/2]: b:1/2: Timed out", "ssl://[::1]:1/30: Failed: 1/2", "b:1/bootstrap: Failed", "2/2 down"];
+        assert_eq!(texts.map(|text| super::broker_of(super::without_thread(text))), [Some(2), Some(30), None, None]);
+    }
+
     #[test]
     fn a_broker_that_hangs_is_not_called_outdated() {
         let reason = "b:9092/1: ApiVersionRequest failed: Local: Timed out: probably due to broker version < 0.10 (see \

@@ -11,7 +11,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::sync::Notify;
@@ -26,7 +26,9 @@ use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::worker;
 use crate::message::router::Record;
 
+mod addresses;
 pub mod batch;
+mod check;
 mod codec;
 mod connection;
 mod driver;
@@ -34,6 +36,8 @@ pub mod engine;
 pub mod options;
 pub mod protocol;
 
+pub(super) use addresses::FailedAddresses;
+pub(crate) use check::check_connections;
 use driver::Driver;
 use engine::Engine;
 use options::Limits;
@@ -96,7 +100,8 @@ impl DirectProducer {
             is_closed: AtomicBool::new(false),
         });
         let driver = Driver::new(settings, &shared, &credentials, mailbox, generation);
-        worker::spawn("kafka-direct", move || driver.run())?;
+        let failed_addresses = cluster.failed_addresses.clone();
+        worker::spawn("kafka-direct", move || driver.run(failed_addresses))?;
         Ok(DirectProducer { shared, credentials, credentials_version })
     }
 }
@@ -110,6 +115,14 @@ impl RecordProducer for DirectProducer {
 
     fn flush(&self) {
         self.shared.change(Engine::flush);
+    }
+
+    fn refresh_leaders(&self, _topic: &Arc<str>) {
+        self.shared.change(Engine::refresh_leaders);
+    }
+
+    fn set_response_timeout(&self, limit: Duration) {
+        self.shared.engine().set_response_timeout(limit);
     }
 
     fn cluster_id(&self) -> Option<&str> {

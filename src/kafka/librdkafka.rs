@@ -2,7 +2,7 @@
 //! created there, because librdkafka may resolve the brokers' names first (`client.dns.lookup`), and the relay's loop
 //! must not wait for the resolver.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::sync::{Arc, Weak};
@@ -20,6 +20,7 @@ use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
 use crate::kafka::refusal::OTHER_CLUSTER;
+use crate::kafka::timeouts::Timeouts;
 use crate::kafka::worker;
 use crate::message::router::Record;
 
@@ -45,6 +46,7 @@ pub(crate) struct Producer {
     /// The starting thread gives up when this is dropped.
     _wanted: Arc<()>,
     running: OnceCell<RunningProducer>,
+    response_timeout: Cell<Duration>,
 }
 
 type Poller = AuthenticatedClient<PolledProducer<ReportingContext>>;
@@ -126,7 +128,17 @@ impl Producer {
             }
         })?;
         let (mailbox, running) = (mailbox.clone(), OnceCell::new());
-        Ok(Producer { generation, mailbox, credentials, credentials_version, starting, _wanted: wanted, running })
+        let response_timeout = Cell::new(Timeouts::new(settings).response);
+        Ok(Producer {
+            generation,
+            mailbox,
+            credentials,
+            credentials_version,
+            starting,
+            _wanted: wanted,
+            running,
+            response_timeout,
+        })
     }
 
     fn running(&self) -> Result<&RunningProducer, TryRecvError> {
@@ -151,6 +163,19 @@ impl RecordProducer for Producer {
     fn flush(&self) {
         if let Ok(running) = self.running() {
             running.poller.request_flush();
+        }
+    }
+
+    fn refresh_leaders(&self, topic: &Arc<str>) {
+        if let Ok(running) = self.running() {
+            running.topics.borrow_mut().request_metadata(topic);
+        }
+    }
+
+    fn set_response_timeout(&self, limit: Duration) {
+        let Ok(running) = self.running() else { return };
+        if self.response_timeout.replace(limit) != limit {
+            running.poller.set_socket_timeout(limit);
         }
     }
 

@@ -1,6 +1,7 @@
 //! The only state that Kafka's threads share with the relay's loop. The threads add results and wake the loop, which
 //! takes all of them at once.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub struct MailboxContents {
     pub error: Option<Diagnosis>,
     /// The latest connection that a broker has closed although it was in use.
     pub disconnect: Option<String>,
+    /// The latest error of each broker, by its id. This includes the errors after which a producer retries by itself.
+    pub broker_errors: BTreeMap<i32, Diagnosis>,
     /// The longest delay that a broker has imposed because of a quota. It is zero if the broker rejected records
     /// instead.
     pub throttle: Option<Duration>,

@@ -21,7 +21,15 @@ pub enum MetadataRequest {
     /// Describes a topic, and may create it according to `topics.create`.
     Topic(Arc<str>),
     /// Checks these topics with a *new* client, because existing clients can hang while the broker is healthy.
-    Probe(Vec<Arc<str>>),
+    Probe(ProbeRequest),
+}
+
+/// The subjects of a probe.
+#[derive(Debug)]
+pub struct ProbeRequest {
+    pub topics: Vec<Arc<str>>,
+    /// The topic and the partition of the oldest record in flight.
+    pub oldest: (Arc<str>, u32),
 }
 
 /// The metadata worker's response to a [`MetadataRequest`].
@@ -97,6 +105,17 @@ pub struct TopicHealthReport {
     pub under_min_isr: Option<UnderMinIsr>,
     /// The topics and numbers of the partitions that have no leader.
     pub without_leader: Vec<(Arc<str>, u32)>,
+    /// The leader of [`ProbeRequest::oldest`], if it has one.
+    pub leader: Option<LeaderReport>,
+}
+
+/// The result of asking a partition's leader for its offsets, which no other broker can answer.
+#[derive(Clone, Debug)]
+pub struct LeaderReport {
+    pub partition: (Arc<str>, u32),
+    pub broker: i32,
+    pub address: String,
+    pub error: Option<Code>,
 }
 
 /// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them

@@ -11,6 +11,7 @@ use rdkafka::producer::BaseProducer;
 use crate::config::kafka::{self, PROTOCOL};
 use crate::config::{Settings, TopicsCreate};
 use crate::kafka::context::LastErrorContext;
+use crate::kafka::timeouts::{REQUEST_PROPERTY, SOCKET_PROPERTY, Timeouts};
 
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
@@ -131,8 +132,11 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (settings.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = settings.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
+    let timeouts = Timeouts::new(settings);
     let mut defaults = ClientConfig::new();
     defaults
+        .set(REQUEST_PROPERTY, timeouts.replication.as_millis().to_string())
+        .set(SOCKET_PROPERTY, timeouts.response.as_millis().to_string())
         .set("linger.ms", linger(settings, kind.role()).as_millis().to_string())
         .set(IN_FLIGHT, requests_in_flight(settings, kind.role()).to_string())
         .set("batch.num.messages", BATCH_RECORDS.to_string())

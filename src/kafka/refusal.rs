@@ -154,6 +154,13 @@ impl TopicProblem {
                  rejects timestamps further from its broker's time than message.timestamp.after.max.ms and \
                  message.timestamp.before.max.ms allow"
             ),
+            (_, Code::InvalidReplicationFactor) => format!(
+                "start the missing brokers, or set topics.create to a replication that does not exceed the number of \
+                 brokers and restart walpost, or create the topic {topic:?} yourself"
+            ),
+            (_, Code::InvalidPartitions | Code::InvalidConfig) => format!(
+                "correct topics.create or topics.config and restart walpost, or create the topic {topic:?} yourself"
+            ),
             (_, OTHER_CLUSTER) => OTHER_CLUSTER_REMEDY.to_owned(),
             (_, Code::PolicyViolation) => format!("change the broker's policy for {topic:?}, or the record"),
             (_, Code::UnsupportedForMessageFormat) => format!(

@@ -22,6 +22,7 @@ use crate::kafka::client::{Client, ClusterClient};
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxContents};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, UnderMinIsr};
+use crate::kafka::timeouts::Timeouts;
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex, backoff};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
@@ -31,7 +32,9 @@ mod decisions;
 mod deduplication;
 mod failures;
 mod held;
+mod isolation;
 mod losses;
+mod overdue;
 mod pending;
 mod pool;
 mod producers;
@@ -39,6 +42,7 @@ mod producing;
 mod proof;
 mod ticket_map;
 mod topics;
+mod watchdog;
 #[cfg(test)]
 mod component_tests;
 #[cfg(all(test, feature = "simulation"))]
@@ -50,6 +54,7 @@ use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
 use held::HoldQueueId;
 use losses::{LossReport, LossWatch};
+use overdue::OverdueWatch;
 use pending::PendingRecords;
 use pool::gathering::Gathering;
 use pool::rate::RecordRate;
@@ -78,6 +83,8 @@ pub struct KafkaSink {
     /// The number of acknowledged records that were found to be lost since [`KafkaSink::take_lost`].
     lost: u64,
     brokers: BrokerWatch,
+    overdue: OverdueWatch,
+    timeouts: Timeouts,
     advice: ConnectionDiagnoser,
     /// The number of retries since the last delivery.
     attempts: u32,
@@ -115,6 +122,7 @@ impl KafkaSink {
         settings: &Settings,
         mailbox: Arc<Mailbox>,
     ) -> Result<KafkaSink, InvalidKafkaSettings> {
+        let timeouts = Timeouts::new(settings);
         let topics = Topics::new(settings);
         let mut producers = Producers::new(settings, Instant::now());
         // The first producer is created now, because it needs half a second to get its id.
@@ -136,7 +144,9 @@ impl KafkaSink {
             deduplication: Deduplication::new(settings),
             losses: LossWatch::default(),
             lost: 0,
-            brokers: BrokerWatch::new(Instant::now()),
+            brokers: BrokerWatch::new(timeouts.stall(), Instant::now()),
+            overdue: OverdueWatch::new(timeouts.stall(), Instant::now()),
+            timeouts,
             advice: ConnectionDiagnoser::new(settings),
             attempts: 0,
             rebuilds: Vec::new(),
@@ -166,7 +176,22 @@ impl KafkaSink {
     /// Returns whether the brokers are reachable, and the latest connection error. The error has a remedy only if its
     /// cause is known.
     pub fn connection(&self) -> (bool, Option<Diagnosis>) {
-        (self.brokers.is_connected(self.pending.is_idle(), Instant::now()), self.brokers.problem(&self.advice))
+        (self.is_connected(), self.latest_error())
+    }
+
+    fn is_connected(&self) -> bool {
+        self.brokers.is_connected(self.pending.is_idle(), Instant::now())
+    }
+
+    fn latest_error(&self) -> Option<Diagnosis> {
+        let of_cluster = self.brokers.problem(&self.advice);
+        if self.brokers.under_min_isr.is_some() {
+            // The leader's error would only hide this cause.
+            return of_cluster;
+        }
+        // Each delivery clears the error of the cluster.
+        let others_deliver = self.overdue.others_deliver() && self.is_connected();
+        if others_deliver { self.overdue.error().or(of_cluster) } else { of_cluster.or_else(|| self.overdue.error()) }
     }
 
     /// A producer without records in flight does not notice an outage. If records are held because of its connection
@@ -246,7 +271,8 @@ impl KafkaSink {
         };
         let lacks_leader = self.deduplication.lacks_leader(entry.topic, partition)
             || self.brokers.without_leader.contains(&(topic.clone(), partition));
-        Some(OldestPendingRecord { ticket: Ticket(ticket), topic, partition, lacks_leader })
+        let silent_broker = self.overdue.silent_broker(self.is_connected());
+        Some(OldestPendingRecord { ticket: Ticket(ticket), topic, partition, lacks_leader, silent_broker })
     }
 
     /// Returns a partition that was below `min.insync.replicas` at the last probe.
@@ -293,6 +319,7 @@ impl KafkaSink {
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
         }
+        self.overdue.on_errors(&mut inbox.broker_errors);
         if let Some(connection) = inbox.disconnect.take() {
             self.brokers.on_disconnect(connection, self.pending.is_idle());
         }
@@ -340,6 +367,7 @@ impl KafkaSink {
         self.replace_outdated_producer(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
+        self.check_overdue(now);
         self.probe_if_overdue(now);
         if self.needs_heartbeats() && self.brokers.start_heartbeat(now) {
             self.client.request(MetadataRequest::Cluster);
@@ -377,8 +405,9 @@ impl KafkaSink {
         deliveries.push(entry.delivery(report.ticket, report.at));
         self.attempts = 0;
         self.brokers.on_delivery(now);
+        self.overdue.on_delivery(&report, now);
         self.topics.on_delivery(entry.topic);
-        if self.producers.delivery_ends_isolation() {
+        if self.producers.isolation.ends_with_delivery() {
             self.drain("isolation_over", "records are sent in batches again".to_owned(), false, now);
         }
     }

@@ -142,6 +142,7 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let explained = facts.kafka_error.as_ref().filter(|error| !error.remedy.is_empty());
     let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
     let oldest = facts.oldest.as_ref().map(|oldest| &oldest.record);
+    let silent_broker = oldest.and_then(|oldest| oldest.silent_broker.as_deref());
     let Diagnosis { reason, remedy } = match (&facts.under_min_isr, error) {
         _ if oldest.is_some_and(|oldest| oldest.lacks_leader) => Diagnosis::new(
             format!("a partition has no leader{last_error}"),
@@ -175,6 +176,10 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
             ),
         ),
         (_, Some(error)) if explained.is_some() => Diagnosis::new(error, explained.map_or("", |it| &it.remedy)),
+        _ if silent_broker.is_some() => Diagnosis::new(
+            format!("{}{last_error}", silent_broker.unwrap_or_default()),
+            "check that broker and its log, and that its address in advertised.listeners leads to it from this host",
+        ),
         (_, Some(error)) if !facts.kafka_connected => Diagnosis::new(
             format!("no Kafka broker answers ({error})"),
             "start the brokers, or fix the connection error",
@@ -252,8 +257,13 @@ mod tests {
 
     #[test]
     fn an_under_replicated_partition_is_reported_with_the_time_and_a_remedy() {
-        let oldest =
-            OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3, lacks_leader: false };
+        let oldest = OldestPendingRecord {
+            ticket: Ticket(7),
+            topic: "orders".into(),
+            partition: 3,
+            lacks_leader: false,
+            silent_broker: None,
+        };
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let under_min_isr =
             || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });

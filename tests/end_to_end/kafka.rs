@@ -6,6 +6,7 @@ mod direct_producer;
 mod hosted;
 mod leader_election;
 mod many_topics;
+mod one_bad_broker;
 mod outage;
 mod producer_pool;
 mod refusals;

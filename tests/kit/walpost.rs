@@ -304,8 +304,9 @@ impl Walpost {
             let at = entry["timestamp"].as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok());
             let at = SystemTime::UNIX_EPOCH + Duration::from_millis(at.expect("a time").as_millisecond() as u64);
             let idle = idle_time(at - STALLED_AFTER..at);
+            let saw_no_error = line.contains("is not acknowledging records") && !line.contains("last connection error");
             assert!(
-                line.contains("no connection error was reported") && idle < STALLED_AFTER / 2,
+                saw_no_error && idle < STALLED_AFTER / 2,
                 "the relay stalled, and nothing was working for {idle:?} before that:\n{}",
                 self.log()
             );

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::commands::doctor::{CheckResult, ServerCheckResults};
-use crate::config::{Settings, TopicsCreate};
+use crate::config::{ProducerKind, Settings, TopicsCreate};
 use crate::kafka::admin::client::AdminClient;
 use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::admin::rights::TopicAccess;
+use crate::kafka::direct;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::reading::sample::{SampleSize, TopicSample, TopicSampler};
 use crate::kafka::refusal::{TopicProblem, is_missing};
@@ -78,6 +79,9 @@ fn check_cluster(settings: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerChec
             "correct advertised.listeners on these brokers, or make them reachable from this host",
         ));
     }
+    if cluster.unreachable.is_empty() && settings.kafka.producer == ProducerKind::Direct {
+        checks.push(direct_producer(settings));
+    }
     if cluster.unreachable.len() < cluster.identity.brokers {
         checks.extend(topics(settings, &cluster.topics, in_use, &admin));
     } else {
@@ -86,6 +90,22 @@ fn check_cluster(settings: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerChec
     }
     // Some compatible brokers have no id.
     ServerCheckResults { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
+}
+
+fn direct_producer(settings: &Settings) -> CheckResult {
+    const NAME: &str = "kafka.producer";
+    const REMEDY: &str = "fix the cause that the error reports, or set kafka.producer to \"librdkafka\"";
+    match direct::check_connections(settings) {
+        Ok(brokers) => {
+            CheckResult::ok(NAME, format!("the direct producer connects to {}", counted(brokers as u64, "broker")))
+        }
+        Err(error) => CheckResult::fail(
+            NAME,
+            format!("the direct producer cannot connect: {}", error.reason),
+            "rows for the partitions of that broker are blocked",
+            if error.remedy.is_empty() { REMEDY } else { error.remedy.as_str() },
+        ),
+    }
 }
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.

@@ -12,7 +12,7 @@ const HONORED: &str = "
     sasl.mechanism sasl.oauthbearer.extensions sasl.password sasl.username security.protocol
     socket.connection.setup.timeout.ms socket.keepalive.enable socket.timeout.ms ssl.ca.location ssl.ca.pem
     ssl.certificate.location ssl.certificate.pem ssl.endpoint.identification.algorithm ssl.key.location
-    ssl.key.password ssl.key.pem
+    ssl.key.password ssl.key.pem metadata.max.age.ms topic.metadata.refresh.interval.ms
 
     acks allow.auto.create.topics delivery.report.only.error enable.gapless.guarantee enable.idempotence
     max.in.flight.requests.per.connection message.timeout.ms queue.buffering.max.kbytes queue.buffering.max.messages
@@ -23,8 +23,8 @@ const HONORED: &str = "
 const ONLY_LIBRDKAFKA: &str = "
     api.version.fallback.ms api.version.request api.version.request.timeout.ms broker.version.fallback client.rack
     debug enable.metrics.push enable.random.seed internal.termination.signal log.connection.close log.queue
-    log.thread.name log_level metadata.max.age.ms statistics.interval.ms topic.metadata.refresh.fast.cnt
-    topic.metadata.refresh.fast.interval.ms topic.metadata.refresh.interval.ms topic.metadata.refresh.sparse
+    log.thread.name log_level statistics.interval.ms topic.metadata.refresh.fast.cnt
+    topic.metadata.refresh.fast.interval.ms topic.metadata.refresh.sparse
 ";
 
 /// The properties that the direct producer honors with only one value.

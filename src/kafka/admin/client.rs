@@ -17,13 +17,14 @@ use crate::config::{Settings, TopicsCreate};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::admin::creation;
 use crate::kafka::admin::rights::{self, TopicAccess};
-use crate::kafka::cluster::KnownCluster;
+use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::metadata::{
-    ClusterIdentity, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr, topics_by_name, without_leader,
+    ClusterIdentity, LeaderReport, ProbeRequest, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr,
+    topics_by_name, without_leader,
 };
-use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, is_missing};
+use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, code_of, is_missing};
 use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
 
 /// The timeout of a request to the cluster. It is longer than a broker failover.
@@ -42,6 +43,8 @@ const BROKERS_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A probe reads the settings of this many topics, under-replicated ones first.
 const PROBED_TOPICS_MAX: usize = 5;
+/// How long a probe waits for a partition's leader. The metadata of new topics waits meanwhile.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What `doctor` and `setup` report about a cluster.
 pub(crate) struct ClusterOverview {
@@ -291,7 +294,8 @@ impl AdminClient {
     }
 
     /// Checks the health of these topics. The check uses a new client, because this one may hang like the producer.
-    pub(super) fn probe(&self, names: &[Arc<str>]) -> TopicHealthReport {
+    pub(super) fn probe(&self, request: &ProbeRequest) -> TopicHealthReport {
+        let names = &request.topics;
         let Ok(fresh) = AdminClient::open(&self.settings, self.cluster.clone()) else {
             return TopicHealthReport::default();
         };
@@ -313,7 +317,18 @@ impl AdminClient {
             without_leader,
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),
             under_min_isr: under_min_isr.max_by_key(UnderMinIsr::is_certain),
+            leader: metadata.as_ref().and_then(|metadata| fresh.ask_leader(metadata, &request.oldest)),
         }
+    }
+
+    fn ask_leader(&self, metadata: &Metadata, partition: &(Arc<str>, u32)) -> Option<LeaderReport> {
+        let (name, number) = (&*partition.0, partition.1.cast_signed());
+        let topic = metadata.topics().iter().find(|topic| topic.name() == name)?;
+        let leader = topic.partitions().iter().find(|listed| listed.id() == number)?.leader();
+        let broker = metadata.brokers().iter().find(|broker| broker.id() == leader)?;
+        let offsets = self.client.inner().fetch_watermarks(name, number, LEADER_TIMEOUT);
+        let error = offsets.err().map(|error| code_of(&error));
+        Some(LeaderReport { partition: partition.clone(), broker: leader, address: cluster::address(broker), error })
     }
 }
 

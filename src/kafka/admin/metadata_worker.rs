@@ -58,7 +58,7 @@ impl MetadataWorker {
             for request in batch {
                 match request {
                     Request::Topic(name) => topics.push(name),
-                    Request::Probe(names) => self.respond(Response::Probe(self.admin.probe(&names))),
+                    Request::Probe(probe) => self.respond(Response::Probe(self.admin.probe(&probe))),
                     Request::Cluster => {
                         let identity = self.admin.cluster().inspect_err(|_| self.admin.reconnect());
                         self.respond(Response::Cluster(identity));

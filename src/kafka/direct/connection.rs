@@ -7,16 +7,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rdkafka::error::RDKafkaErrorCode as Code;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, timeout};
 use tokio_openssl::SslStream;
 
+use super::FailedAddresses;
 use super::options::ConnectionOptions;
 use super::protocol::requests::Frame;
 use super::protocol::responses::{ApiVersions, Reader};
-use super::protocol::{Api, Request, Response};
+use super::protocol::{Api, Metadata, Request, Response};
 use crate::config::Settings;
 use crate::config::kafka::PROTOCOL;
 use crate::kafka::cluster::stable_id;
@@ -33,8 +35,6 @@ const DEFAULT_PORT: u16 = 9092;
 const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 /// The time after which the next address of a host is tried.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time limit of the requests that a broker answers from its memory.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is replaced after this share of its SASL session, so that no request arrives too late.
 const SESSION_SHARE: f64 = 0.8;
 
@@ -46,6 +46,17 @@ pub(super) enum ConnectionError {
     Transport(String),
     /// The login has failed. The text is in the form that `ConnectionDiagnoser` recognizes.
     Login(String),
+}
+
+impl ConnectionError {
+    /// Returns the code that librdkafka would report, which is none for a closed connection, and the text.
+    pub(super) fn into_parts(self) -> (Option<Code>, String) {
+        match self {
+            ConnectionError::Disconnected => (None, "Disconnected".to_owned()),
+            ConnectionError::Transport(why) => (Some(Code::BrokerTransportFailure), why),
+            ConnectionError::Login(why) => (Some(Code::Authentication), why),
+        }
+    }
 }
 
 impl From<io::Error> for ConnectionError {
@@ -79,11 +90,13 @@ pub(super) struct Connector {
     options: ConnectionOptions,
     tls: Option<Tls>,
     login: Option<Login>,
+    failed_addresses: Arc<FailedAddresses>,
 }
 
 /// A connection that is ready for a request.
 pub(super) struct Connection<'a> {
     options: &'a ConnectionOptions,
+    peer: SocketAddr,
     stream: BufReader<Box<dyn Stream>>,
     versions: ApiVersions,
     correlation_id: i32,
@@ -94,25 +107,69 @@ pub(super) struct Connection<'a> {
 
 impl Connector {
     /// Fails if the certificates or the key cannot be used.
-    pub(super) fn new(settings: &Settings, credentials: &Arc<Credentials>) -> Result<Connector, String> {
+    pub(super) fn new(
+        settings: &Settings,
+        credentials: &Arc<Credentials>,
+        failed_addresses: Arc<FailedAddresses>,
+    ) -> Result<Connector, String> {
         let properties = credentials.files().properties(&settings.kafka);
         let protocol = properties.get(PROTOCOL).unwrap_or_default();
         Ok(Connector {
             options: ConnectionOptions::new(settings),
             tls: protocol.ends_with("ssl").then(|| Tls::new(&properties)).transpose()?,
             login: protocol.starts_with("sasl").then(|| Login::new(&properties, credentials)),
+            failed_addresses,
         })
     }
 
     /// `address` is a host with an optional port.
     pub(super) async fn open(&self, address: &str) -> Result<Connection<'_>, ConnectionError> {
         let limit = self.options.setup_timeout;
-        timeout(limit, self.set_up(address)).await.unwrap_or_else(|_| Err(timed_out("Connection setup", limit)))
+        timeout(limit, self.try_addresses(address)).await.unwrap_or_else(|_| Err(timed_out("Connection setup", limit)))
     }
 
-    async fn set_up(&self, address: &str) -> Result<Connection<'_>, ConnectionError> {
+    /// Lets later connections prefer the host's other addresses.
+    pub(super) fn avoid_address_of(&self, connection: &Connection<'_>) {
+        self.failed_addresses.add(connection.peer);
+    }
+
+    /// Resolves the host for each connection, and tries its addresses in turn.
+    async fn try_addresses(&self, address: &str) -> Result<Connection<'_>, ConnectionError> {
         let (host, port) = host_and_port(address);
-        let socket = self.connect(host, port).await?;
+        let unresolved = |why: String| ConnectionError::Transport(format!("Failed to resolve '{host}:{port}': {why}"));
+        let is_allowed =
+            |peer: &SocketAddr| if peer.is_ipv4() { self.options.allows_ipv4 } else { self.options.allows_ipv6 };
+        let resolved = lookup_host((host, port)).await.map_err(|error| unresolved(error.to_string()))?;
+        let mut peers: Vec<SocketAddr> = resolved.filter(is_allowed).collect();
+        self.failed_addresses.sort(&mut peers);
+        let mut connect_error = unresolved("it has no address of broker.address.family".to_owned());
+        // The error of an address that has accepted the connection says more.
+        let mut setup_error = None;
+        for (index, &peer) in peers.iter().enumerate() {
+            // The address counts as failed until it has worked, because an attempt that hangs is canceled.
+            self.failed_addresses.add(peer);
+            let limit = if index + 1 < peers.len() { ADDRESS_TIMEOUT } else { self.options.setup_timeout };
+            let socket =
+                match timeout(limit, TcpStream::connect(peer)).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                    Ok(socket) => socket,
+                    Err(error) => {
+                        connect_error = ConnectionError::Transport(format!("Connect to {peer} failed: {error}"));
+                        continue;
+                    }
+                };
+            match self.set_up(host, peer, socket).await {
+                Ok(connection) => {
+                    self.failed_addresses.remove(peer);
+                    return Ok(connection);
+                }
+                Err(error @ ConnectionError::Login(_)) => return Err(error),
+                Err(error) => setup_error = Some(error),
+            }
+        }
+        Err(setup_error.unwrap_or(connect_error))
+    }
+
+    async fn set_up(&self, host: &str, peer: SocketAddr, socket: TcpStream) -> Result<Connection<'_>, ConnectionError> {
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_keepalive(self.options.uses_keepalive)?;
         // An abandoned connection is reset, so that the kernel discards a request that it has not sent yet.
@@ -123,6 +180,7 @@ impl Connector {
         };
         let mut connection = Connection {
             options: &self.options,
+            peer,
             stream: BufReader::new(stream),
             versions: vec![(Api::Versions as i16, Api::Versions.versions())],
             correlation_id: 0,
@@ -137,37 +195,29 @@ impl Connector {
             connection.expires_at =
                 lifetime.and_then(|lifetime| started_at.checked_add(lifetime.mul_f64(SESSION_SHARE)));
         }
-        let metadata = connection.call(Api::Metadata, |frame| frame.put_metadata(&[]), |reader| reader.metadata());
-        connection.cluster_id = stable_id(metadata.await?.cluster_id);
+        connection.cluster_id = stable_id(connection.describe_cluster().await?.cluster_id);
         Ok(connection)
-    }
-
-    /// Resolves the host for each connection, and tries its addresses in turn.
-    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, ConnectionError> {
-        let unresolved = |why: String| ConnectionError::Transport(format!("Failed to resolve '{host}:{port}': {why}"));
-        let is_allowed =
-            |address: &SocketAddr| if address.is_ipv4() { self.options.allows_ipv4 } else { self.options.allows_ipv6 };
-        let addresses = lookup_host((host, port)).await.map_err(|error| unresolved(error.to_string()))?;
-        let mut addresses = addresses.filter(is_allowed).peekable();
-        let mut failure = unresolved("it has no address of broker.address.family".to_owned());
-        while let Some(address) = addresses.next() {
-            let limit = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { self.options.setup_timeout };
-            match timeout(limit, TcpStream::connect(address)).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(socket) => return Ok(socket),
-                Err(error) => failure = ConnectionError::Transport(format!("Connect to {address} failed: {error}")),
-            }
-        }
-        Err(failure)
     }
 }
 
 impl Connection<'_> {
-    pub(super) async fn send(&mut self, request: Request) -> Result<Response, ConnectionError> {
+    pub(super) async fn describe_cluster(&mut self) -> Result<Metadata, ConnectionError> {
+        self.call(Api::Metadata, |frame| frame.put_metadata(&[]), |reader| reader.metadata()).await
+    }
+
+    /// Fails unless the broker accepts the requests with which records are produced.
+    pub(super) fn check_versions(&self) -> Result<(), ConnectionError> {
+        self.version(Api::InitProducerId)?;
+        self.version(Api::Produce).map(drop)
+    }
+
+    /// `limit` applies to a Produce request.
+    pub(super) async fn send(&mut self, request: Request, limit: Duration) -> Result<Response, ConnectionError> {
         let ConnectionOptions { codec, replication_timeout, .. } = *self.options;
         Ok(match request {
             Request::Produce(id, batches) => {
                 let body = |frame: &mut Frame| frame.put_produce(id, &batches, codec, replication_timeout);
-                Response::Produce(self.call(Api::Produce, body, |reader| reader.produce()).await?)
+                Response::Produce(self.call_within(limit, Api::Produce, body, |reader| reader.produce()).await?)
             }
             Request::Metadata(topics) => {
                 let body = |frame: &mut Frame| frame.put_metadata(&topics);
@@ -200,26 +250,39 @@ impl Connection<'_> {
         self.stream.get_ref().socket()
     }
 
-    /// Sends a request in the highest version that both sides know, and parses its response.
+    /// Returns the highest version that both sides know.
+    fn version(&self, api: Api) -> Result<i16, ConnectionError> {
+        let is_accepted =
+            |version: &i16| self.versions.iter().any(|(key, known)| *key == api as i16 && known.contains(version));
+        api.versions().rfind(is_accepted).ok_or_else(|| {
+            ConnectionError::Transport(format!(
+                "the broker accepts none of the versions of {api:?} requests that the direct producer sends; set \
+                 kafka.producer to librdkafka"
+            ))
+        })
+    }
+
+    /// Sends a request that the broker answers from its memory, and parses the response.
     async fn call<T>(
         &mut self,
         api: Api,
         put_body: impl FnOnce(&mut Frame),
         parse: impl FnOnce(&mut Reader<'_>) -> Option<T>,
     ) -> Result<T, ConnectionError> {
-        let is_accepted =
-            |version: &i16| self.versions.iter().any(|(key, known)| *key == api as i16 && known.contains(version));
-        let version = api.versions().rfind(is_accepted).ok_or_else(|| {
-            ConnectionError::Transport(format!(
-                "the broker accepts none of the versions of {api:?} requests that the direct producer sends; set \
-                 kafka.producer to librdkafka"
-            ))
-        })?;
+        self.call_within(self.options.lookup_timeout, api, put_body, parse).await
+    }
+
+    async fn call_within<T>(
+        &mut self,
+        limit: Duration,
+        api: Api,
+        put_body: impl FnOnce(&mut Frame),
+        parse: impl FnOnce(&mut Reader<'_>) -> Option<T>,
+    ) -> Result<T, ConnectionError> {
+        let version = self.version(api)?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let mut frame = Frame::new(api, version, self.correlation_id, &self.options.client_id);
         put_body(&mut frame);
-        let limit = self.options.response_timeout;
-        let limit = if api == Api::Produce { limit } else { limit.min(LOOKUP_TIMEOUT) };
         let response = timeout(limit, self.exchange(frame)).await;
         let response = response.unwrap_or_else(|_| Err(timed_out(&format!("{api:?} request"), limit)))?;
         self.used_at = Instant::now();

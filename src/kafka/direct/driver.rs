@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{AbortHandle, LocalBoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, sleep_until};
 
-use super::Shared;
 use super::connection::{Connection, ConnectionError, Connector};
 use super::engine::{Action, Link, Outcome};
 use super::protocol::Response;
+use super::{FailedAddresses, Shared};
 use crate::config::Settings;
 use crate::config::kafka::without_secrets;
 use crate::diagnosis::Diagnosis;
@@ -32,11 +31,14 @@ pub(super) struct Driver {
     generation: u32,
     /// The address of each connection, for error messages.
     addresses: BTreeMap<Link, String>,
+    /// Cancels the latest action of each connection.
+    cancellations: BTreeMap<Link, AbortHandle>,
     warnings: RepeatFilter,
 }
 
 /// A finished action. The response is `None` if the action has opened the connection.
-type Completion<'a> = (Link, Result<(Connection<'a>, Option<Response>), ConnectionError>);
+type Completion<'a> = (Link, ActionResult<'a>);
+type ActionResult<'a> = Result<(Connection<'a>, Option<Response>), ConnectionError>;
 
 impl Driver {
     pub(super) fn new(
@@ -53,14 +55,16 @@ impl Driver {
             mailbox: mailbox.clone(),
             generation,
             addresses: BTreeMap::new(),
+            cancellations: BTreeMap::new(),
             warnings: RepeatFilter::default(),
         }
     }
 
     /// Runs until the producer is closed. Then it returns the remaining records, and reports the generation as dropped.
-    pub(super) fn run(mut self) {
+    pub(super) fn run(mut self, failed_addresses: Arc<FailedAddresses>) {
+        let connector = Connector::new(&self.settings, &self.credentials, failed_addresses);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        match (runtime.map_err(|error| error.to_string()), Connector::new(&self.settings, &self.credentials)) {
+        match (runtime.map_err(|error| error.to_string()), connector) {
             (Ok(runtime), Ok(connector)) => {
                 runtime.block_on(self.serve(&connector));
                 // A name that is still being resolved must not delay the reports.
@@ -120,21 +124,47 @@ impl Driver {
         match action {
             Action::Connect { link, address } => {
                 self.addresses.insert(link, address.clone());
-                Some(async move { (link, connector.open(&address).await.map(|opened| (opened, None))) }.boxed_local())
+                Some(self.cancelable(link, async move { connector.open(&address).await.map(|opened| (opened, None)) }))
             }
             Action::Send { link, request } => {
                 let mut connection = idle.remove(&link).expect("the engine sends only on an idle connection");
+                let limit = self.shared.engine().response_timeout();
                 let exchange = async move {
-                    let response = connection.send(request).await;
-                    (link, response.map(|response| (connection, Some(response))))
+                    let response = connection.send(request, limit).await;
+                    if response.is_err() {
+                        connector.avoid_address_of(&connection);
+                    }
+                    response.map(|response| (connection, Some(response)))
                 };
-                Some(exchange.boxed_local())
+                Some(self.cancelable(link, exchange))
             }
             Action::Close(link) => {
                 idle.remove(&link)?.close_gracefully();
                 None
             }
+            Action::Discard(link) => {
+                let connection = idle.remove(&link)?;
+                connector.avoid_address_of(&connection);
+                connection.close_gracefully();
+                None
+            }
+            Action::Abandon(link) => {
+                self.cancellations.remove(&link)?.abort();
+                None
+            }
         }
+    }
+
+    fn cancelable<'a>(
+        &mut self,
+        link: Link,
+        action: impl Future<Output = ActionResult<'a>> + 'a,
+    ) -> LocalBoxFuture<'a, Completion<'a>> {
+        const ABANDONED: &str = "no response has arrived, and the cluster now names another leader or address";
+        let (action, cancellation) = abortable(action);
+        self.cancellations.insert(link, cancellation);
+        let abandoned = |_| Err(ConnectionError::Transport(ABANDONED.to_owned()));
+        async move { (link, action.await.unwrap_or_else(abandoned)) }.boxed_local()
     }
 
     fn complete<'a>(&mut self, (link, result): Completion<'a>, idle: &mut BTreeMap<Link, Connection<'a>>) {
@@ -163,14 +193,13 @@ impl Driver {
         };
         let address = self.addresses.get(&link).map_or("", String::as_str);
         let id = if link.broker < 0 { "bootstrap".to_owned() } else { link.broker.to_string() };
-        let (code, why) = match error {
-            ConnectionError::Disconnected => (None, "Disconnected".to_owned()),
-            ConnectionError::Transport(why) => (Some(Code::BrokerTransportFailure), why),
-            ConnectionError::Login(why) => (Some(Code::Authentication), why),
-        };
+        let (code, why) = error.into_parts();
         let text = without_secrets(&format!("{address}/{id}: {why}"));
-        if is_harmless || code.is_none() || !self.warnings.admit(&text, Instant::now()) {
+        if is_harmless || !self.warnings.admit(&text, Instant::now()) {
             tracing::debug!("{text}");
+        } else if code.is_none() {
+            // A broker closes its connections in every rolling restart.
+            tracing::info!("{text}");
         } else {
             // This is never logged as an error, because the relay's state shows whether the user must act.
             tracing::warn!("{text}");
@@ -185,6 +214,7 @@ impl Driver {
         }
         self.mailbox.put(|inbox| {
             inbox.all_brokers_down |= is_cut_off;
+            inbox.broker_errors.insert(link.broker, diagnosis.clone().unwrap_or_else(|| Diagnosis::new(&text, "")));
             match diagnosis {
                 Some(diagnosis) => inbox.error = Some(diagnosis),
                 None => inbox.disconnect = Some(text),

@@ -14,6 +14,7 @@ use super::batch::{self, HEADER_BYTES};
 use super::options::Limits;
 use super::protocol::{PARTITION_OVERHEAD, ProducerId, Request};
 use crate::kafka::client::wire_size;
+use crate::kafka::repeats::RepeatFilter;
 use crate::message::router::Record;
 
 mod brokers;
@@ -45,6 +46,11 @@ pub struct Engine {
     queues: Queues,
     brokers: Brokers,
     lookups: Lookups,
+    /// The time at which the leaders of all topics are looked up again.
+    refresh_at: Option<Instant>,
+    /// Whether the sink has asked for a lookup that no broker has answered yet.
+    doubts_leaders: bool,
+    logged_errors: RepeatFilter,
     /// The reason why nothing more is sent.
     fatal_error: Option<Code>,
     /// The batches with a lower number no longer wait for `linger.ms`.
@@ -66,6 +72,10 @@ pub enum Action {
     Send { link: Link, request: Request },
     /// Closes an idle connection.
     Close(Link),
+    /// Closes an idle connection that leads to the wrong place. The next one should try another address of the host.
+    Discard(Link),
+    /// Resets a connection that is busy or being opened. The result is [`Engine::on_lost`].
+    Abandon(Link),
 }
 
 /// The partitions that could be sent to one broker, with the oldest first.
@@ -88,6 +98,9 @@ impl Engine {
             cluster_id: None,
             producer_id: None,
             queues: Queues::default(),
+            refresh_at: None,
+            doubts_leaders: false,
+            logged_errors: RepeatFilter::default(),
             fatal_error: None,
             released_before: 0,
             next_poll: None,
@@ -178,6 +191,25 @@ impl Engine {
         self.needs_poll |= std::mem::take(&mut self.has_lingering);
     }
 
+    /// Causes a lookup. A request that gets no response would not cause one until it times out.
+    pub fn refresh_leaders(&mut self) {
+        self.doubts_leaders = true;
+        self.needs_poll = true;
+    }
+
+    /// Returns the time limit of a Produce request that is sent now.
+    pub fn response_timeout(&self) -> Duration {
+        self.limits.response_timeout
+    }
+
+    pub fn set_response_timeout(&mut self, limit: Duration) {
+        self.limits.response_timeout = limit;
+    }
+
+    fn is_refresh_due(&self, now: Instant) -> bool {
+        self.refresh_at.is_some_and(|at| now >= at)
+    }
+
     /// Adds the steps that are due to `actions`, and returns the time of the next poll. The caller must also poll after
     /// each event of a connection.
     pub fn poll(&mut self, now: Instant, actions: &mut Vec<Action>) -> Option<Instant> {
@@ -185,8 +217,10 @@ impl Engine {
         if self.fatal_error.is_some() {
             return None;
         }
+        self.brokers.end_unwanted_links(now, actions);
         let (ready, lacks_leader) = self.ready_partitions(now);
-        let needs_lookup = lacks_leader || self.producer_id.is_none() || !self.brokers.are_known();
+        let may_be_outdated = self.doubts_leaders || self.is_refresh_due(now);
+        let needs_lookup = lacks_leader || may_be_outdated || self.producer_id.is_none() || !self.brokers.are_known();
         if needs_lookup {
             self.look_up(now, actions);
         } else {
@@ -202,7 +236,7 @@ impl Engine {
                 self.produce(broker, &keys, producer_id, now, actions);
             }
         }
-        self.next_poll = next_poll.filter(|_| needs_lookup || self.queues.has_waiting());
+        self.next_poll = if needs_lookup || self.queues.has_waiting() { next_poll } else { self.refresh_at };
         self.next_poll
     }
 
@@ -234,6 +268,7 @@ impl Engine {
         let Some(link) = self.lookups.next_link(&mut self.brokers, now, actions) else { return };
         let request = match self.producer_id {
             None => Request::ProducerId,
+            Some(_) if self.is_refresh_due(now) => Request::Metadata(self.queues.all_topics()),
             Some(_) => Request::Metadata(self.queues.topics_in_use()),
         };
         self.brokers.occupy(link, Vec::new());

@@ -8,6 +8,10 @@ use super::codec::Codec;
 use crate::config::Settings;
 use crate::config::kafka::is_event_hubs;
 use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
+use crate::kafka::timeouts::Timeouts;
+
+/// The time limit of the requests that a broker answers from its memory.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings that the engine applies.
 #[derive(Clone, Debug)]
@@ -24,6 +28,10 @@ pub struct Limits {
     pub has_default_linger: bool,
     pub retry_backoff: (Duration, Duration),
     pub reconnect_backoff: (Duration, Duration),
+    /// How long the producer waits for the response to a Produce request.
+    pub response_timeout: Duration,
+    /// The age at which the brokers and the leaders are looked up again.
+    pub metadata_max_age: Duration,
     /// See [`ProducerFailureMode::Isolating`].
     pub is_isolating: bool,
     pub is_event_hubs: bool,
@@ -35,8 +43,8 @@ pub(super) struct ConnectionOptions {
     pub codec: Codec,
     /// How long a broker waits for its replicas.
     pub replication_timeout: Duration,
-    /// How long the producer waits for a response.
-    pub response_timeout: Duration,
+    /// The time limit of all requests but Produce.
+    pub lookup_timeout: Duration,
     /// The time limit for connecting and logging in.
     pub setup_timeout: Duration,
     /// An unused connection is closed after this time.
@@ -68,6 +76,8 @@ impl Limits {
             has_default_linger: !settings.kafka.properties.contains_key("linger.ms"),
             retry_backoff: backoff("retry.backoff.ms", "retry.backoff.max.ms", 1_000),
             reconnect_backoff: backoff("reconnect.backoff.ms", "reconnect.backoff.max.ms", 5_000),
+            response_timeout: Timeouts::new(settings).response,
+            metadata_max_age: metadata_max_age(settings),
             is_isolating: kind == ProducerFailureMode::Isolating,
             is_event_hubs: settings.kafka.brokers.as_deref().is_some_and(is_event_hubs),
         }
@@ -76,6 +86,7 @@ impl Limits {
 
 impl ConnectionOptions {
     pub(super) fn new(settings: &Settings) -> ConnectionOptions {
+        let timeouts = Timeouts::new(settings);
         let family = text(settings, "broker.address.family");
         ConnectionOptions {
             client_id: client_id(settings).to_owned(),
@@ -83,8 +94,8 @@ impl ConnectionOptions {
                 text(settings, "compression.type").unwrap_or("none"),
                 value(settings, "compression.level"),
             ),
-            replication_timeout: millis(settings, "request.timeout.ms", 30_000),
-            response_timeout: millis(settings, "socket.timeout.ms", 60_000),
+            replication_timeout: timeouts.replication,
+            lookup_timeout: timeouts.response.min(LOOKUP_TIMEOUT),
             setup_timeout: millis(settings, "socket.connection.setup.timeout.ms", 30_000),
             idle_timeout: Some(millis(settings, "connections.max.idle.ms", 180_000)).filter(|idle| !idle.is_zero()),
             response_bytes_max: value(settings, "receive.message.max.bytes").unwrap_or(100_000_000),
@@ -93,6 +104,13 @@ impl ConnectionOptions {
             allows_ipv6: family != Some("v4"),
         }
     }
+}
+
+/// The lower of the two properties applies. An interval that is not positive is disabled.
+fn metadata_max_age(settings: &Settings) -> Duration {
+    let max_age = millis(settings, "metadata.max.age.ms", 900_000);
+    let interval: i64 = value(settings, "topic.metadata.refresh.interval.ms").unwrap_or(300_000);
+    if interval > 0 { max_age.min(Duration::from_millis(interval.cast_unsigned())) } else { max_age }
 }
 
 fn client_id(settings: &Settings) -> &str {

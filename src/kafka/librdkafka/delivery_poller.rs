@@ -49,6 +49,26 @@ impl<C: ProducerContext + 'static> PolledProducer<C> {
         }
     }
 
+    /// Changes `socket.timeout.ms`, which librdkafka reads whenever it creates a request.
+    ///
+    /// librdkafka has no function for this, so a test verifies the effect. A new producer would have a new id, and the
+    /// broker could then store a late copy of a request that has timed out.
+    pub(crate) fn set_socket_timeout(&self, limit: Duration) {
+        let millis = format!("{}\0", limit.as_millis());
+        // SAFETY: the configuration belongs to the client, and both texts are terminated. The call frees nothing. It
+        // stores one aligned integer, which the client's threads read without a lock, and either value is valid for them.
+        unsafe {
+            let settings = native::rd_kafka_conf(self.native()).cast_mut();
+            native::rd_kafka_conf_set(
+                settings,
+                c"socket.timeout.ms".as_ptr(),
+                millis.as_ptr().cast(),
+                ptr::null_mut(),
+                0,
+            );
+        }
+    }
+
     /// Stops the producer from sending, and fails its queued records. Requests in flight still get their responses.
     ///
     /// After a purge alone, librdkafka would retry a batch that is now in flight, although the earlier batches of its
@@ -195,6 +215,25 @@ mod tests {
             reported.recv_timeout(Duration::from_millis(10)).ok()
         });
         assert_eq!(report, Some((0, true)));
+    }
+
+    #[test]
+    fn a_running_producer_applies_a_new_socket_timeout() {
+        let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
+        let (reports, reported) = channel();
+        let mut config = ClientConfig::new();
+        config
+            .set("bootstrap.servers", cluster.bootstrap_servers())
+            .set("socket.timeout.ms", "500")
+            .set("retries", "0");
+        let producer = config.create_with_context(ReportForwardingContext(reports)).unwrap();
+        let poller = PolledProducer::start(producer).unwrap();
+        poller.set_socket_timeout(Duration::from_secs(60));
+        for (ticket, round_trip) in [Duration::ZERO, Duration::from_secs(3)].into_iter().enumerate() {
+            cluster.broker_round_trip_time(1, round_trip).unwrap();
+            send(&poller, ticket);
+            assert_eq!(reported.recv_timeout(Duration::from_secs(60)), Ok((ticket, true)));
+        }
     }
 
     #[test]

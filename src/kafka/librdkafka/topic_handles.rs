@@ -64,6 +64,20 @@ impl TopicHandles {
         }
     }
 
+    /// Requests the topic's metadata without waiting for it. librdkafka applies the response anyway, and then abandons its
+    /// requests to a broker that the cluster no longer lists.
+    pub(crate) fn request_metadata(&mut self, name: &Arc<str>) {
+        let Ok(topic) = self.topic(name) else { return };
+        let mut metadata = ptr::null();
+        // SAFETY: the client and the topic are alive, and we own the metadata if it has arrived at once.
+        unsafe {
+            native::rd_kafka_metadata(self.client, 0, topic, &raw mut metadata, 0);
+            if !metadata.is_null() {
+                native::rd_kafka_metadata_destroy(metadata);
+            }
+        }
+    }
+
     fn topic(&mut self, name: &Arc<str>) -> Result<*mut native::rd_kafka_topic_t, Code> {
         if let Some((last, handle)) = &self.last
             && Arc::ptr_eq(last, name)

@@ -13,10 +13,10 @@ use crate::kafka::repeats::RepeatFilter;
 
 /// A connection error may concern only one broker, so it is reported only after records have waited this long.
 const FAILING_AFTER: Duration = Duration::from_secs(2);
-/// A producer is suspected of hanging after this long without a report. The time doubles up to the maximum while
-/// nothing is delivered.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+/// Without an error, the brokers count as unreachable after this long without a report.
+const SILENT_AFTER: Duration = Duration::from_secs(10);
+/// The time after which a producer is suspected of hanging doubles up to this maximum while restarts do not help.
+pub(super) const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// A record that is in flight this long triggers a probe: its topic may have been deleted.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Probes are at least this far apart, because each one creates a client.
@@ -47,6 +47,7 @@ pub(crate) struct BrokerWatch {
     /// The time of the last report, or of the first record after an idle period.
     pub silent_since: Instant,
     connected: bool,
+    first_stall_timeout: Duration,
     stall_timeout: Duration,
     /// This is `None` while a probe is running.
     next_probe: Option<Instant>,
@@ -55,7 +56,7 @@ pub(crate) struct BrokerWatch {
 }
 
 impl BrokerWatch {
-    pub(crate) fn new(now: Instant) -> BrokerWatch {
+    pub(crate) fn new(stall_timeout: Duration, now: Instant) -> BrokerWatch {
         BrokerWatch {
             cluster: None,
             error: None,
@@ -68,14 +69,15 @@ impl BrokerWatch {
             without_leader: Vec::new(),
             silent_since: now,
             connected: false,
-            stall_timeout: STALL_TIMEOUT,
+            first_stall_timeout: stall_timeout,
+            stall_timeout,
             next_probe: Some(now),
             next_heartbeat: Some(now + HEARTBEAT_EVERY),
         }
     }
 
     pub(crate) fn is_connected(&self, idle: bool, now: Instant) -> bool {
-        let timeout = if self.error.is_some() { FAILING_AFTER } else { STALL_TIMEOUT };
+        let timeout = if self.error.is_some() { FAILING_AFTER } else { SILENT_AFTER };
         self.connected
             && self.other_cluster.is_none()
             && (idle || now <= self.after_throttling(self.silent_since) + timeout)
@@ -98,7 +100,7 @@ impl BrokerWatch {
 
     /// Whether a quota explains why records wait.
     pub(crate) fn is_throttled(&self, now: Instant) -> bool {
-        self.throttled_until.is_some_and(|until| now <= until + STALL_TIMEOUT)
+        self.throttled_until.is_some_and(|until| now <= until + SILENT_AFTER)
     }
 
     pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool) {
@@ -165,7 +167,7 @@ impl BrokerWatch {
 
     pub(crate) fn on_delivery(&mut self, now: Instant) {
         (self.connected, self.error, self.disconnect) = (true, None, None);
-        (self.silent_since, self.stall_timeout) = (now, STALL_TIMEOUT);
+        (self.silent_since, self.stall_timeout) = (now, self.first_stall_timeout);
         self.next_heartbeat = self.next_heartbeat.map(|_| now + HEARTBEAT_EVERY);
     }
 
@@ -192,12 +194,13 @@ impl BrokerWatch {
         // A partition below `min.insync.replicas` also rejects a new producer, and the records that only its leader has
         // stored would be duplicated.
         let explained = self.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);
-        let timeout = if explained { STALL_TIMEOUT_MAX } else { self.stall_timeout };
+        let longest = STALL_TIMEOUT_MAX.max(self.first_stall_timeout);
+        let timeout = if explained { longest } else { self.stall_timeout };
         let since = pool_silent_since.map_or(self.silent_since, |since| since.min(self.silent_since));
         let silence =
             Some(now.saturating_duration_since(self.after_throttling(since))).filter(|silence| *silence > timeout)?;
-        // A broker that is only slow must not cause a restart every ten seconds.
-        self.stall_timeout = (self.stall_timeout * 2).min(STALL_TIMEOUT_MAX);
+        // A broker that is only slow must not cause one restart after another.
+        self.stall_timeout = (self.stall_timeout * 2).min(longest);
         Some(silence)
     }
 }

@@ -142,10 +142,10 @@ fn producers_send_nothing_beside_an_oversize_record() {
 fn producers_isolate_for_a_thousand_deliveries() {
     let mut producers = Producers::new(&Settings::default(), Instant::now());
     producers.require_cluster(CLUSTER);
-    producers.set_isolation(true);
+    producers.isolation.begin();
     producers.restart(100, &Calls::default()).unwrap();
     assert!(producers.survives_poison() && producers.accept_records(true) && !producers.accept_records(false));
-    assert_eq!(Vec::from_iter((1..2_000).filter(|_| producers.delivery_ends_isolation())), [1_000]);
+    assert_eq!(Vec::from_iter((1..2_000).filter(|_| producers.isolation.ends_with_delivery())), [1_000]);
     assert!(!producers.survives_poison());
 }
 
@@ -206,7 +206,7 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
 #[test]
 fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
     let start = Instant::now();
-    let mut watch = BrokerWatch::new(start);
+    let mut watch = BrokerWatch::new(10 * SECOND, start);
     let at = |seconds: u32| start + seconds * SECOND;
     assert_eq!([2, 4, 20].map(|now| watch.start_probe(start, at(now))), [false, true, false]);
     watch.finish_probe(None, Vec::new(), at(20));
@@ -221,7 +221,7 @@ fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
 #[test]
 fn after_a_broker_has_closed_an_idle_connection_a_heartbeat_decides_whether_it_is_gone() {
     let now = Instant::now();
-    let mut watch = BrokerWatch::new(now);
+    let mut watch = BrokerWatch::new(10 * SECOND, now);
     let cluster = ClusterIdentity { id: CLUSTER.to_owned(), brokers: 1 };
     watch.on_cluster(Ok(cluster.clone()), now);
     for answer in [Ok(cluster), Err("no answer".to_owned())] {
@@ -236,7 +236,7 @@ fn after_a_broker_has_closed_an_idle_connection_a_heartbeat_decides_whether_it_i
 #[test]
 fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
     let start = Instant::now();
-    let mut watch = BrokerWatch::new(start);
+    let mut watch = BrokerWatch::new(10 * SECOND, start);
     let now = start + 11 * SECOND;
     watch.on_delivery(now);
     assert_eq!(watch.take_stall(Some(now), now), None);

@@ -17,7 +17,7 @@ use crate::config::Settings;
 use crate::kafka::TopicIndex;
 use crate::kafka::client::Client;
 use crate::kafka::reading::read_back::{
-    CommitTime, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse, TailTruncation,
+    CommitTime, IdentityHeaders, PartitionTailHashes, TailError, TailRequest, TailResponse, TailTruncation,
 };
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
@@ -35,7 +35,8 @@ pub(crate) struct Deduplication {
     last_request: u64,
     /// A partition without an entry has no more duplicates.
     topics: HashMap<TopicIndex, HashMap<u32, TailState>>,
-    warned: bool,
+    warned_of_denial: bool,
+    warned_of_failure: bool,
 }
 
 enum TailState {
@@ -68,7 +69,8 @@ impl Deduplication {
             clock_ahead_ms: 0,
             last_request: 0,
             topics: HashMap::new(),
-            warned: false,
+            warned_of_denial: false,
+            warned_of_failure: false,
         }
     }
 
@@ -158,15 +160,20 @@ impl Deduplication {
     pub(crate) fn on_response(&mut self, topic: TopicIndex, response: TailResponse) {
         let Some(partitions) = self.topics.get_mut(&topic) else { return };
         let topic = &*response.topic;
-        if let Err(error) = &response.tails
-            && !std::mem::replace(&mut self.warned, true)
-        {
-            tracing::warn!(
-                topic,
-                %error,
-                "topics cannot be read back, so rows that were published but not confirmed before a crash are \
-                 published again: allow READ on the topics, or set read_back = false"
-            );
+        if let Err(error) = &response.tails {
+            let (warned, remedy) = if matches!(error, TailError::NotAllowed { .. }) {
+                (&mut self.warned_of_denial, "allow READ on the topics, or set read_back = false")
+            } else {
+                (&mut self.warned_of_failure, "check the brokers and the connections to them")
+            };
+            if !std::mem::replace(warned, true) {
+                tracing::warn!(
+                    topic,
+                    %error,
+                    "topics cannot be read back, so rows that were published but not confirmed before a crash are \
+                     published again: {remedy}"
+                );
+            }
         }
         let mut tails = response.tails.iter().flatten();
         if tails.any(|(_, tail)| tail.truncation() == Some(TailTruncation::Time)) {

@@ -12,7 +12,8 @@
 //! sink treats a rejected record as poison only if it was alone in its batch, or if the broker's error identifies it.
 //! Otherwise, the sink temporarily sends records one at a time, starting with those that were rejected. The invalid
 //! record is then rejected alone, which identifies it. This search ends after 1,000 records. During the search, only
-//! one record is in flight, so a rejection normally does not require a new producer.
+//! one record is in flight, so a rejection normally does not require a new producer. For that reason, the sink also
+//! sends records one at a time while poison records are frequent (`isolation`).
 //!
 //! A record that appears to exceed its topic's size limit is also sent alone, by a separate producer, so that the
 //! broker can decide whether it is too large. If the broker rejects it, the sink does not need to replace its other
@@ -33,7 +34,6 @@ use super::proof::FailedProof;
 use super::{KafkaSink, SinkPhase, backoff};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
-use crate::kafka::metadata::{MetadataRequest, TopicHealthReport};
 use crate::kafka::refusal::{FailureCause, TOO_LARGE, TopicProblem, classify};
 use crate::kafka::{Delivery, Ticket};
 use crate::units::counted;
@@ -85,11 +85,17 @@ impl KafkaSink {
 
     pub(super) fn queue_failure(&mut self, report: FailedReport, now: Instant) {
         self.brokers.silent_since = now;
+        let cause = classify(report.code, true, report.detail.as_deref());
         match &mut self.mode {
             SinkPhase::Producing { .. } => {
                 let detail = report.detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
                 let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
-                self.drain(classify(report.code, true, None).label(), text, true, now);
+                if matches!(cause, FailureCause::Poison(_)) && self.producers.survives_poison() {
+                    // Nothing else is in flight, so this drain ends at once and keeps the producer.
+                    self.begin_drain(text, true, now);
+                } else {
+                    self.drain(classify(report.code, true, None).label(), text, true, now);
+                }
                 self.producers.spare_first(now);
             }
             // A record has failed during a planned restart. Without a purge, the records behind it may never return.
@@ -98,7 +104,6 @@ impl KafkaSink {
             }
             SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
-        let cause = classify(report.code, true, report.detail.as_deref());
         let concerns_all = !matches!(cause, FailureCause::Transient | FailureCause::NotAtFault);
         self.producers.on_failure(report.generation, concerns_all);
         self.pending.failed.push(Box::new(report));
@@ -118,6 +123,10 @@ impl KafkaSink {
             tracing::info!(reason, "walpost restarts the Kafka producer: {text}");
         }
         self.rebuilds.push(reason);
+        self.begin_drain(text, purge, now);
+    }
+
+    fn begin_drain(&mut self, text: String, purge: bool, now: Instant) {
         // Returned records must go before those in the topic queues.
         self.pending.held.move_all_to_main();
         self.mode = SinkPhase::Draining { text, since: now, purge_at: purge.then_some(now) };
@@ -193,7 +202,7 @@ impl KafkaSink {
         let fatal = self.producers.fatal_error().filter(|code| classify(*code, false, None) == FailureCause::Route);
         let mut problems = BTreeMap::new();
         let mut transient = false;
-        let mut poison = false;
+        let mut poison = 0;
         for mut report in failed {
             if let (Code::PurgeQueue | Code::Fatal, Some(fatal)) = (report.code, fatal) {
                 report.code = fatal;
@@ -201,11 +210,11 @@ impl KafkaSink {
             let topic = self.topics.id(&report.record.topic);
             match classify(report.code, self.producers.was_alone_in_batch(&report.record), report.detail.as_deref()) {
                 FailureCause::Poison(reason) => {
-                    poison = true;
+                    poison += 1;
                     deliveries.push(self.mark_poison(&report, reason));
                 }
                 FailureCause::PoisonInBatch => {
-                    self.producers.set_isolation(true);
+                    self.producers.isolation.begin();
                     self.topics
                         .on_batch_rejected(topic, classify(report.code, true, None) == FailureCause::Poison(TOO_LARGE));
                 }
@@ -218,6 +227,9 @@ impl KafkaSink {
             }
             self.pending.held.push(HoldQueueId::Main, report.ticket, topic, report.record);
         }
+        if poison > 0 {
+            self.producers.isolation.on_poison(poison, self.lag);
+        }
         for (name, problem) in problems {
             self.topics.block(&name, problem, now);
         }
@@ -227,7 +239,7 @@ impl KafkaSink {
             self.back_off(now);
         }
         // A producer that has failed is kept only after poison, and never after a stall.
-        let is_kept = self.producers.keep_first(now) || poison && !transient && self.producers.survives_poison();
+        let is_kept = self.producers.keep_first(now) || (poison > 0 && !transient && self.producers.survives_poison());
         if !is_kept {
             self.restart_producer(now);
         }
@@ -285,52 +297,9 @@ impl KafkaSink {
         self.pending = PendingRecords::default();
         self.topics.on_release();
         self.attempts = 0;
-        self.producers.set_isolation(false);
+        self.producers.isolation.end();
+        self.overdue.observe(None, Instant::now());
         self.topics.apply_partition_counts();
         self.restart_producer(Instant::now());
-    }
-
-    pub(super) fn probe_if_overdue(&mut self, now: Instant) {
-        let SinkPhase::Producing { .. } = self.mode else { return };
-        let Some(sent_at) = self.pending.in_flight().next().map(|(_, oldest)| oldest.sent_at) else { return };
-        if !self.brokers.is_throttled(now)
-            && let Some(limit) = self.producers.limit_if_refused(sent_at, now)
-        {
-            let text = format!(
-                "an additional producer gets no response from a broker, which may limit its connections; the pool is now \
-                 limited to {limit} (kafka.max_producers)"
-            );
-            self.drain("stalled", text, true, now);
-            self.producers.spare_first(now);
-        } else if self.brokers.start_probe(sent_at, now) {
-            // Only topics with records in flight are probed, because an unused one may have been deleted on purpose.
-            let topics = BTreeSet::from_iter(self.pending.in_flight().map(|(_, entry)| self.topics.name(entry.topic)));
-            self.client.request(MetadataRequest::Probe(topics.into_iter().collect()));
-        }
-    }
-
-    pub(super) fn on_probe(&mut self, result: TopicHealthReport, now: Instant) {
-        self.brokers.finish_probe(result.under_min_isr, result.without_leader, now);
-        if self.pending.is_idle() {
-            return;
-        }
-        if let Some(topic) = result.missing {
-            // librdkafka retries for half a minute before it reports this. If the topic is recreated meanwhile, the
-            // broker does not know this producer there: see `partitions`.
-            self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it has been deleted"), now);
-            self.drain("route", format!("the topic {topic:?} has been deleted"), true, now);
-        }
-        // If new clients cannot connect, only the first producer shows that the cluster works.
-        let has_alternative = result.healthy || !result.reachable && self.producers.can_spare_first(now);
-        if has_alternative
-            && matches!(self.mode, SinkPhase::Producing { .. })
-            && let Some(silence) = self.brokers.take_stall(self.producers.silent_since(), now)
-        {
-            let seconds = silence.as_secs();
-            let other = if result.healthy { "a new client" } else { "another producer" };
-            let text = format!("it has had no answer for {seconds} s, although the brokers answer {other}");
-            self.drain("stalled", text, true, now);
-            self.producers.spare_first(now);
-        }
     }
 }

@@ -34,6 +34,10 @@ struct Cluster {
     used: Vec<u32>,
     is_probed: bool,
     flushes: usize,
+    /// The latest time limit of each producer in seconds, by generation.
+    response_timeouts: BTreeMap<u32, u64>,
+    /// The generations that were asked to look up leaders.
+    refreshed: BTreeSet<u32>,
 }
 
 #[derive(Clone, Default)]
@@ -78,6 +82,14 @@ impl RecordProducer for ScriptedProducer {
 
     fn flush(&self) {
         self.client.cluster().flushes += 1;
+    }
+
+    fn refresh_leaders(&self, _: &Arc<str>) {
+        self.client.cluster().refreshed.insert(self.generation);
+    }
+
+    fn set_response_timeout(&self, limit: Duration) {
+        self.client.cluster().response_timeouts.insert(self.generation, limit.as_secs());
     }
 
     fn cluster_id(&self) -> Option<&str> {
@@ -187,7 +199,7 @@ async fn a_silent_additional_producer_returns_its_partitions_to_the_first() {
     assert!(fixture.client.cluster().used.len() > 1);
     fixture.client.cluster().bootstrap = None;
     fixture.client.cluster().mutes_additional = true;
-    fixture.run(20, 4, 1).await;
+    fixture.run(30, 4, 1).await;
     fixture.run(2, 0, 1).await;
     assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (fixture.sent, vec!["stalled"]));
 }
@@ -259,4 +271,19 @@ async fn the_users_linger_replaces_the_producers_of_a_backlog() {
         fixture.run(4, 200, 100).await;
         assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_delivers() {
+    let mut fixture = Fixture::new();
+    fixture.run(5, 4, 1).await;
+    assert!(fixture.client.cluster().refreshed.is_empty());
+    for (is_muted, limits) in [(true, [15, 60]), (false, [15, 15])] {
+        fixture.client.cluster().mutes_additional = is_muted;
+        fixture.run(14, 4, 1).await;
+        let cluster = fixture.client.cluster();
+        assert_eq!([1, 2].map(|generation| cluster.response_timeouts[&generation]), limits);
+        assert!(cluster.refreshed.is_superset(&[1, 2].into()));
+    }
+    assert!(fixture.sink.take_rebuilds().is_empty());
 }

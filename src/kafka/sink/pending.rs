@@ -1,6 +1,6 @@
 //! Tracks the records that the sink has accepted and not yet settled. This module does no I/O.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroI64;
 use std::time::SystemTime;
 
@@ -74,6 +74,11 @@ impl PendingRecord {
         PendingRecord { timestamp, committed, ..self }
     }
 
+    /// Returns the generation of the producer that has the record.
+    pub(crate) fn generation(&self) -> Option<u32> {
+        if let RecordState::InFlight(generation) = self.state { Some(generation) } else { None }
+    }
+
     pub(crate) fn delivery(&self, ticket: usize, at: Instant) -> Delivery {
         let publish_latency = at.saturating_duration_since(self.sent_at);
         Delivery::Delivered { ticket: Ticket(ticket), topic: self.topic, bytes: self.bytes, publish_latency, at }
@@ -108,6 +113,17 @@ impl PendingRecords {
     #[cfg(test)]
     pub(crate) fn in_flight_count(&self) -> usize {
         self.in_flight
+    }
+
+    /// Returns when the oldest record of each producer was sent.
+    pub(crate) fn oldest_by_generation(&self) -> BTreeMap<u32, Instant> {
+        let mut oldest = BTreeMap::new();
+        for entry in &self.entries {
+            if let Some(generation) = entry.generation() {
+                oldest.entry(generation).or_insert(entry.sent_at);
+            }
+        }
+        oldest
     }
 
     /// Whether the producer of this generation still owes a report.

@@ -125,6 +125,15 @@ impl ProducerPool {
         self.members.iter().map(|member| &*member.producer)
     }
 
+    pub(crate) fn with_generations(&self) -> impl Iterator<Item = (&dyn RecordProducer, u32)> {
+        self.producers().zip(self.members.iter().map(|member| member.generation))
+    }
+
+    /// Returns the broker that acknowledged the partition's latest record.
+    pub(crate) fn last_broker(&mut self, (topic, partition): PartitionId) -> Option<i32> {
+        self.partitions.get_mut(topic, partition).leader
+    }
+
     pub(crate) fn is_first(&self, generation: u32) -> bool {
         self.members.first().is_some_and(|first| first.generation == generation)
     }

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::backoff;
 use super::held::HoldQueueId;
+use super::isolation::Isolation;
 use super::pending::PendingRecord;
 use super::pool::connection_load::PartitionId;
 use super::pool::flushing::FlushLimiter;
@@ -32,8 +33,6 @@ use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::message::router::Record;
 
-/// The number of deliveries after which isolation ends and batching resumes.
-const ISOLATED_DELIVERIES: usize = 1_000;
 /// The time within which the first producer or the oversize producer must reach the cluster. It doubles with each
 /// replacement, because the relay cannot continue without them however slow their connections are.
 const CONNECT_WITHIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(80));
@@ -64,8 +63,7 @@ pub(crate) struct Producers {
     /// Whether the current drain leaves the first producer running.
     spares_first: bool,
     last_generation: u32,
-    /// The number of deliveries until batching resumes.
-    isolated_left: usize,
+    pub(super) isolation: Isolation,
     /// A size that overrides the sizer's.
     #[cfg(feature = "simulation")]
     pub scripted_size: Option<Box<dyn FnMut(Instant) -> usize + Send>>,
@@ -103,7 +101,7 @@ impl Producers {
             connect_timeouts: 0,
             spares_first: false,
             last_generation: 0,
-            isolated_left: 0,
+            isolation: Isolation::default(),
             #[cfg(feature = "simulation")]
             scripted_size: None,
         }
@@ -113,7 +111,7 @@ impl Producers {
     pub(crate) fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
         self.close();
         self.sizer.fall_back(1, Instant::now());
-        let kind = if self.isolated_left > 0 {
+        let kind = if self.isolation.is_on() {
             ProducerFailureMode::Isolating
         } else {
             ProducerFailureMode::Gapless { batch_size, role: PoolRole::First }
@@ -285,6 +283,16 @@ impl Producers {
         is_spared && self.fatal_error().is_none()
     }
 
+    pub(crate) fn with_generations(&self) -> impl Iterator<Item = (&dyn RecordProducer, u32)> {
+        let oversize =
+            self.oversize.iter().map(|(producer, generation)| (&**producer as &dyn RecordProducer, *generation));
+        self.pool.with_generations().chain(oversize)
+    }
+
+    pub(crate) fn last_broker(&mut self, partition: PartitionId) -> Option<i32> {
+        self.pool.last_broker(partition)
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         self.kind.is_some()
     }
@@ -304,7 +312,7 @@ impl Producers {
 
     /// Returns false while a record that must be alone is in flight. `idle` means that no record is in flight.
     pub(crate) fn accept_records(&self, idle: bool) -> bool {
-        (idle || self.isolated_left == 0) && self.oversize_in_flight.is_none()
+        (idle || !self.isolation.is_on()) && self.oversize_in_flight.is_none()
     }
 
     /// Whether a record for this destination would begin its partition's turn on a connection.
@@ -384,22 +392,10 @@ impl Producers {
         self.pool.on_delivery((record.topic, record.partition), report, now)
     }
 
-    /// Turns isolation on or off. The change takes full effect with the next restart.
-    pub(crate) fn set_isolation(&mut self, isolate: bool) {
-        self.isolated_left = if isolate { ISOLATED_DELIVERIES } else { 0 };
-    }
-
-    /// Counts a delivery, and returns whether it was the last one in isolation.
-    pub(crate) fn delivery_ends_isolation(&mut self) -> bool {
-        let last = self.isolated_left == 1;
-        self.isolated_left = self.isolated_left.saturating_sub(1);
-        last
-    }
-
     /// Whether the producer stays usable after a poison record. An isolating producer does, so that many poison records
     /// do not cost a restart each.
     pub(crate) fn survives_poison(&self) -> bool {
-        self.kind == Some(ProducerFailureMode::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
+        self.kind == Some(ProducerFailureMode::Isolating) && self.isolation.is_on() && self.fatal_error().is_none()
     }
 
     pub(crate) fn was_alone_in_batch(&self, record: &Record) -> bool {

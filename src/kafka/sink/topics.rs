@@ -184,7 +184,7 @@ impl Topics {
             tracing::warn!(
                 topic,
                 "batch.size is lowered to {FALLBACK_BATCH_SIZE}: the topic {topic:?} rejected a larger batch, and its \
-                 max.message.bytes cannot be read; allow DescribeConfigs on the topic"
+                 max.message.bytes cannot be read; `walpost doctor` shows whether Kafka refuses to report it"
             );
         }
         if let state @ TopicState::Known(_) = &mut self.list[id.0 as usize].state {

@@ -222,3 +222,18 @@ fn it_logs_in_with_each_mechanism_and_each_form_of_certificate() {
         relay.kill9();
     }
 }
+
+/// The bootstrap address works, but the advertised one accepts each connection and closes it.
+#[test]
+fn doctor_connects_to_each_advertised_broker_slow() {
+    let (kafka, postgres) = (Kafka::builder().heap("256m").proxied().start(), Postgres::start_major(MAJOR));
+    let proxy = kafka.brokers()[0].proxy.as_ref().expect("a proxy");
+    let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    fixture.brokers = format!("127.0.0.1:{}", proxy.upstream);
+    let check =
+        || fixture.walpost("doctor --json").producer(Producer::Direct).output(seconds(90)).check("kafka.producer");
+    assert_eq!(check().outcome, "ok");
+    proxy.lead_to(free_port());
+    let failed = check();
+    assert!(failed.outcome == "fail" && failed.saw.contains(&proxy.port.to_string()), "{failed:?}");
+}

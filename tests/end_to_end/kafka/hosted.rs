@@ -45,6 +45,13 @@ fn a_refused_topic_creation_quotes_the_broker() {
     let doctor = fixture.walpost("doctor --json --topics-create partitions=1,replication=3 --topic").arg(&fixture.name);
     let check = doctor.output(seconds(60)).check("kafka.rights");
     assert!(check.saw.contains("only 1 broker(s) are registered"), "{check:?}");
+
+    let relay = fixture.walpost("run --topics-create partitions=1,replication=3").spawn();
+    fixture.workload().rows(1).run();
+    relay.wait_status(seconds(40), "the setting in the remedy", |status| {
+        status["remedy"].as_str()?.contains("set topics.create to a replication").then_some(())
+    });
+    relay.kill9();
 }
 
 #[test]

@@ -71,6 +71,26 @@ fn poison_messages_are_skipped_with_a_topic_limit_above_a_batch() {
     assert_skips_many_poison_messages(200_000);
 }
 
+#[test]
+fn frequent_invalid_records_share_one_producer() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    kafka.alter_topic(&outbox.topic, &[("cleanup.policy", "compact")]);
+    outbox.sql.execute("alter table outbox_messages alter aggregate_id drop not null");
+    let relay = outbox.fixture.walpost("run").env("WALPOST_ON_NULL_KEY", "allow").spawn();
+    for number in 1..=10 {
+        outbox.sql.execute(&outbox.row("keyless", [0]).replace("'keyless'", "null"));
+        outbox.insert([number]);
+        relay.wait_published(number, seconds(40));
+    }
+    wait_count(seconds(20), "parked rows", 10, || {
+        outbox.sql.number("select count(*) from walpost.parked_messages") as u64
+    });
+    assert_eq!(outbox.arrived(), Vec::from_iter(1..=10));
+    assert_eq!(relay.metric("walpost_retries_total", "kafka"), Some(3.0), "{}", relay.log_tail());
+    relay.stop();
+}
+
 /// The limit is lowered while the relay runs, so the limit that the relay fetched earlier is stale.
 #[test]
 fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss() {

@@ -12,7 +12,9 @@ use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::direct::engine::Engine;
 use walpost::kafka::direct::options::Limits;
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, TopicHealthReport, TopicInfo};
+use walpost::kafka::metadata::{
+    ClusterIdentity, LeaderReport, MetadataRequest, MetadataWorkerReply, ProbeRequest, TopicHealthReport, TopicInfo,
+};
 use walpost::kafka::properties::ProducerFailureMode;
 use walpost::kafka::reading::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
@@ -94,7 +96,7 @@ struct ProducerHandle {
 
 impl ProducerHandle {
     /// Returns false unless this is a direct producer.
-    fn change_engine(&self, change: fn(&mut Engine)) -> bool {
+    fn change_engine(&self, change: impl FnOnce(&mut Engine)) -> bool {
         let mut state = self.world.lock();
         let Some(direct) = &mut state.kafka.producers[self.number].direct else { return false };
         change(&mut direct.engine);
@@ -117,6 +119,14 @@ impl RecordProducer for ProducerHandle {
 
     fn flush(&self) {
         self.change_engine(Engine::flush);
+    }
+
+    fn refresh_leaders(&self, _: &Arc<str>) {
+        self.change_engine(Engine::refresh_leaders);
+    }
+
+    fn set_response_timeout(&self, limit: Duration) {
+        self.change_engine(|engine| engine.set_response_timeout(limit));
     }
 
     fn fatal_error(&self) -> Option<Code> {
@@ -283,7 +293,15 @@ impl WorldState {
                 MetadataWorkerReply::Cluster(Ok(ClusterIdentity { id: CLUSTER.to_owned(), brokers }))
             }
             MetadataRequest::Cluster => MetadataWorkerReply::Cluster(Err("Local: Broker transport failure".to_owned())),
-            MetadataRequest::Probe(names) => {
+            MetadataRequest::Probe(ProbeRequest { topics: names, oldest }) => {
+                let topic = self.kafka.topics.iter().position(|topic| *topic.name == *oldest.0);
+                let broker = topic.map(|topic| self.leader(topic, oldest.1 as usize) as i32);
+                let leader = broker.map(|broker| LeaderReport {
+                    partition: oldest,
+                    broker,
+                    address: broker.to_string(),
+                    error: None,
+                });
                 let is_healthy = is_healthy && self.cluster_of_new_client() == Some(CLUSTER);
                 let exists =
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
@@ -294,6 +312,7 @@ impl WorldState {
                     missing,
                     under_min_isr: None,
                     without_leader: Vec::new(),
+                    leader: if is_healthy { leader } else { None },
                 })
             }
             MetadataRequest::Topic(name) => {

@@ -22,9 +22,8 @@ use super::record::RecordInRequest;
 use crate::log::RowId;
 use crate::world::WorldState;
 
-/// The driver's limits for the opening of a connection, and for a response.
+/// The driver's limit for the opening of a connection.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const LOOKS_AGAIN: Duration = Duration::from_secs(1);
 
 /// A topic and one of its partitions.
@@ -108,7 +107,8 @@ impl WorldState {
 
     fn perform(&mut self, producer: usize, action: Action, now: Instant) {
         let (link, broker, request, timeout) = match action {
-            Action::Close(link) => {
+            Action::Abandon(link) => return self.abandon_link(producer, link, now),
+            Action::Close(link) | Action::Discard(link) => {
                 self.direct(producer).connections.remove(&link);
                 return;
             }
@@ -118,7 +118,7 @@ impl WorldState {
                 if let Request::Produce(id, batches) = &request {
                     self.check_request(producer, cluster, *id, batches);
                 }
-                (link, broker, Some(request), RESPONSE_TIMEOUT)
+                (link, broker, Some(request), self.direct(producer).engine.response_timeout())
             }
         };
         let session = self.kafka.producers[producer].session;
@@ -129,6 +129,18 @@ impl WorldState {
         self.kafka.exchanges.insert(self.kafka.requests_made, exchange);
         let delay = self.kafka_delay();
         self.kafka.after(delay, KafkaEvent::Exchanges(self.kafka.requests_made));
+    }
+
+    /// Resets one connection. A request that has left still arrives.
+    fn abandon_link(&mut self, producer: usize, link: Link, now: Instant) {
+        let is_running =
+            |exchange: &Exchange| (exchange.producer, exchange.link) == (producer, link) && !exchange.is_abandoned;
+        let (&id, _) = self.kafka.exchanges.iter().find(|(_, exchange)| is_running(exchange)).expect("a busy link");
+        let exchange = self.kafka.exchanges.remove(&id).expect("a running exchange");
+        self.lose_connection(producer, link, now);
+        if exchange.is_unserved() {
+            self.kafka.exchanges.insert(id, Exchange { is_abandoned: true, ..exchange });
+        }
     }
 
     fn place(&self, batch: &PartitionBatch) -> Place {
@@ -176,7 +188,7 @@ impl WorldState {
             if !exchange.is_abandoned {
                 self.lose_connection(number, link, now);
             }
-            (exchange.is_abandoned, exchange.times_out_at) = (true, now + RESPONSE_TIMEOUT);
+            exchange.is_abandoned = true;
         }
         if !is_up || exchange.is_abandoned && exchange.request.is_none() {
             return;

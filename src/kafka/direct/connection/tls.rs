@@ -36,6 +36,8 @@ impl Tls {
 
     /// Performs the handshake, which sends the server's name unless `host` is an IP address.
     pub(super) async fn connect(&self, host: &str, socket: TcpStream) -> Result<SslStream<TcpStream>, ConnectionError> {
+        // The final dot of an absolute name concerns only the resolver. Neither SNI nor a certificate may contain it.
+        let host = host.strip_suffix('.').unwrap_or(host);
         let failed = |why: String| ConnectionError::Transport(format!("SSL handshake failed: {why}"));
         let session = self.connector.configure().and_then(|it| it.verify_hostname(self.verifies_host).into_ssl(host));
         let stream = session.and_then(|session| SslStream::new(session, socket));
@@ -116,6 +118,11 @@ mod tests {
         }
         let _stream = Tls::new(&settings).unwrap().connect(host, socket).await?;
         Ok(server.join().unwrap())
+    }
+
+    #[tokio::test]
+    async fn the_final_dot_is_not_part_of_the_servers_name() {
+        assert_eq!(handshake("broker.", &[("ssl.ca.pem", "OWN")]).await.unwrap().as_deref(), Some("broker"));
     }
 
     #[tokio::test]

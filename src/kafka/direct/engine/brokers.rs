@@ -17,6 +17,9 @@ const GATHERS_FROM: f64 = 4.0;
 const MEAN_OF_REQUESTS: f64 = 16.0;
 /// A broker that has not accepted a connection within this time may no longer be the leader.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
+/// A connection is replaced after this many consecutive responses that suggest the wrong broker. One or two are normal
+/// while a leader moves.
+const MISDIRECTED_MAX: u32 = 3;
 
 /// The id of a broker. The addresses to bootstrap from, the *seeds*, have negative ids.
 pub(super) type BrokerId = i32;
@@ -46,6 +49,11 @@ struct Broker {
 #[derive(Default)]
 struct Slot {
     state: LinkState,
+    /// Whether the connection leads to a former address or to the wrong broker, so that it gets no further request.
+    is_unwanted: bool,
+    /// Whether the request in flight should be given up.
+    is_abandoned: bool,
+    misdirected: u32,
     /// The number of failures since the latest response.
     failures: u32,
     connect_after: Option<Instant>,
@@ -62,6 +70,15 @@ enum LinkState {
 }
 
 impl Broker {
+    fn move_to(&mut self, address: String) {
+        self.address = address;
+        for slot in &mut self.slots {
+            slot.is_unwanted = true;
+            slot.failures = 0;
+            slot.connect_after = None;
+        }
+    }
+
     fn is_connected(&self) -> bool {
         self.slots.iter().any(|slot| matches!(slot.state, LinkState::Idle | LinkState::Busy(_)))
     }
@@ -91,7 +108,55 @@ impl Brokers {
         let is_in_use = |broker: &Broker| broker.slots.iter().any(|slot| slot.state != LinkState::Closed);
         self.all.retain(|id, broker| *id < 0 || advertised.contains_key(id) || is_in_use(broker));
         for (id, address) in advertised {
-            self.all.entry(id).or_default().address = address;
+            let broker = self.all.entry(id).or_default();
+            if broker.address != address {
+                broker.move_to(address);
+            }
+        }
+    }
+
+    pub(super) fn address(&self, id: BrokerId) -> &str {
+        self.all.get(&id).map_or("", |broker| &broker.address)
+    }
+
+    /// Gives up each Produce request for all of whose partitions `has_left` is true.
+    pub(super) fn abandon_requests(&mut self, has_left: impl Fn(PartitionKey, BrokerId) -> bool) {
+        for (id, broker) in &mut self.all {
+            for slot in &mut broker.slots {
+                if let LinkState::Busy(keys) = &slot.state {
+                    slot.is_abandoned = !keys.is_empty() && keys.iter().all(|key| has_left(*key, *id));
+                }
+            }
+        }
+    }
+
+    /// Notes whether a Produce response suggests that the connection leads to the wrong broker.
+    pub(super) fn count_misdirected(&mut self, link: Link, is_misdirected: bool) {
+        if let Some(slot) = self.slot(link) {
+            slot.misdirected = if is_misdirected { slot.misdirected + 1 } else { 0 };
+            slot.is_unwanted |= slot.misdirected >= MISDIRECTED_MAX;
+        }
+    }
+
+    /// Ends the connections that are unwanted or abandoned. An unwanted one may finish its request first.
+    pub(super) fn end_unwanted_links(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        for (id, broker) in self.all.range_mut(0..) {
+            for (index, slot) in broker.slots.iter_mut().enumerate() {
+                let link = Link { broker: *id, slot: index };
+                let is_abandoned = std::mem::take(&mut slot.is_abandoned);
+                match slot.state {
+                    LinkState::Busy(_) if is_abandoned => actions.push(Action::Abandon(link)),
+                    LinkState::Connecting(since) if slot.is_unwanted && now >= since + CONNECTS_WITHIN => {
+                        slot.is_unwanted = false;
+                        actions.push(Action::Abandon(link));
+                    }
+                    LinkState::Idle if slot.is_unwanted => {
+                        slot.state = LinkState::Closed;
+                        actions.push(Action::Discard(link));
+                    }
+                    _ => {}
+                }
+            }
         }
     }
 
@@ -178,6 +243,8 @@ impl Brokers {
         let Some(broker) = self.all.get_mut(&id) else { return };
         let Some(slot) = broker.slot_to_open(now) else { return };
         broker.slots[slot].state = LinkState::Connecting(now);
+        broker.slots[slot].is_unwanted = false;
+        broker.slots[slot].misdirected = 0;
         // This also limits the rate at which connections are opened that expire at once.
         broker.slots[slot].connect_after = Some(now + self.reconnect_backoff.0);
         actions.push(Action::Connect { link: Link { broker: id, slot }, address: broker.address.clone() });

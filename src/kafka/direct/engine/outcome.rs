@@ -6,6 +6,7 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
+use crate::diagnosis::Diagnosis;
 use crate::kafka::direct::batch::RecordBatch;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, MailboxContents};
 
@@ -26,6 +27,11 @@ pub enum Outcome {
     },
     /// A broker has delayed the producer because of a quota. The time is zero if it rejected records instead.
     Throttled(Duration),
+    /// A broker has answered with an error after which the batch is sent again.
+    Retried {
+        broker: i32,
+        error: String,
+    },
 }
 
 /// Why a batch has failed.
@@ -75,6 +81,7 @@ impl Outcome {
                 inbox.failed[first..].sort_by_key(|report| report.code == Code::InvalidDifferentRecord);
             }
             Outcome::Throttled(delay) => inbox.add_throttle(delay),
+            Outcome::Retried { broker, error } => _ = inbox.broker_errors.insert(broker, Diagnosis::new(error, "")),
         }
     }
 }

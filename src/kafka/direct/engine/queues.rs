@@ -66,6 +66,11 @@ impl Queue {
         self.batches.front().map_or(0, |batch| batch.bytes)
     }
 
+    /// Returns when the oldest unsettled batch was created.
+    pub(super) fn unsettled_since(&self) -> Option<Instant> {
+        self.batches.front().map(|batch| batch.created_at)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
@@ -125,6 +130,10 @@ impl Queues {
     /// Returns the partitions that have records and no batch in flight, each with its first batch. The oldest is first.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (PartitionKey, &Queue, &Batch)> {
         self.waiting.values().filter_map(|key| Some((*key, self.get(*key), self.get(*key).batches.front()?)))
+    }
+
+    pub(super) fn all_topics(&self) -> Vec<Arc<str>> {
+        self.positions.keys().cloned().collect()
     }
 
     /// Returns the topics that have unsettled records.

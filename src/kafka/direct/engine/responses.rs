@@ -22,10 +22,13 @@ use crate::kafka::refusal::{EVENT_HUBS_THROTTLES, OTHER_CLUSTER, is_denied, is_m
 
 /// A new topic takes a moment to reach every broker. One that is missing for longer has been deleted.
 const MISSING_FOR: Duration = Duration::from_secs(3);
+/// A batch of this age is overdue. Its errors are logged as warnings, and it no longer waits for a former leader.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// The longest pause that a broker can impose with one response.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
 
-/// Whether the error concerns a leader, a replica or the storage, so that the same batch may succeed later.
+/// Whether the error concerns a leader, a replica, the storage, the network or a quota, so that the same batch may succeed
+/// later. `InvalidMessage` is Kafka's `CORRUPT_MESSAGE`, and Redpanda reports a full disk as `BrokerNotAvailable`.
 fn is_retriable(code: Code) -> bool {
     matches!(
         code,
@@ -39,6 +42,22 @@ fn is_retriable(code: Code) -> bool {
             | Code::NotEnoughReplicasAfterAppend
             | Code::RequestTimedOut
             | Code::KafkaStorageError
+            | Code::NetworkException
+            | Code::InvalidMessage
+            | Code::ThrottlingQuotaExceeded
+            | Code::BrokerNotAvailable
+    )
+}
+
+/// Whether the error may come from another broker than the intended one, or from a proxy that has lost its broker.
+fn suggests_wrong_broker(code: Code) -> bool {
+    matches!(
+        code,
+        Code::NotLeaderForPartition
+            | Code::UnknownTopicOrPartition
+            | Code::LeaderNotAvailable
+            | Code::NetworkException
+            | Code::BrokerNotAvailable
     )
 }
 
@@ -145,10 +164,19 @@ impl Engine {
             return;
         }
         self.brokers.update(metadata.brokers);
+        self.doubts_leaders = false;
+        if self.refresh_at.is_none_or(|at| now >= at) {
+            self.refresh_at = Some(now + self.limits.metadata_max_age);
+        }
         let mut unusable = Vec::new();
         for topic in metadata.topics {
             unusable.extend(self.update_leaders(topic, now));
         }
+        self.brokers.abandon_requests(|key, broker| {
+            let queue = self.queues.get(key);
+            let is_overdue = queue.unsettled_since().is_some_and(|since| now >= since + OVERDUE_AFTER);
+            is_overdue && queue.leader != Some(broker)
+        });
         if unusable.is_empty() {
             return;
         }
@@ -193,9 +221,13 @@ impl Engine {
                 results.insert(PartitionKey { topic, partition: result.partition.cast_unsigned() }, result);
             }
         }
+        self.brokers.count_misdirected(link, results.values().all(|result| suggests_wrong_broker(result.code)));
         for key in keys {
             match results.remove(&key) {
-                Some(result) if is_retriable(result.code) => self.retry(key, result.code, now),
+                Some(result) if is_retriable(result.code) => {
+                    self.report_retry(link, key, result.code, now);
+                    self.retry(key, result.code, now);
+                }
                 Some(result) => self.finish(link, key, result),
                 None => self.retry(key, Code::BadMessage, now),
             }
@@ -203,6 +235,27 @@ impl Engine {
         if self.limits.has_default_linger {
             self.flush();
         }
+    }
+
+    /// Tells the sink and the log of an error that no delivery report will show.
+    fn report_retry(&mut self, link: Link, key: PartitionKey, code: Code, now: Instant) {
+        let broker = link.broker;
+        let error = format!("broker {broker} at {} answers {code}", self.brokers.address(broker));
+        let is_overdue = self.queues.get(key).unsettled_since().is_some_and(|since| now >= since + OVERDUE_AFTER);
+        let reaction = if is_overdue { "keeps retrying" } else { "sends the batch again" };
+        let line = format!("{error}; walpost {reaction}");
+        if self.logged_errors.admit(&line, now) {
+            let (topic, partition) = (&**self.queues.topic_name(key), key.partition);
+            if is_overdue {
+                tracing::warn!(topic, partition, "{line}");
+            } else {
+                tracing::info!(topic, partition, "{line}");
+            }
+        }
+        if code == Code::ThrottlingQuotaExceeded {
+            self.outcomes.push(Outcome::Throttled(Duration::ZERO));
+        }
+        self.outcomes.push(Outcome::Retried { broker, error });
     }
 
     /// Sends the batch again, after a back-off and to the leader that a new lookup names.
@@ -278,9 +331,10 @@ impl Engine {
                 tracing::error!(
                     topic,
                     partition,
-                    "the topic {topic:?} may have lost records that it had acknowledged: partition {partition} expects \
-                     another sequence number. Check whether a broker without them became the leader \
-                     (unclean.leader.election.enable); `walpost replay` publishes rows again"
+                    "partition {partition} of the topic {topic:?} expects another sequence number. Nothing is lost if the \
+                     broker has only forgotten an idle producer (producer.id.expiration.ms, or the topic's retention). \
+                     The topic may have lost records if it was deleted and recreated, or if a broker without them became \
+                     the leader (unclean.leader.election.enable); `walpost replay` then publishes rows again"
                 );
                 Cause::new(code, message)
             }

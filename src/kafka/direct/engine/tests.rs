@@ -25,6 +25,8 @@ struct Fixture {
     connections_max: usize,
     open: Vec<Link>,
     connected_to: Vec<String>,
+    /// The address that broker 2 advertises.
+    second_address: &'static str,
 }
 
 type Sent = (Link, Vec<PartitionBatch>);
@@ -43,6 +45,7 @@ impl Fixture {
             connections_max: 2,
             open: Vec::new(),
             connected_to: Vec::new(),
+            second_address: "two",
         };
         fixture.run_for(0);
         fixture
@@ -89,7 +92,8 @@ impl Fixture {
                 }
                 self.connected_to.push(address);
             }
-            Action::Close(link) => self.open.retain(|open| *open != link),
+            Action::Abandon(link) => self.lose(link),
+            Action::Close(link) | Action::Discard(link) => self.open.retain(|open| *open != link),
             Action::Send { link, request: Request::Produce(_, batches) } => return Some((link, batches)),
             Action::Send { link, request: Request::ProducerId } => {
                 self.engine.on_response(link, Response::ProducerId(Ok(ID)), self.now);
@@ -98,7 +102,7 @@ impl Fixture {
                 let code = if self.leaders.is_empty() { Code::UnknownTopicOrPartition } else { Code::NoError };
                 let leaders = Vec::from_iter((0..).zip(self.leaders.iter().copied()));
                 let topic = |name: &_| TopicMetadata { name: format!("{name}"), code, leaders: leaders.clone() };
-                let brokers = vec![(1, "one".to_owned()), (2, "two".to_owned())];
+                let brokers = vec![(1, "one".to_owned()), (2, self.second_address.to_owned())];
                 let metadata = Metadata { brokers, topics: names.iter().map(topic).collect(), ..Metadata::default() };
                 self.engine.on_response(link, Response::Metadata(metadata), self.now);
             }
@@ -322,4 +326,56 @@ fn a_quota_delays_the_next_request_and_is_reported() {
     fixture.respond(&sent[0], Code::PolicyViolation, &[], 0);
     let reports = fixture.reports();
     assert_eq!((reports.failed[0].code, reports.throttle), (Code::ThrottlingQuotaExceeded, Some(Duration::ZERO)));
+}
+
+#[test]
+fn a_silent_request_is_abandoned_only_when_its_leader_has_moved() {
+    let mut fixture = Fixture::new(|_| {});
+    let first = fixture.send(&[3]);
+    for _ in 0..9 {
+        fixture.engine.refresh_leaders();
+        assert!(fixture.run_for(1_000).is_empty());
+    }
+    fixture.leaders[3] = 1;
+    fixture.engine.refresh_leaders();
+    let second = fixture.run_for(1_000);
+    assert_eq!((shapes(&second), bytes_of(&second[0])), (vec![(1, vec![3])], bytes_of(&first[0])));
+}
+
+#[test]
+fn a_temporary_error_is_reported_with_its_broker_and_the_same_bytes_are_sent_again() {
+    for code in [Code::NetworkException, Code::InvalidMessage, Code::ThrottlingQuotaExceeded, Code::BrokerNotAvailable]
+    {
+        let mut fixture = Fixture::new(|_| {});
+        let first = fixture.send(&[3]);
+        fixture.respond(&first[0], code, &[], 0);
+        let reports = fixture.reports();
+        assert!(reports.failed.is_empty() && reports.broker_errors[&2].reason.contains(&code.to_string()));
+        assert_eq!(bytes_of(&fixture.run_for(1_000)[0]), bytes_of(&first[0]));
+    }
+}
+
+#[test]
+fn a_connection_is_replaced_if_it_keeps_denying_that_it_leads() {
+    for (code, connections) in [(Code::NotLeaderForPartition, 2), (Code::NotEnoughReplicas, 1)] {
+        let mut fixture = Fixture::new(|_| {});
+        let mut sent = fixture.send(&[3]);
+        for _ in 0..4 {
+            fixture.respond(&sent[0], code, &[], 0);
+            sent = fixture.run_for(1_100);
+        }
+        assert_eq!(fixture.connected_to.iter().filter(|address| *address == "two").count(), connections, "{code}");
+    }
+}
+
+#[test]
+fn the_periodic_refresh_finds_a_new_leader_and_a_new_address() {
+    let mut fixture = Fixture::new(|limits| limits.metadata_max_age = Duration::from_secs(5));
+    let sent = fixture.send(&[3]);
+    fixture.respond(&sent[0], Code::NoError, &[], 0);
+    fixture.leaders[0] = 2;
+    fixture.second_address = "corrected";
+    fixture.run_for(5_100);
+    assert_eq!(shapes(&fixture.send(&[0])), [(2, vec![0])]);
+    assert_eq!(fixture.connected_to.last().unwrap(), "corrected");
 }
