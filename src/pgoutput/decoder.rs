@@ -276,7 +276,7 @@ impl Decoder {
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
                 self.on_stream_commit(xid, commit_lsn, end_lsn, commit_time)?
             }
-            Message::StreamAbort { xid, subxid } => return self.on_stream_abort(xid, subxid),
+            Message::StreamAbort { xid, subxid } => return Ok(self.on_stream_abort(xid, subxid)),
         };
         Ok(Some(event))
     }
@@ -335,16 +335,16 @@ impl Decoder {
         Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
     }
 
-    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Result<Option<SourceEvent>, DecodeError> {
+    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Option<SourceEvent> {
         let Some(held) = self.held.as_mut().filter(|held| held.relations(xid).is_some()) else {
-            return Ok(Some(SourceEvent::Ignored(IgnoredChange::StreamAbort)));
+            return Some(SourceEvent::Ignored(IgnoredChange::StreamAbort));
         };
-        if subxid != xid {
-            return Err(StreamingFallbackReason::RolledBackSavepoint { xid }.into());
+        // The rows of a subtransaction are dropped at the commit. The server repeats its Relation messages.
+        if subxid == xid {
+            held.remove(xid);
+            self.outcome = Some(StreamedTransactionEnd::RolledBack);
         }
-        held.remove(xid);
-        self.outcome = Some(StreamedTransactionEnd::RolledBack);
-        Ok(None)
+        None
     }
 
     #[inline]

@@ -21,10 +21,6 @@ pub enum StreamingFallbackReason {
     OverBudget { xid: u32, budget: usize },
     #[error("transaction {xid} has written a logical message, which may belong to a subtransaction")]
     LogicalMessage { xid: u32 },
-    /// With the changes of a subtransaction, the server can discard the catalog snapshots that the transaction has
-    /// received from others. It then omits the rows of a table that was added to the publication in the meantime.
-    #[error("transaction {xid} has rolled back to a savepoint, after which the server can omit streamed rows")]
-    RolledBackSavepoint { xid: u32 },
     #[error("the server did not send the first block of transaction {xid}")]
     Incomplete { xid: u32 },
 }

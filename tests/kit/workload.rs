@@ -250,13 +250,12 @@ impl WorkloadWriter {
         self.insert(sql, before)?;
         if is_bulk {
             let fill = format!("insert into bulk select generate_series(1, {})", self.workload.bulk_rows / 2);
-            let emit = "select pg_logical_emit_message(true, 'bulk', '')";
-            let first_half = match self.random.below(32) {
-                0 => format!("savepoint bulk; {emit}; {fill}; rollback to bulk; release bulk"),
-                1 => format!("savepoint bulk; {fill}; rollback to bulk; release bulk"),
-                _ => fill.clone(),
+            let (emit, undo) = match self.random.below(32) {
+                0 => ("select pg_logical_emit_message(true, 'bulk', '');", "rollback to bulk;"),
+                1 => ("", "rollback to bulk;"),
+                _ => ("", ""),
             };
-            sql.try_execute(&format!("{first_half}; {fill}"))?;
+            sql.try_execute(&format!("savepoint bulk; {emit} {fill}; {undo} release bulk; {fill}"))?;
         }
         match fate {
             1 | 2 => {

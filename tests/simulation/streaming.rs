@@ -235,7 +235,7 @@ impl OpenTransactionSender {
             None => {}
         }
         send(&encode::stream_stop());
-        if self.rng.percent(30) && hazard.is_some() {
+        if self.rng.percent(30) {
             send(&encode::stream_abort(xid, SUBTRANSACTION_XIDS + xid));
             open.announced = None;
         }
@@ -257,11 +257,9 @@ impl WorldState {
 
     /// A relay may fall back only for a transaction that it cannot hold, and only once for each.
     pub fn check_fallback(&mut self, relay: u32, epoch: u64, cause: &FallbackCause) {
-        use StreamingFallbackReason::{LogicalMessage, OverBudget, RolledBackSavepoint};
+        use StreamingFallbackReason::{LogicalMessage, OverBudget};
         let xid = match cause {
-            FallbackCause::Decode(DecodeError::Hold(
-                OverBudget { xid, .. } | LogicalMessage { xid } | RolledBackSavepoint { xid },
-            )) => *xid,
+            FallbackCause::Decode(DecodeError::Hold(OverBudget { xid, .. } | LogicalMessage { xid })) => *xid,
             FallbackCause::Decode(error) => {
                 return self.violated(format!("relay {relay} cannot decode the stream: {error}"));
             }

@@ -87,15 +87,15 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
     let mut reader = StreamReader::start(&server, "walpost", true).await;
     let commits = server.session("user=super").await.unwrap();
     let aborts = server.session("user=super").await.unwrap();
-    for (session, id, savepoint) in [(&commits, 1, "SAVEPOINT s;"), (&aborts, 2, "")] {
-        let sql = format!("BEGIN; INSERT INTO outbox VALUES ({id}, 'first'); {savepoint} {BULK}");
+    for (session, id) in [(&commits, 1), (&aborts, 2)] {
+        let sql = format!("BEGIN; INSERT INTO outbox VALUES ({id}, 'first'); SAVEPOINT s; {BULK}");
         session.batch_execute(&sql).await.unwrap();
     }
     reader.catch_up(&session, 100).await.unwrap();
     assert_eq!(reader.events.len(), 3, "only the marker is committed: {:?}", reader.events);
     aborts.batch_execute("ROLLBACK").await.unwrap();
     let rest = format!(
-        "RELEASE s; INSERT INTO outbox VALUES (3, 'second'); {BULK};
+        "ROLLBACK TO s; RELEASE s; INSERT INTO outbox VALUES (3, 'second'); {BULK};
          ALTER TABLE outbox ADD COLUMN added int DEFAULT 7; INSERT INTO outbox VALUES (4, 'third'); {BULK}; COMMIT"
     );
     commits.batch_execute(&rest).await.unwrap();
@@ -125,17 +125,14 @@ async fn savepoints_yield_the_events_of_protocol_1_even_if_they_were_spilled() {
     let spill = format!("{BULK}; {BULK}; INSERT INTO bulk VALUES (repeat('y', 1000000))");
     // A session caches the ids of only 64 subtransactions.
     let kept: String = (10..80).map(|id| format!("SAVEPOINT k; INSERT INTO outbox VALUES ({id}, 'kept');")).collect();
-    let undone = "SAVEPOINT s; INSERT INTO outbox VALUES (1, 'undone')";
+    let undone = "SAVEPOINT s; SAVEPOINT nested; INSERT INTO outbox VALUES (1, 'undone'); RELEASE nested";
     writer.batch_execute(&format!("BEGIN; {kept} {undone}; {spill}")).await.unwrap();
     reader.catch_up(&session, 100).await.unwrap();
-    writer.batch_execute("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); COMMIT").await.unwrap();
-    if let Err(error) = reader.catch_up(&session, 101).await {
-        // This version of Postgres reports the rollback.
-        assert!(matches!(error, DecodeError::Hold(StreamingFallbackReason::RolledBackSavepoint { .. })), "{error}");
-        let version: i32 =
-            session.query_one("SELECT current_setting('server_version_num')::int", &[]).await.unwrap().get(0);
-        return assert!(version >= 180_000, "{error}");
-    }
+    let migrate = "ALTER TABLE outbox ADD COLUMN undone int; INSERT INTO outbox VALUES (3, 'undone')";
+    let rest = format!("ROLLBACK TO s; INSERT INTO outbox VALUES (2, 'kept'); SAVEPOINT m; {migrate}; {spill}");
+    writer.batch_execute(&rest).await.unwrap();
+    writer.batch_execute("ROLLBACK TO m; COMMIT").await.unwrap();
+    reader.catch_up(&session, 101).await.unwrap();
     assert_eq!(reader.outcomes, [StreamedTransactionEnd::Committed]);
 
     let mut plain = StreamReader::start(&server, "plain", false).await;

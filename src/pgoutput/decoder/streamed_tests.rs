@@ -96,12 +96,10 @@ fn only_the_rows_of_rolled_back_subtransactions_are_dropped() {
 }
 
 #[test]
-fn a_reported_rollback_to_a_savepoint_ends_streaming() {
-    let messages = [block(7, true, &[]), vec![encode::stream_abort(7, 8)]].concat();
-    assert_eq!(
-        events(&mut streaming(10_000), messages),
-        Err(StreamingFallbackReason::RolledBackSavepoint { xid: 7 }.into())
-    );
+fn a_reported_rollback_to_a_savepoint_keeps_the_other_rows() {
+    let kept = block(7, true, &[relation("a"), insert("kept")]);
+    let messages = [kept, vec![encode::stream_abort(7, 8)], stream_commit(7, 10)].concat();
+    assert_eq!(rows(&mut streaming(10_000), messages), ["a=kept"]);
 }
 
 #[test]

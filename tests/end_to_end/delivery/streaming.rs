@@ -50,7 +50,7 @@ fn streamed_rows_are_published_at_their_commit_and_never_after_a_rollback() {
     outbox.insert([1, 2]);
     outbox.wait_arrived(&[1, 2]);
     aborts.execute("rollback");
-    commits.execute(&format!("release s; {} {BULK} commit", outbox.row("k", [4])));
+    commits.execute(&format!("rollback to s; release s; {} {BULK} commit", outbox.row("k", [4])));
     outbox.insert([5]);
     outbox.wait_arrived(&[1, 2, 3, 4, 5]);
     assert_eq!(outcomes(&relay), [1, 1, 0]);
@@ -95,8 +95,26 @@ fn rows_and_messages_of_a_rolled_back_savepoint_never_arrive() {
         assert_eq!(outcomes(&relay), [0, 0, u64::from(uses_messages)]);
         job.execute(&format!("rollback to s; {} {BULK} commit", event(3)));
         outbox.wait_arrived(&[1, 2, 3]);
-        assert_eq!(outcomes(&relay), [0, 0, 1]);
+        assert_eq!(outcomes(&relay), if uses_messages { [0, 0, 1] } else { [1, 0, 0] });
     }
+}
+
+#[test]
+fn an_import_that_skips_known_rows_causes_no_fallback() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    outbox
+        .sql
+        .execute("create table products (id int primary key); insert into products select generate_series(1, 3000, 2)");
+    let relay = start(outbox.fixture.walpost("run"));
+    outbox.sql.execute(&format!(
+        "do $$ begin for n in 1..3000 loop
+             begin insert into products values (n); exception when unique_violation then null; end;
+         end loop; end $$; {}",
+        outbox.row("k", [1])
+    ));
+    outbox.wait_arrived(&[1]);
+    assert_eq!(outcomes(&relay), [2, 0, 0]);
 }
 
 #[test]
