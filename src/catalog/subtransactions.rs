@@ -34,6 +34,7 @@ pub(crate) fn has_stable_tables(
         ("table_oids", &*format!("'{{{}}}'", Vec::from_iter(tables.map(|oid| oid.to_string())).join(","))),
         ("own_publication", &quote_literal(&settings.postgres.publication)),
         ("further_changes", if tables_can_join { statement!(subtransactions, dropped_tables) } else { "" }),
+        ("is_unused_day", statement!(subtransactions, is_unused_day)),
         ("own_slot", &quote_literal(&settings.postgres.slot)),
         ("streamed_xid", &format!("'{xid}'")),
     ];

@@ -206,6 +206,36 @@ fn an_unreported_rollback_hides_neither_a_new_partition_nor_a_new_column() {
 }
 
 #[test]
+fn a_new_daily_partition_causes_a_fallback_only_if_it_may_have_had_a_row() {
+    let postgres = postgres();
+    let insert = "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at)";
+    let future_row = format!("{insert} values ('a', 'k', 'e', '0', '2999-01-01 12:00Z')");
+    let truncated = format!("{future_row}; truncate new_day");
+    for (year, statement, published, fallbacks) in [
+        (2999, "", "1", 0),
+        (2001, "", "1", 1),
+        (2999, &future_row, "0 1", 1),
+        (2999, &truncated, "0 1", 1),
+        (2999, "begin; lock new_day", "1", 1),
+    ] {
+        let outbox = ShortPayloadOutbox::with(&postgres, "create table bulk (n int)");
+        outbox.run("setup --create-table --partition-by day");
+        let relay = start(outbox.walpost("run"));
+        let [job, other] = [(); 2].map(|()| postgres.sql(&outbox.name));
+        job.execute("begin; insert into bulk values (0)");
+        other.execute(&format!(
+            "create table new_day partition of outbox_messages for values from ('{year}-01-01Z') to ('{year}-01-02Z')"
+        ));
+        other.execute(statement);
+        job.execute(&format!("{BULK} {insert} values ('a', 'k', 'e', '1', now()); commit"));
+        wait_for(seconds(30), "a decision on the transaction", || outcomes(&relay) != [0; 3]);
+        other.execute("rollback");
+        outbox.wait_published(published);
+        assert_eq!(outcomes(&relay)[2], fallbacks, "{year}: {statement}");
+    }
+}
+
+#[test]
 fn savepoints_are_decided_while_their_commit_waits_for_a_standby() {
     let builder = Postgres::builder(MAJOR).conf(SPILLING_MEMORY).conf("synchronous_commit = local");
     let postgres = builder.conf("synchronous_standby_names = 'absent'").start();
