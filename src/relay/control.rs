@@ -133,8 +133,8 @@ pub enum ControlConnectionEvent {
     Snapshot(Result<Snapshot, String>),
     /// The answer to [`TransactionQuestion::RolledBack`], or the reason why there is none.
     RolledBack(Result<BTreeSet<u32>, String>),
-    /// The answer to [`TransactionQuestion::StableTables`]. It is false in case of doubt.
-    StableTables(bool),
+    /// The answer to [`TransactionQuestion::StableTables`], or the reason why there is none.
+    StableTables(Result<bool, String>),
     Connected,
     Disconnected(String),
 }

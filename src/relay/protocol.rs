@@ -53,6 +53,8 @@ pub enum FallbackCause {
     Savepoints(String),
     #[error("an outbox table may have been added or altered during that transaction, so the server could omit rows")]
     ChangedTables,
+    #[error("walpost could not check whether an outbox table has changed during that transaction: {0}")]
+    UncheckedTables(String),
 }
 
 /// Returns whether the server will never again decode a transaction that was in progress at `lsn`.

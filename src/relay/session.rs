@@ -370,8 +370,11 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.read_state.visibility.on_snapshot(snapshot, now);
                 return Ok(None);
             }
-            ControlConnectionEvent::StableTables(true) => self.decoder.accept_block(),
-            ControlConnectionEvent::StableTables(false) => self.fall_back(FallbackCause::ChangedTables, now),
+            ControlConnectionEvent::StableTables(Ok(true)) => self.decoder.accept_block(),
+            ControlConnectionEvent::StableTables(Ok(false)) => self.fall_back(FallbackCause::ChangedTables, now),
+            ControlConnectionEvent::StableTables(Err(error)) => {
+                self.fall_back(FallbackCause::UncheckedTables(error), now)
+            }
             ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
             ControlConnectionEvent::Synchronous(standbys) => {
                 let setting = publisher.outbox().postgres.wait_until_visible;

@@ -263,7 +263,10 @@ impl WorldState {
             FallbackCause::Decode(error) => {
                 return self.violated(format!("relay {relay} cannot decode the stream: {error}"));
             }
-            FallbackCause::Server(_) | FallbackCause::Savepoints(_) | FallbackCause::ChangedTables => return,
+            FallbackCause::Server(_)
+            | FallbackCause::Savepoints(_)
+            | FallbackCause::ChangedTables
+            | FallbackCause::UncheckedTables(_) => return,
         };
         let earlier = &mut self.relays[relay as usize].fell_back_for;
         if earlier.contains(&(epoch, xid)) {

@@ -26,7 +26,9 @@ pub async fn answer(
             let round_trip = world.lock().rng.delay(10..=400);
             world.pass(round_trip).await;
             let is_up = *world.server.borrow() == PostgresStatus::Up;
-            ControlConnectionEvent::StableTables(is_up && !world.lock().rng.percent(2))
+            let answer =
+                if is_up { Ok(!world.lock().rng.percent(2)) } else { Err("the connection was lost".to_owned()) };
+            ControlConnectionEvent::StableTables(answer)
         }
         TransactionQuestion::RolledBack(of) => {
             let round_trip = world.lock().rng.delay(10..=400);

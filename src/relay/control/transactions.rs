@@ -72,23 +72,31 @@ impl TransactionWorker {
             }
             self.session.take_if(|session| session.is_closed());
             let was_connected = self.session.is_some();
-            let _ = events.send(match (self.ask(&question).await, question) {
-                (Ok(answer), _) => answer,
-                (Err(error), TransactionQuestion::Snapshot(..)) => ControlConnectionEvent::Snapshot(Err(error)),
-                (Err(error), TransactionQuestion::RolledBack(_)) => ControlConnectionEvent::RolledBack(Err(error)),
-                // If `max_connections` is used up, the relay could not begin the session of a fallback either.
-                (Err(_), TransactionQuestion::StableTables(xid)) => {
-                    let check = FallbackCheck::of_condition(self.has_stable_tables(xid));
-                    ControlConnectionEvent::StableTables(
-                        check.passes(&self.connector, &self.server, Lsn::INVALID).await,
-                    )
-                }
-            });
-            if !was_connected && self.session.is_none() {
+            let event = match self.ask(&question).await {
+                Ok(answer) => answer,
+                Err(error) => self.answer_after_error(&question, error).await,
+            };
+            let _ = events.send(event);
+            // Only the request for a snapshot is repeated at once if it fails.
+            let cannot_connect = !was_connected && self.session.is_none();
+            if cannot_connect && matches!(question, TransactionQuestion::Snapshot(..)) {
                 sleep(RECONNECT_DELAY).await;
             }
         }
         std::future::pending().await
+    }
+
+    async fn answer_after_error(&self, question: &TransactionQuestion, error: String) -> ControlConnectionEvent {
+        match question {
+            TransactionQuestion::Snapshot(..) => ControlConnectionEvent::Snapshot(Err(error)),
+            TransactionQuestion::RolledBack(_) => ControlConnectionEvent::RolledBack(Err(error)),
+            // If `max_connections` is used up, the relay could not begin the session of a fallback either.
+            TransactionQuestion::StableTables(xid) => {
+                let check = FallbackCheck::of_condition(self.has_stable_tables(*xid));
+                let are_stable = check.passes(&self.connector, &self.server, Lsn::INVALID).await;
+                ControlConnectionEvent::StableTables(if are_stable { Ok(true) } else { Err(error) })
+            }
+        }
     }
 
     async fn ask(&mut self, question: &TransactionQuestion) -> Result<ControlConnectionEvent, String> {
@@ -106,7 +114,7 @@ impl TransactionWorker {
             }
             TransactionQuestion::StableTables(xid) => {
                 let (catalogs, statement) = (query::read(&session, "the catalogs"), self.has_stable_tables(*xid));
-                within(catalogs.one(&statement, &[])).await.map(ControlConnectionEvent::StableTables)
+                within(catalogs.one(&statement, &[])).await.map(Ok).map(ControlConnectionEvent::StableTables)
             }
         };
         let answer = answer.map_err(|error| error.text())?;

@@ -232,6 +232,9 @@ fn a_new_daily_partition_causes_a_fallback_only_if_it_may_have_had_a_row() {
         other.execute("rollback");
         outbox.wait_published(published);
         assert_eq!(outcomes(&relay)[2], fallbacks, "{year}: {statement}");
+        let names_the_error =
+            relay.log().lines().any(|line| line.contains("could not check") && line.contains("lock timeout"));
+        assert_eq!(names_the_error, statement.contains("lock"), "{}", relay.log());
     }
 }
 
