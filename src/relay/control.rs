@@ -92,7 +92,7 @@ pub enum ControlConnectionEvent {
     PublicationChanged(Diagnosis),
     /// The response to [`ControlConnectionRequest::CheckPublication`] if nothing has changed.
     PublicationUnchanged,
-    /// The state of the tables of a shared slot. It precedes the response to a check of the publication.
+    /// A check of the publication has passed. This precedes the response to that check.
     Tables(TableNews),
     /// The answer to [`ControlConnectionRequest::Identify`].
     Identified(u32, Lineage),

@@ -355,8 +355,7 @@ impl ControlWorker {
 
     /// Does what [`ControlWorker::compare`] does, and otherwise reports the list of tables.
     async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
-        let checked_to =
-            if self.list.is_some() { within(catalog::identity(session)).await?.flush_lsn } else { Lsn::INVALID };
+        let checked_to = within(catalog::identity(session)).await?.flush_lsn;
         let fingerprint = match self.compare(session).await? {
             Ok(fingerprint) => fingerprint,
             Err(event) => return Ok(Some(event)),
@@ -365,6 +364,7 @@ impl ControlWorker {
             return Ok(Some(ControlConnectionEvent::Outdated(reason)));
         }
         let Some(list) = &mut self.list else {
+            self.emit(ControlConnectionEvent::Tables(TableNews { checked_to, change: None, problem: None }));
             self.fallback.accepted = fingerprint;
             return Ok(None);
         };

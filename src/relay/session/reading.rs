@@ -101,7 +101,7 @@ impl<S: Transport> Session<'_, S> {
         if is_announced {
             known.on_announced();
         }
-        if is_announced && self.read_state.next_row.is_none_or(|row| row.commit_lsn >= self.read_state.checked_to) {
+        if is_announced && !self.is_covered_by_a_check(event.as_ref()) {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
             self.read_state.checking_since = Some(now);
             self.control.request(ControlConnectionRequest::CheckPublication);
@@ -123,6 +123,18 @@ impl<S: Transport> Session<'_, S> {
             self.on_event(event, now)?;
         }
         Ok(())
+    }
+
+    /// Returns whether the current transaction had committed before a check of the publication began. After an `ANALYZE`,
+    /// Postgres announces the table again for each transaction that was open, and one check then serves many of them.
+    fn is_covered_by_a_check(&self, event: Option<&SourceEvent>) -> bool {
+        let commit_lsn = match (event, self.read_state.next_row) {
+            // The announcements of a streamed transaction take effect at its commit, which is decoded as `Begin`.
+            (Some(SourceEvent::Begin { final_lsn, .. }), _) => *final_lsn,
+            (_, Some(row)) => row.commit_lsn,
+            (_, None) => return false,
+        };
+        commit_lsn < self.read_state.checked_to
     }
 
     pub(super) fn on_rolled_back(&mut self, answer: Result<BTreeSet<u32>, String>, now: Instant) {

@@ -219,3 +219,18 @@ fn updates_deletes_and_truncates_are_counted_and_not_published() {
     outbox.fixture.wait_slot_follows(seconds(20));
     relay.stop();
 }
+
+#[test]
+fn one_check_covers_the_announcements_of_all_earlier_transactions() {
+    let postgres = Postgres::builder(MAJOR).conf("log_statement = 'all'").start();
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    for _ in 0..60 {
+        outbox.add("event");
+        outbox.sql.execute("analyze outbox_messages");
+    }
+    outbox.catch_up();
+    assert_eq!(outbox.records().len(), 60);
+    let checks = postgres.log().matches(": SELECT published.fingerprint").count();
+    assert!((1..20).contains(&checks), "{checks} checks");
+}
