@@ -232,6 +232,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             && self.tracker.in_flight().1 * 2 < self.outbox.window.bytes
     }
 
+    pub(crate) fn has_pending_record(&self) -> bool {
+        self.pending.is_some()
+    }
+
     pub(crate) fn can_send(&self) -> bool {
         self.pending.is_none() && self.window_has_room()
     }

@@ -1,5 +1,4 @@
-//! Tracks how far the stream has been read, and decides whether the next frame may be read. This module performs no
-//! I/O.
+//! Tracks how far the stream has been read, and which answers the reader is waiting for. This module performs no I/O.
 
 use tokio::time::Instant;
 
@@ -10,7 +9,7 @@ use crate::relay::visibility::VisibilityWait;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
-/// The read position, and the reasons to pause that come from the stream itself. The publisher has additional ones.
+/// The read position of a session.
 #[derive(Default)]
 pub(super) struct ReadState {
     /// The position of the next row in the open transaction, or None between transactions.
@@ -33,19 +32,21 @@ pub(super) struct ReadState {
 }
 
 impl ReadState {
-    /// Returns whether reading may continue. [`ReadState::may_stop`] explains `parked_passed`.
-    pub(super) fn is_open(&self, parked_passed: bool) -> bool {
-        let is_done = match self.ending {
+    pub(super) fn is_between_transactions(&self) -> bool {
+        self.next_row.is_none()
+    }
+
+    /// Returns whether the session is ending and needs no more frames. [`ReadState::may_stop`] explains `parked_passed`.
+    pub(super) fn has_read_enough_to_end(&self, parked_passed: bool) -> bool {
+        match self.ending {
             None => false,
             Some(Ending::Drain { may_read: true, .. }) => self.may_stop(parked_passed),
             Some(_) => true,
-        };
-        let at_end = self.next_row.is_none() && self.goal.ends_before.is_some_and(|end| self.read_to >= end);
-        let is_paused = self.quiet_until.is_some()
-            || self.checking_since.is_some()
-            || self.visibility.is_waiting()
-            || self.unidentified_row.is_some();
-        !is_done && !at_end && !is_paused
+        }
+    }
+
+    pub(super) fn is_at_goal(&self) -> bool {
+        self.is_between_transactions() && self.goal.ends_before.is_some_and(|end| self.read_to >= end)
     }
 
     pub(super) fn end(&mut self, next: Ending) {
@@ -97,14 +98,12 @@ mod tests {
     use crate::relay::ack::AckTracker;
 
     #[test]
-    fn reading_resumes_when_the_last_pause_ends() {
+    fn the_quiet_period_expires_but_the_wait_for_a_check_does_not() {
         let now = Instant::now();
         let mut read_state = ReadState { quiet_until: Some(now), checking_since: Some(now), ..ReadState::default() };
-        assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, Some(now)));
+        assert_eq!(read_state.next_deadline(), Some(now));
         read_state.expire(now);
-        assert_eq!((read_state.is_open(true), read_state.next_deadline()), (false, None));
-        read_state.checking_since = None;
-        assert!(read_state.is_open(true));
+        assert_eq!((read_state.checking_since, read_state.next_deadline()), (Some(now), None));
     }
 
     #[test]
@@ -112,11 +111,11 @@ mod tests {
         let remembered = AckTracker::new(Lsn(100)).into_remembered();
         let mut read_state = ReadState { remembered, ..ReadState::default() };
         read_state.end(Ending::Drain { deadline: Instant::now(), may_read: true });
-        assert!(read_state.is_open(true), "an earlier session delivered more");
+        assert!(!read_state.has_read_enough_to_end(true), "an earlier session delivered more");
         read_state.advance(Lsn(100));
-        assert!(!read_state.is_open(true) && read_state.is_open(false));
+        assert!(read_state.has_read_enough_to_end(true) && !read_state.has_read_enough_to_end(false));
         read_state.next_row = Some(StreamPosition::default());
-        assert!(read_state.is_open(true));
+        assert!(!read_state.has_read_enough_to_end(true));
     }
 
     #[test]
@@ -128,8 +127,8 @@ mod tests {
         };
         read_state.advance(Lsn(60));
         read_state.next_row = None;
-        assert!(read_state.is_open(true));
+        assert!(!read_state.is_at_goal());
         read_state.advance(Lsn(50));
-        assert!(!read_state.is_open(true));
+        assert!(read_state.is_at_goal());
     }
 }

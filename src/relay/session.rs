@@ -9,20 +9,7 @@
 //! The order of priority is fixed: shutdown, status updates to Postgres, delivery reports, events from the
 //! `ControlConnection`, timers, buffered frames, and finally the socket.
 //!
-//! The loop keeps sending status updates even while it does not read from the stream. It pauses reading mainly in these
-//! situations:
-//!
-//! - The window is full, the producers are being replaced, or the relay is in the state `stopped`.
-//! - The relay is retrying many parked messages. New rows with the same keys are parked behind them, so the retries
-//!   might never catch up unless reading pauses at intervals.
-//! - The previous relay did not shut down cleanly. The new relay then waits for 5 seconds, so that the previous relay's
-//!   last requests can reach the brokers first.
-//! - Postgres has sent a Relation message, so the relay is checking whether the publication has changed. A changed
-//!   publication may have left rows out of the stream, and later rows must not overtake them. If the control connection is
-//!   failing, the pause ends after 5 seconds.
-//! - A row belongs to an unknown relation, which may be a new partition of the outbox.
-//! - The next transaction is not visible yet, and `postgres.wait_until_visible` applies.
-//! - The relay is about to change the protocol version, and waits for the delivery reports of the records in flight.
+//! [`pause`] lists the reasons for which the loop does not read from the stream.
 
 use std::time::{Duration, SystemTime};
 
@@ -52,6 +39,7 @@ use crate::units::Lsn;
 mod finishing;
 mod lifecycle;
 mod metrics;
+mod pause;
 mod reading;
 mod reporter;
 mod switching;
@@ -216,7 +204,7 @@ impl<'a, S: Transport> Session<'a, S> {
             let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.read_state.next_deadline()];
             let wake_at = timers.into_iter().flatten().min();
             // Rows that will not be read must not wake the loop either.
-            let reads = activity == Activity::WaitingForPostgres && self.coalescer.paused_until.is_none();
+            let reads = activity == Activity::WaitingForPostgres && self.read_pause().is_none();
             self.stream.listen(reads);
             let waits_from = Instant::now();
             self.telemetry.metrics.spent(Activity::Work, waits_from - now);

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::pause::ReadPause;
 use super::switching::CAUGHT_UP_WITHIN;
 use super::{RowKind, Session, SessionError};
 use crate::names::TableName;
@@ -27,21 +28,13 @@ const FRAMES_PER_ITERATION: usize = 512;
 const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 impl<S: Transport> Session<'_, S> {
-    pub(super) fn may_read(&self) -> bool {
-        self.read_state.is_open(self.publisher.parking().is_passed(self.stream.received()))
-            && self.decoder.unverified().is_none()
-            && self.decoder.undecided().is_none()
-            && self.publisher.can_send()
-            && self.publisher.stopped().is_none()
-            // Retries run between transactions, so an open transaction is read to its end.
-            && (self.read_state.next_row.is_some() || !self.publisher.retries_come_first())
-    }
-
     /// Handles buffered frames, and returns what the loop does next.
     pub(super) fn read_frames(&mut self, now: Instant) -> Result<Activity, SessionError> {
         for _ in 0..FRAMES_PER_ITERATION {
-            if !self.may_read() {
-                return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
+            match self.read_pause() {
+                None | Some(ReadPause::Coalescing) => {}
+                Some(ReadPause::WindowFull | ReadPause::RecordPending) => return Ok(Activity::WaitingForKafka),
+                Some(_) => return Ok(Activity::Paused),
             }
             let waiting = self.read_state.identified_row.take().map(SourceEvent::Row);
             let waiting = waiting.or_else(|| self.read_state.visibility.release());
