@@ -57,6 +57,7 @@ pub(crate) mod table_publisher;
 pub mod session;
 pub mod shutdown;
 pub(crate) mod start;
+mod unread_events;
 pub mod visibility;
 
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.

@@ -231,6 +231,13 @@ SELECT sum(c.reltuples) FILTER (WHERE c.reltuples >= 0)::float8
 FROM pg_class c
 WHERE c.relkind = 'r' AND c.oid = ANY (ARRAY(SELECT oid FROM tree)) AND (c.oid = $1::oid OR c.relispartition)
 
+-- name: inserted_rows
+-- Returns how many rows these tables and their partitions have received, or null if the server does not count them. This
+-- locks no table. $1 their oids.
+WITH RECURSIVE tree AS (SELECT unnest($1::oid[]) AS oid
+    UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT sum(pg_stat_get_tuples_inserted(oid))::int8 FROM tree WHERE current_setting('track_counts')::bool
+
 -- name: row_activity
 -- Returns the numbers of inserted and updated rows of a table and its partitions since the statistics were reset. $1
 -- its oid.

@@ -43,6 +43,47 @@ pub(crate) struct SessionFacts<'a> {
     pub server: Option<ServerStall>,
     /// Set if the next transaction stays invisible or unchecked, or the server has repeatedly failed to send it.
     pub unreadable: Option<&'a Diagnosis>,
+    /// Set if committed events have not been read for a long time.
+    pub unread: Option<UnreadCause>,
+}
+
+/// The reason why committed events have not been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UnreadCause {
+    /// The relay is ready to read, but Postgres has not reached the events yet.
+    Decoding,
+    /// The relay keeps pausing to check this.
+    Checks(&'static str),
+    ParkedRetries,
+    /// Earlier events come first.
+    Backlog,
+}
+
+impl UnreadCause {
+    fn state(self) -> (State, Diagnosis) {
+        let (state, reason, remedy) = match self {
+            UnreadCause::Decoding => (
+                State::Stalled,
+                "Postgres is still decoding WAL that is more than 30 s old, and all later events are waiting; the usual \
+                 cause is a large transaction on any table of the database"
+                    .to_owned(),
+                "let Postgres finish, because a restart of walpost makes it start over; to prevent such delays, commit \
+                 large jobs in smaller batches, or raise logical_decoding_work_mem",
+            ),
+            UnreadCause::Checks(question) => {
+                (State::CatchingUp, format!("events are late, because walpost keeps pausing to check whether {question}"), "")
+            }
+            UnreadCause::ParkedRetries => {
+                (State::CatchingUp, "new events are waiting while walpost publishes parked messages".to_owned(), "")
+            }
+            UnreadCause::Backlog => (
+                State::CatchingUp,
+                format!("walpost is reading a backlog, and is more than {} s behind", BEHIND.as_secs()),
+                "",
+            ),
+        };
+        (state, Diagnosis::new(reason, remedy))
+    }
 }
 
 /// The record that has waited longest for Kafka, and for how long it has been the oldest.
@@ -120,19 +161,23 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
                       previous leader to finish";
         return (State::CatchingUp, Diagnosis::new(reason, ""));
     }
-    match facts.behind {
-        Some(behind) if behind > BEHIND && facts.kafka_throttled => {
-            (State::CatchingUp, Diagnosis::new(THROTTLED.0, THROTTLED.1))
-        }
-        Some(behind) if behind > BEHIND => (
-            State::CatchingUp,
-            Diagnosis::new(format!("walpost is reading a backlog, and is more than {} s behind", BEHIND.as_secs()), ""),
-        ),
-        _ if !facts.kafka_connected && !facts.rows_wait => {
-            (State::Streaming, Diagnosis::new("Kafka is unreachable, but no row is waiting for it yet", ""))
-        }
-        _ => (State::Streaming, Diagnosis::new("", "")),
+    let is_behind = facts.behind.is_some_and(|behind| behind > BEHIND);
+    if is_behind && facts.kafka_throttled {
+        return (State::CatchingUp, Diagnosis::new(THROTTLED.0, THROTTLED.1));
     }
+    if is_behind && facts.rows_wait {
+        return UnreadCause::Backlog.state();
+    }
+    if let Some(cause) = facts.unread {
+        return cause.state();
+    }
+    if is_behind {
+        return UnreadCause::Backlog.state();
+    }
+    if !facts.kafka_connected && !facts.rows_wait {
+        return (State::Streaming, Diagnosis::new("Kafka is unreachable, but no row is waiting for it yet", ""));
+    }
+    (State::Streaming, Diagnosis::new("", ""))
 }
 
 /// Describes a stall in which Kafka acknowledges nothing, or nothing for one partition. The reason begins with the
@@ -233,6 +278,7 @@ mod tests {
             quiet: false,
             server: None,
             unreadable: None,
+            unread: None,
         }
     }
 

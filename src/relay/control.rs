@@ -121,6 +121,8 @@ pub enum ControlConnectionEvent {
     },
     /// The current state of the slot, or None if it no longer exists.
     Slot(Option<Box<slot::SlotFacts>>),
+    /// New events may have committed before this position.
+    EventsWritten(Lsn),
     /// A new shard layout has taken over, and the slot sends nothing that committed after this position.
     Closes(Lsn),
     /// The standbys for which commits on this server wait.

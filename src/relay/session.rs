@@ -49,7 +49,7 @@ mod waiting_rows;
 use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
 use metrics::PublishMetricsRecorder;
-use reporter::StateReporter;
+use reporter::{ReadProgress, StateReporter};
 pub use reporter::{show_slot, slot_status};
 use tables::row_mapper::RowMapper;
 pub use tables::{KnownTables, RowKind, StreamMappings};
@@ -353,6 +353,7 @@ impl<'a, S: Transport> Session<'a, S> {
                     return Err(SessionError::WalsenderGone);
                 }
             }
+            ControlConnectionEvent::EventsWritten(before) => self.reporter.unread.on_written(before, now),
             ControlConnectionEvent::Closes(at) => self.read_state.goal.closes_at = Some(at),
             ControlConnectionEvent::Snapshot(snapshot) => {
                 self.read_state.visibility.on_snapshot(snapshot, now);
@@ -430,7 +431,9 @@ impl<'a, S: Transport> Session<'a, S> {
         if let Some(shortage) = sink.connection_shortage(now) {
             self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
         }
-        self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server);
+        let reading =
+            ReadProgress { pause: self.read_pause(), received: self.stream.received(), late_at: self.late_at };
+        self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server, reading);
         if self.publisher.tracker().is_idle() {
             self.publisher.reset_stall_timer(now);
         }

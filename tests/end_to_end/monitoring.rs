@@ -1,5 +1,6 @@
 //! Probes, status, metrics, traces and the status page.
 
+mod delays;
 mod endpoints;
 mod leader;
 mod pictures;

@@ -27,6 +27,8 @@ pub struct TableWatch {
     telemetry: Arc<Telemetry>,
     /// The number of rows that were published before they were due, at the previous poll.
     early_rows: u64,
+    /// The number of rows that all tables had received at the previous call of [`TableWatch::may_have_new_events`].
+    inserted_rows: Option<i64>,
 }
 
 /// A table, with the observations from its earlier polls.
@@ -55,7 +57,8 @@ impl TableWatch {
         telemetry: Arc<Telemetry>,
     ) -> TableWatch {
         let early_rows = telemetry.metrics.messages_early.get();
-        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, early_rows };
+        let mut watch =
+            TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, early_rows, inserted_rows: None };
         watch.update(outbox, tables, policies);
         watch
     }
@@ -118,6 +121,19 @@ impl TableWatch {
         let found: Option<(String, String)> =
             query::read(client, "the columns").first(statement!(catalog, replaced_column), params).await?;
         Ok(found.map(|(table, column)| format!("the column {column} of {table} was replaced or renamed")))
+    }
+
+    /// Returns false if the statistics show that no event was written since the previous call.
+    pub(super) async fn may_have_new_events(&mut self, client: &Client, outbox: &Outbox) -> Result<bool, QueryError> {
+        if outbox.messages.prefix.is_some() {
+            // Postgres does not count logical messages.
+            return Ok(true);
+        }
+        let oids: Vec<u32> = self.tables.iter().map(|table| table.oid).collect();
+        let statistics = query::read(client, "the tables' statistics");
+        let now: Option<i64> = statistics.one(statement!(catalog, inserted_rows), &[&oids]).await?;
+        let before = std::mem::replace(&mut self.inserted_rows, now);
+        Ok(now.is_none() || now != before)
     }
 
     pub(super) async fn poll(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {

@@ -462,7 +462,11 @@ impl ControlWorker {
         if let Some(event) = self.check(session).await? {
             self.emit(event);
         }
+        let may_have_new_events = within(self.tables.may_have_new_events(session, &self.outbox)).await?;
         let facts = within(slot::facts(session, &self.slot)).await?;
+        if may_have_new_events && let Some(end) = facts.as_ref().and_then(|slot| slot.current_lsn) {
+            self.emit(ControlConnectionEvent::EventsWritten(end));
+        }
         if facts.as_ref().is_some_and(|slot| slot.has_shards_table)
             && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
         {

@@ -36,6 +36,27 @@ pub(super) enum ReadPause {
     Coalescing,
 }
 
+impl ReadPause {
+    /// Returns the question that Postgres must answer, if the pause waits for a query.
+    pub(super) fn question(self) -> Option<&'static str> {
+        match self {
+            ReadPause::PublicationCheck => Some("the publication may have changed"),
+            ReadPause::UnknownRelation => Some("an unknown table may be a part of the outbox"),
+            ReadPause::BlockCheck => Some("the outbox may have changed during a large transaction"),
+            ReadPause::SavepointCheck => Some("a large transaction may have rolled back some of its events"),
+            ReadPause::WindowFull
+            | ReadPause::RecordPending
+            | ReadPause::Stopped
+            | ReadPause::Ending
+            | ReadPause::GoalReached
+            | ReadPause::Takeover
+            | ReadPause::Visibility
+            | ReadPause::ParkedRetries
+            | ReadPause::Coalescing => None,
+        }
+    }
+}
+
 impl<S: Transport> Session<'_, S> {
     pub(super) fn read_pause(&self) -> Option<ReadPause> {
         let Session { publisher, read_state, decoder, .. } = self;

@@ -5,13 +5,16 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::StreamPublisher;
+use super::pause::ReadPause;
 use crate::catalog::slot::SlotFacts;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
-use crate::relay::condition::{self, OldestRecord, SessionFacts};
+use crate::relay::condition::{self, OldestRecord, STALLED_AFTER, SessionFacts, UnreadCause};
 use crate::relay::read_state::ReadState;
 use crate::relay::server_watch::ServerWatch;
+use crate::relay::unread_events::UnreadEvents;
 use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
+use crate::units::Lsn;
 
 const RETAINED_WAL_WARNING_EVERY: Duration = Duration::from_secs(60);
 
@@ -32,6 +35,32 @@ pub(super) struct StateReporter {
     retained_wal: Option<(Instant, u64)>,
     /// Whether a non-transactional logical message has been logged.
     pub(super) warned_of_message: bool,
+    pub(super) unread: UnreadEvents,
+    /// The latest progress of reading, and the time of the first report that found it.
+    unchanged: Option<(ReadProgress, Instant)>,
+}
+
+/// How reading is progressing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ReadProgress {
+    pub pause: Option<ReadPause>,
+    pub received: Lsn,
+    /// The time at which a row of a backlog last arrived.
+    pub late_at: Option<Instant>,
+}
+
+impl ReadProgress {
+    fn cause_of_unread_events(self, now: Instant) -> UnreadCause {
+        if let Some(question) = self.pause.and_then(ReadPause::question) {
+            return UnreadCause::Checks(question);
+        }
+        let rows_arrive = self.late_at.is_some_and(|at| now - at < STALLED_AFTER);
+        match self.pause {
+            Some(ReadPause::ParkedRetries) => UnreadCause::ParkedRetries,
+            None if !rows_arrive => UnreadCause::Decoding,
+            _ => UnreadCause::Backlog,
+        }
+    }
 }
 
 impl StateReporter {
@@ -41,6 +70,7 @@ impl StateReporter {
         publisher: &StreamPublisher,
         read_state: &ReadState,
         server: &ServerWatch,
+        reading: ReadProgress,
     ) {
         let sink = publisher.sink();
         let tracker = publisher.tracker();
@@ -51,7 +81,9 @@ impl StateReporter {
             OldestRecord { record, lasts: now - began, since }
         });
         let (connected, error) = sink.connection();
-        let pause = read_state.visibility.stall(now).or_else(|| self.unanswered_check(read_state, now));
+        let unanswered = self.unanswered_question(reading, now);
+        let pause = read_state.visibility.stall(now).or(unanswered);
+        let unread_since = self.unread.overdue_since(read_state.read_to, now);
         let own = condition::of(&SessionFacts {
             stopped: publisher.stopped(),
             draining: read_state.is_draining(),
@@ -67,6 +99,7 @@ impl StateReporter {
             quiet: read_state.quiet_until.is_some(),
             server: server.stall(now),
             unreadable: self.unreadable.as_ref().or(pause.as_ref()),
+            unread: if unread_since.is_some() { Some(reading.cause_of_unread_events(now)) } else { None },
         });
         let of_tables = self.tables.clone().filter(|_| matches!(own.0, State::Streaming | State::CatchingUp));
         self.warn_of_retained_wal(own.0, now);
@@ -76,17 +109,32 @@ impl StateReporter {
             to.metrics.clock_skew.set(skew);
         }
         let oldest = tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?));
-        to.oldest_unconfirmed(oldest.or(read_state.visibility.waiting_since()).or(read_state.checking_since));
+        let waits = [oldest, read_state.visibility.waiting_since(), read_state.checking_since, unread_since];
+        to.oldest_unconfirmed(waits.into_iter().flatten().min());
         to.set_state(state, reason, remedy);
     }
 
-    fn unanswered_check(&self, read_state: &ReadState, now: Instant) -> Option<Diagnosis> {
-        read_state.checking_since.filter(|since| now - *since >= condition::STALLED_AFTER)?;
-        let error = self.control_error.as_ref()?;
-        Some(Diagnosis::new(
-            format!("rows are waiting because the publication may have changed, and walpost cannot check it: {error}"),
-            "let the relay's role connect to the primary and use walpost.checkpoint; walpost retries automatically",
-        ))
+    /// Describes a pause in which the relay has waited too long for the answer to one query.
+    fn unanswered_question(&mut self, reading: ReadProgress, now: Instant) -> Option<Diagnosis> {
+        let since = match self.unchanged {
+            Some((before, since)) if before == reading => since,
+            _ => now,
+        };
+        self.unchanged = Some((reading, since));
+        let question = reading.pause?.question()?;
+        if now - since < STALLED_AFTER {
+            return None;
+        }
+        Some(match &self.control_error {
+            Some(error) => Diagnosis::new(
+                format!("rows are waiting because {question}, and walpost cannot check it: {error}"),
+                "let the relay's role connect to the primary and use walpost.checkpoint; walpost retries automatically",
+            ),
+            None => Diagnosis::new(
+                format!("rows are waiting because {question}, and Postgres has not answered walpost's check"),
+                "look in pg_stat_activity for what the relay's sessions are waiting for; walpost retries automatically",
+            ),
+        })
     }
 
     /// Does not count `pause` as time that the oldest record has waited for Kafka.
