@@ -1,15 +1,19 @@
 -- name: groups
 -- Summarizes the messages of a slot by topic and key. $1 slot, $2 system identifier, $3 the slot's epoch. The position of
--- the first message is null if it belongs to another server's WAL, and therefore precedes every streamed row. The last
--- two columns tell whether `advance_epoch` and `misrouted` have anything to find.
+-- the first message is null if it belongs to another server's WAL, and therefore precedes every streamed row. Two more
+-- columns tell whether `advance_epoch` and `misrouted` have anything to find. The last two tell whether the group only
+-- waits for its topic, and where it ends.
 SELECT topic, key,
        CASE WHEN bool_and(system_identifier = $2::text) THEN min(commit_lsn)::text END,
        CASE WHEN bool_and(system_identifier = $2::text)
             THEN (array_agg(ordinal ORDER BY commit_lsn, ordinal))[1] END,
        count(*), sum(value_bytes)::int8,
        bool_or(system_identifier = $2::text AND epoch < $3::int8),
-       bool_or(reason = 'route')
-FROM walpost.parked_messages
+       bool_or(reason = 'route'),
+       bool_or(is_deferred) AND (coalesce(key, '') = '' OR bool_and(state <> 'parked' AND attempts = 0 AND reason = 'route')),
+       (max(commit_lsn) FILTER (WHERE is_deferred AND system_identifier = $2::text))::text
+FROM walpost.parked_messages,
+     LATERAL (SELECT (reason = 'route' AND state = 'retry' AND right(row::text, 17) = ',"deferred":true}') IS TRUE) m (is_deferred)
 WHERE slot_name = $1::text
 GROUP BY topic, key
 
@@ -71,13 +75,15 @@ SELECT pg_current_wal_flush_lsn()::text
 -- Finds the messages that the relay may process, which are those ahead of the first undecided message in their queue.
 -- The oldest come first, and messages from another server's WAL precede those of this one. $1 slot, $2 system
 -- identifier. Unless $3 is true, it reads only the queues that have a request, and those with the topics $4 and the keys
--- $5. Returns the ids, a number for the queue of each, and the position of the last message.
+-- $5. The messages of the topics $6 can only be discarded. Returns the ids, a number for the queue of each, and the
+-- position of the last message.
 WITH own AS NOT MATERIALIZED (
     SELECT id, topic, key, state, system_identifier = $2::text AS is_current, commit_lsn, ordinal,
-           (topic IS NOT NULL AND length(key) > 0) IS TRUE AS has_queue
+           (topic IS NOT NULL AND length(key) > 0) IS TRUE AS has_queue,
+           (state <> 'discard' AND topic = ANY ($6::text[])) IS TRUE AS is_skipped
     FROM walpost.parked_messages WHERE slot_name = $1::text
 ), requested AS (
-    SELECT * FROM own WHERE NOT $3::bool AND state IN ('retry', 'discard')
+    SELECT * FROM own WHERE NOT $3::bool AND state IN ('retry', 'discard') AND NOT is_skipped
 ), searched AS (
     SELECT * FROM own WHERE $3::bool
     UNION ALL
@@ -89,7 +95,7 @@ WITH own AS NOT MATERIALIZED (
     WHERE NOT $3::bool
 ), placed AS (
     SELECT id, is_current, commit_lsn, ordinal, first_value(id) OVER queue AS queue,
-           bool_or(state = 'parked') OVER queue AS is_blocked
+           bool_or(state = 'parked' OR is_skipped) OVER queue AS is_blocked
     FROM searched
     WINDOW queue AS (PARTITION BY topic, key, CASE WHEN NOT has_queue THEN id END ORDER BY is_current, commit_lsn, ordinal, id)
 )

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::diagnosis::Diagnosis;
 use crate::kafka::metadata::UnderMinIsr;
-use crate::kafka::{OldestPendingRecord, SinkWaitReason};
+use crate::kafka::{BlockedTopic, OldestPendingRecord, SinkWaitReason};
 use crate::status::{State, utc};
 use crate::units::counted;
 
@@ -22,6 +22,8 @@ pub(crate) struct SessionFacts<'a> {
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
     pub waiting: Option<SinkWaitReason>,
+    /// A topic for which parked messages are waiting.
+    pub awaited_topic: Option<BlockedTopic>,
     /// Whether any row was read but not acknowledged.
     pub rows_wait: bool,
     pub since_delivery: Duration,
@@ -156,6 +158,15 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         };
         return (State::Stalled, Diagnosis::new(reason, remedy));
     }
+    if let Some(topic) = &facts.awaited_topic
+        && facts.unread != Some(UnreadCause::Decoding)
+    {
+        let mut diagnosis = topic.diagnosis();
+        if facts.unread == Some(UnreadCause::ParkedRetries) {
+            diagnosis.reason += "; no more of its events can be parked, so all other topics are waiting too";
+        }
+        return (State::WaitingForTopic, diagnosis);
+    }
     if facts.quiet {
         let reason = "this relay has taken over the slot, and is waiting a few seconds for the requests of the \
                       previous leader to finish";
@@ -267,6 +278,7 @@ mod tests {
             stopped: None,
             draining: false,
             waiting: None,
+            awaited_topic: None,
             rows_wait: false,
             since_delivery: Duration::from_secs(3600),
             oldest: None,

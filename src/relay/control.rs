@@ -71,8 +71,8 @@ pub enum ControlConnectionRequest {
     /// Record that events were streamed as rows of this table. The response is
     /// [`ControlConnectionEvent::PublicationChanged`].
     RecordAncestor(TableName),
-    /// Check for parked messages to retry or discard.
-    FindResolved,
+    /// Check for parked messages to retry or discard. Those of `skipped_topics` are not retried.
+    FindResolved { skipped_topics: Vec<String> },
     /// Count the parked messages. The response is [`ControlConnectionEvent::ParkedSize`].
     CountParked,
     /// Store the outcome of a round of retries.

@@ -19,12 +19,13 @@
 //! to the slot that now serves their keys, before a relay streams from it. At the start of each session, the relay
 //! moves its messages to the current epoch, and to the topics that the current settings give them.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 
 use crate::kafka::Ticket;
 use crate::message::outbox::QuotedBytes;
 use crate::store::parked::ParkedSize;
-use crate::store::parked_queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
+use crate::store::parked_queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues, StreamPosition};
 use crate::units::Lsn;
 
 /// The limits of one statement. The first message of a batch is always included.
@@ -45,6 +46,7 @@ pub(super) struct ParkingBuffer {
     /// The batch that is being written, with each row's commit LSN.
     writing: Vec<(Ticket, Lsn, Option<OrderingScope>)>,
     writing_bytes: u64,
+    writing_topics: HashSet<Arc<str>>,
     /// The lowest commit LSN of each committed batch, and the position that the stream must pass before that LSN may be
     /// confirmed.
     unpassed: Vec<(Lsn, Lsn)>,
@@ -61,6 +63,11 @@ impl ParkingBuffer {
         self.outgoing.len() + self.writing.len()
     }
 
+    pub(super) fn has_uncommitted(&self, topic: &str) -> bool {
+        self.writing_topics.contains(topic)
+            || self.outgoing.iter().any(|(_, message)| message.topic.as_deref() == Some(topic))
+    }
+
     pub(super) fn has_room(&self, limits: ParkedLimits, messages: usize, bytes: u64) -> bool {
         let bytes = bytes + self.outgoing_bytes + self.writing_bytes;
         self.enabled && self.queues.has_room(limits, (messages + self.uncommitted()) as u64, bytes)
@@ -70,6 +77,9 @@ impl ParkingBuffer {
     pub(super) fn add(&mut self, ticket: Ticket, message: ParkedMessage) {
         if let Some(scope) = message.scope() {
             self.queues.hold(scope, message.position);
+        }
+        if let Some(topic) = message.deferred_topic() {
+            self.queues.defer(topic.clone(), Some(message.position));
         }
         debug_assert!(self.enabled, "nothing is parked without a table for it");
         self.outgoing_bytes += message.bytes();
@@ -95,6 +105,7 @@ impl ParkingBuffer {
             self.outgoing_bytes -= message.bytes();
             self.writing_bytes += message.bytes();
             self.writing.push((ticket, message.position.commit_lsn, message.scope()));
+            self.writing_topics.extend(message.topic.clone());
             batch.push(message);
         }
         (!batch.is_empty()).then_some(batch)
@@ -104,6 +115,7 @@ impl ParkingBuffer {
     pub(super) fn on_committed(&mut self, added: ParkedSize, flushed: Lsn) -> impl ExactSizeIterator<Item = Ticket> {
         self.unpassed.extend(self.writing.iter().map(|(_, commit_lsn, _)| (*commit_lsn, flushed)).min());
         self.writing_bytes = 0;
+        self.writing_topics.clear();
         self.flushed = self.flushed.max(flushed);
         self.queues.added(added.messages, added.bytes);
         self.writing.drain(..).map(|(ticket, ..)| ticket)
@@ -114,10 +126,13 @@ impl ParkingBuffer {
         self.queues.removed(removed.messages, removed.bytes);
         // These messages were not in the table yet when it was read.
         let writing = self.writing.iter().filter_map(|(.., scope)| scope.clone());
-        let uncommitted: Vec<_> =
+        let uncommitted: HashSet<OrderingScope> =
             writing.chain(self.outgoing.iter().filter_map(|(_, message)| message.scope())).collect();
         for scope in empty.iter().filter(|scope| !uncommitted.contains(scope)) {
             self.queues.open(scope);
+            if self.queues.defers(&scope.topic, StreamPosition::LAST) {
+                continue;
+            }
             tracing::info!(
                 topic = &*scope.topic,
                 key = %QuotedBytes(&scope.key),
@@ -141,7 +156,7 @@ impl ParkingBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::parked_queues::{ParkingCause, StreamPosition};
+    use crate::store::parked_queues::ParkingCause;
 
     const ONE: ParkedSize = ParkedSize { messages: 1, bytes: 5 };
 

@@ -26,6 +26,7 @@ use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
 mod access;
+mod deferral;
 mod driving;
 mod failures;
 mod park;
@@ -33,6 +34,7 @@ mod retries;
 #[cfg(test)]
 mod tests;
 
+use deferral::Deferral;
 pub(super) use failures::PoisonRow;
 use retries::ParkedRetries;
 
@@ -93,8 +95,11 @@ pub(super) struct Publisher<'a, O> {
     topic_gate: Option<TopicGate>,
     /// Whether the gate's last decision was that the record must wait.
     awaits_topic_check: bool,
-    /// Whether the records of a topic for which `on_route_error` would wait are parked for the relay to retry.
+    /// Whether a recovery parks the records of a topic for which `on_route_error` would wait, for the relay to retry.
     defers_topics: bool,
+    /// Whether the caller is a session, which keeps retrying parked messages.
+    retries_by_itself: bool,
+    deferral: Deferral,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRowReference>,
     /// The other rows in flight, if their records may be parked because of a wrong topic.
@@ -132,6 +137,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             topic_gate: None,
             awaits_topic_check: false,
             defers_topics: false,
+            retries_by_itself: false,
+            deferral: Deferral::default(),
             large_rows: BTreeMap::new(),
             source_rows: BTreeMap::new(),
             stopped: None,
@@ -162,6 +169,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     pub(crate) fn deferring_topics(self, defers_topics: bool) -> Self {
         Publisher { defers_topics, ..self }
+    }
+
+    pub(crate) fn retrying_by_itself(self) -> Self {
+        Publisher { retries_by_itself: true, ..self }
     }
 
     /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
@@ -258,6 +269,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         now: Instant,
     ) {
         match routed {
+            Ok(PublishOrSkip::Publish(record)) if self.follows_deferred(&record, position) => {
+                self.defer_behind(row, mapping, position, record)
+            }
             Ok(PublishOrSkip::Publish(record)) if self.is_held(&record, position) => {
                 self.park_behind(row, mapping, position, record)
             }
@@ -266,6 +280,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
                 self.remember_row(ticket, row, mapping);
                 self.observer.sent(ticket, &record);
                 self.send(ticket, record, now);
+                // A topic that Kafka is known to accept is not mistyped, so most rows need not be kept.
+                if self.may_defer() && !self.sink.has_working_topic(ticket) {
+                    self.remember_source(ticket, row);
+                }
             }
             Ok(PublishOrSkip::Skip(reason)) => {
                 tracing::debug!(
@@ -305,9 +323,18 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
         if let Some(large) = LargeRowReference::of(row, mapping, self.receipts.key_positions(row), self.outbox) {
             self.large_rows.insert(ticket, large);
-        } else if (self.outbox.on_route_error == OnRouteError::Park || self.defers_topics)
-            && row.frame.len() <= KEPT_BYTES_MAX
-        {
+        } else if self.keeps_all_sources() {
+            self.remember_source(ticket, row);
+        }
+    }
+
+    fn keeps_all_sources(&self) -> bool {
+        self.outbox.on_route_error == OnRouteError::Park || self.defers_topics
+    }
+
+    /// Keeps the row, so that its parked record can follow a corrected `route.topic`.
+    fn remember_source(&mut self, ticket: Ticket, row: &Row) {
+        if row.frame.len() <= KEPT_BYTES_MAX {
             self.source_rows.insert(ticket, row.clone());
         }
     }
@@ -376,7 +403,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             self.rows_settled = true;
         }
         self.deliveries = deliveries;
-        self.apply_on_route_error();
+        self.apply_on_route_error(now);
         if let Some((ticket, record)) = self.pending.take() {
             self.send(ticket, record, now);
         }

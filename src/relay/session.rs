@@ -95,7 +95,8 @@ impl<'a, S: Transport> Session<'a, S> {
         let mut publisher =
             Publisher::new(outbox, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
-                .with_topic_gate(start.topic_gate);
+                .with_topic_gate(start.topic_gate)
+                .retrying_by_itself();
         if start.parked_first {
             publisher.retry_before_reading();
         }
@@ -332,7 +333,11 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.read_state.end(Ending::ParkedFirst)
             }
             ControlConnectionEvent::Resolved(messages) => {
-                publisher.on_resolved(messages, &self.mapper.mappings.known, now)
+                let waited_for_deferred = publisher.waits_for_deferred();
+                publisher.on_resolved(messages, &self.mapper.mappings.known, now);
+                if waited_for_deferred && !publisher.waits_for_deferred() {
+                    self.read_state.end(Ending::ParkedFirst);
+                }
             }
             ControlConnectionEvent::Settled { gone, empty } => {
                 // The relay can reach the parking limits during a round.

@@ -8,7 +8,7 @@
 //!                          discard └── refused ──┘        a row of the same topic and key ──▶ waiting
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -79,7 +79,7 @@ impl StreamPosition {
 pub enum ParkingCause {
     /// The message itself failed, and waits to be retried or discarded.
     Parked { reason: String, error: String },
-    /// A recovery could not wait for the message's topic. The relay retries the message without a request.
+    /// The message waits for its topic. The relay retries the message without a request.
     Deferred { reason: String, error: String },
     /// The message waits behind another one with the same topic and key.
     Waiting,
@@ -111,6 +111,11 @@ pub struct ParkedMessage {
 impl ParkedMessage {
     pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(self.topic.as_ref()?, self.key.as_ref())
+    }
+
+    /// Returns the topic if all of its later rows must wait behind this message.
+    pub fn deferred_topic(&self) -> Option<&Arc<str>> {
+        if self.row.as_ref()?.details()?.deferred { self.topic.as_ref() } else { None }
     }
 
     /// Returns the size that counts toward `parked.max_bytes`.
@@ -146,6 +151,10 @@ pub struct ParkedQueues {
     heads: HashMap<OrderingScope, Option<StreamPosition>>,
     /// The number of queues that block a whole table.
     tables: usize,
+    /// The topics whose streamed rows are deferred, each with the position of its first message, as in `heads`.
+    deferred: BTreeMap<Arc<str>, Option<StreamPosition>>,
+    /// The last commit of which an earlier session has deferred a row.
+    deferred_to: Option<Lsn>,
     messages: u64,
     bytes: u64,
 }
@@ -158,11 +167,17 @@ impl ParkedQueues {
         bytes: u64,
     ) -> ParkedQueues {
         let heads: HashMap<OrderingScope, Option<StreamPosition>> = heads.into_iter().collect();
-        ParkedQueues { tables: heads.keys().filter(|scope| scope.is_table()).count(), heads, messages, bytes }
+        ParkedQueues {
+            tables: heads.keys().filter(|scope| scope.is_table()).count(),
+            heads,
+            messages,
+            bytes,
+            ..ParkedQueues::default()
+        }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.messages == 0 && self.heads.is_empty()
+        self.messages == 0 && self.heads.is_empty() && self.deferred.is_empty()
     }
 
     /// Returns whether a row with this topic and key must wait. A row that precedes the first message of the queue is a
@@ -174,6 +189,35 @@ impl ParkedQueues {
         }
         let Some(scope) = OrderingScope::of(topic, key) else { return false };
         self.heads.get(&scope).is_some_and(|head| head.is_none_or(|head| position >= head))
+    }
+
+    /// Defers the rows of a topic from `position` on. `None` precedes every row in the stream.
+    pub fn defer(&mut self, topic: Arc<str>, position: Option<StreamPosition>) {
+        let first = self.deferred.entry(topic).or_insert(position);
+        *first = position.min(*first);
+    }
+
+    /// Does the same for stored messages, the last of which committed at `last`.
+    pub fn load_deferred(&mut self, topic: Arc<str>, first: Option<StreamPosition>, last: Option<Lsn>) {
+        self.defer(topic, first);
+        self.deferred_to = self.deferred_to.max(last);
+    }
+
+    pub fn defers(&self, topic: &str, position: StreamPosition) -> bool {
+        self.deferred.get(topic).is_some_and(|first| Some(position) >= *first)
+    }
+
+    pub fn deferred_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.deferred.keys()
+    }
+
+    /// Returns whether an earlier session has deferred a row that a stream at `read_to` has yet to send.
+    pub fn was_deferred_after(&self, read_to: Lsn) -> bool {
+        self.deferred_to.is_some_and(|commit_lsn| commit_lsn >= read_to)
+    }
+
+    pub fn end_deferral(&mut self, topic: &str) {
+        self.deferred.remove(topic);
     }
 
     /// Returns whether any whole table is blocked.

@@ -1,5 +1,6 @@
 //! Messages that cannot be sent as they are.
 
+pub mod deferral;
 mod former_slots;
 mod isolation;
 mod queues;

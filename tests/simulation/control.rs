@@ -104,7 +104,7 @@ struct ControlWorker {
 enum PendingControlRequest {
     CheckPublication,
     Park(Vec<Arc<ParkedMessage>>),
-    FindResolved,
+    FindResolved(Vec<String>),
     Settle(Arc<RetryBatchResults>),
     SignOff,
     ReserveSlot,
@@ -217,7 +217,9 @@ impl ControlWorker {
                 PendingControlRequest::Park(new_messages.into_iter().map(Arc::new).collect())
             }
             ControlConnectionRequest::CheckPublication => PendingControlRequest::CheckPublication,
-            ControlConnectionRequest::FindResolved => PendingControlRequest::FindResolved,
+            ControlConnectionRequest::FindResolved { skipped_topics } => {
+                PendingControlRequest::FindResolved(skipped_topics)
+            }
             ControlConnectionRequest::CountParked => {
                 self.uncertain = true;
                 return;
@@ -269,8 +271,8 @@ impl ControlWorker {
                     self.commit(|_| ()).await?;
                     ControlConnectionEvent::PublicationUnchanged
                 }
-                PendingControlRequest::FindResolved => {
-                    let found = self.commit(|state| state.parked.work()).await?;
+                PendingControlRequest::FindResolved(skipped) => {
+                    let found = self.commit(move |state| state.parked.work(&skipped)).await?;
                     if !found.is_empty() {
                         let what: Vec<_> =
                             found.iter().map(|work| (work.message_id.clone(), work.resolution)).collect();

@@ -111,18 +111,31 @@ impl ParkedTable {
             }
         }
         let all = self.size();
-        ParkedQueues::new(heads, all.messages, all.bytes)
+        let mut queues = ParkedQueues::new(heads, all.messages, all.bytes);
+        for ParkedEntry { message, .. } in &self.messages {
+            let blocks = |other: &ParkedEntry| {
+                other.resolution == ParkedEntryState::Parked && other.message.scope() == message.scope()
+            };
+            if let Some(topic) = message.deferred_topic()
+                && !self.messages.iter().any(blocks)
+            {
+                queues.load_deferred(topic.clone(), Some(message.position), Some(message.position.commit_lsn));
+            }
+        }
+        queues
     }
 
     /// Returns the messages that precede the first undecided message of their queue.
-    pub fn work(&self) -> Vec<ActionableMessage> {
+    pub fn work(&self, skipped_topics: &[String]) -> Vec<ActionableMessage> {
         let mut all: Vec<&ParkedEntry> = self.messages.iter().collect();
         all.sort_by_key(|entry| entry.place());
         let mut blocked: Vec<OrderingScope> = Vec::new();
         let mut found = Vec::new();
         for entry in all {
             let scope = entry.message.scope();
-            if entry.resolution == ParkedEntryState::Parked {
+            let is_skipped = entry.resolution != ParkedEntryState::Discard
+                && skipped_topics.iter().any(|topic| entry.message.topic.as_deref() == Some(topic));
+            if entry.resolution == ParkedEntryState::Parked || is_skipped {
                 blocked.extend(scope);
             } else if scope.is_none_or(|scope| !blocked.contains(&scope)) && found.len() < WORK_MESSAGES {
                 found.push(work(entry));

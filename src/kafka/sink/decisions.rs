@@ -35,6 +35,22 @@ impl KafkaSink {
         if matches!(self.mode, SinkPhase::Draining { .. }) { Vec::new() } else { self.topics.refusing(patience) }
     }
 
+    /// Returns the problem of a topic that has not stored a record since it failed.
+    pub fn blocked_topic(&self, name: &str) -> Option<BlockedTopic> {
+        self.topics.problem_of(name)
+    }
+
+    /// Returns whether the cluster lists the topic. If not, this asks again when the topic's back-off has ended.
+    pub fn look_up_topic(&mut self, name: &Arc<str>, now: Instant) -> bool {
+        let topic = self.topics.id(name);
+        self.topics.look_up(topic, now, &*self.client)
+    }
+
+    /// Returns whether the sink has this record, and its topic has stored another one and has not failed since.
+    pub fn has_working_topic(&mut self, ticket: Ticket) -> bool {
+        self.pending.get_mut(ticket.0).is_some_and(|entry| self.topics.is_working(entry.topic))
+    }
+
     /// Returns a poison record, or a record that waits to be produced.
     pub fn held(&self, ticket: Ticket) -> Option<&Record> {
         self.pending.held.get(ticket.0)

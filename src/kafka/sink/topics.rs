@@ -39,6 +39,7 @@ struct Topic {
     name: Arc<str>,
     state: TopicState,
     logged: bool,
+    has_stored: bool,
     /// Metadata with a new partition count, which is applied when nothing is in flight.
     deferred: Option<TopicInfo>,
     /// Only a delivery clears this, because the cluster may list a topic to which walpost cannot write.
@@ -120,6 +121,20 @@ impl Topics {
                 return Err(TopicUnavailable::SmallerBatches);
             }
             TopicState::Known(info) => return Ok(info),
+            TopicState::Unknown | TopicState::Requested | TopicState::RetryAt(_) => {}
+        }
+        if topic.failure.is_some() {
+            self.failing.insert(id);
+        }
+        self.look_up(id, now, client);
+        Err(TopicUnavailable::NotReady)
+    }
+
+    /// Returns whether the topic's metadata is known, and requests it if that is due.
+    pub(crate) fn look_up(&mut self, id: TopicIndex, now: Instant, client: &dyn Client) -> bool {
+        let topic = &mut self.list[id.0 as usize];
+        match topic.state {
+            TopicState::Known(_) => return true,
             TopicState::Requested => {}
             TopicState::RetryAt(at) if now < at => {}
             TopicState::Unknown | TopicState::RetryAt(_) => {
@@ -128,14 +143,21 @@ impl Topics {
                 client.request(MetadataRequest::Topic(topic.name.clone()));
             }
         }
-        if topic.failure.is_some() {
-            self.failing.insert(id);
-        }
-        Err(TopicUnavailable::NotReady)
+        false
+    }
+
+    pub(crate) fn is_working(&self, id: TopicIndex) -> bool {
+        let topic = &self.list[id.0 as usize];
+        topic.has_stored && topic.failure.is_none()
+    }
+
+    pub(crate) fn problem_of(&self, name: &str) -> Option<BlockedTopic> {
+        self.describe(*self.ids.get(name)?)
     }
 
     pub(crate) fn on_delivery(&mut self, id: TopicIndex) {
         let topic = &mut self.list[id.0 as usize];
+        topic.has_stored = true;
         if topic.failure.take().is_some() {
             tracing::info!(topic = &*topic.name, "the topic {:?} accepts records again", topic.name);
             self.failing.remove(&id);

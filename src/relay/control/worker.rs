@@ -292,7 +292,8 @@ impl ControlWorker {
                 (ControlConnectionRequest::RecordAncestor(name), _) => {
                     within(record_ancestor(session, &self.slot, name)).await?
                 }
-                (ControlConnectionRequest::FindResolved, Some(store)) => {
+                (ControlConnectionRequest::FindResolved { skipped_topics }, Some(store)) => {
+                    self.parked_requests.skip(skipped_topics);
                     let messages = within(self.parked_requests.resolved(session, store)).await?;
                     // Another session has parked the rows of the gap.
                     self.uncertain |= messages.iter().any(|message| message.is_gap(gaps::CLOSED));

@@ -172,9 +172,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    pub(super) fn apply_on_route_error(&mut self) {
+    pub(super) fn apply_on_route_error(&mut self, now: Instant) {
         let policy = self.outbox.on_route_error;
-        if policy == OnRouteError::Wait && !self.defers_topics || self.stopped.is_some() {
+        if self.stopped.is_some() {
             return;
         }
         // Only a refusal counts: unreachable brokers are not the topic's fault.
@@ -183,8 +183,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let topic = &blocked.topic;
         let problem = &blocked.problem;
         if policy == OnRouteError::Wait {
-            // The records keep waiting if they do not fit.
-            self.park_topics(&refused);
+            if self.retries_by_itself {
+                self.make_way_for_other_topics(&refused, now);
+            } else if self.defers_topics {
+                // The records keep waiting if they do not fit.
+                self.park_topics(&refused);
+            }
         } else if policy == OnRouteError::Stop || !self.parking.enabled {
             self.sink.freeze_all();
             let cause = match policy {

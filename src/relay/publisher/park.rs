@@ -22,7 +22,7 @@ use crate::store::parked_queues::{
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
-/// The parking reason under `on_route_error = "park"`. The others are in `PoisonReason` and `kafka::refusal`.
+/// The parking reason if a topic rejects every record. The others are in `PoisonReason` and `kafka::refusal`.
 const ROUTE: &str = "route";
 
 impl<O: PublishObserver> Publisher<'_, O> {
@@ -48,6 +48,27 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkingCause) {
+        let message = self.message_of(ticket, record, state, RecordDetails::default());
+        self.park(ticket, message);
+    }
+
+    /// Parks a streamed record that only waits for its topic.
+    pub(super) fn park_deferred(&mut self, ticket: Ticket, record: Record) {
+        let error = "it waits for its topic, and is published automatically; walpost status gives the cause";
+        let state = ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() };
+        let partition_hash = Some(record.partition_hash);
+        let details = RecordDetails { partition_hash, deferred: true, ..RecordDetails::default() };
+        let message = self.message_of(ticket, record, state, details);
+        self.park(ticket, message);
+    }
+
+    fn message_of(
+        &mut self,
+        ticket: Ticket,
+        record: Record,
+        state: ParkingCause,
+        mut details: RecordDetails,
+    ) -> ParkedMessage {
         let position = self.tracker.position(ticket).unwrap_or_default();
         let message_id = self.router.message_id(&record).map(|id| String::from_utf8_lossy(&id).into_owned());
         let Record { topic, key, value, headers, partition_hash, timestamp } = record;
@@ -67,9 +88,16 @@ impl<O: PublishObserver> Publisher<'_, O> {
             state,
         };
         let bytes = message.value.as_ref().map_or(0, Bytes::len);
-        let source = self.source_rows.remove(&ticket).and_then(|row| SourceRow::of(row, message.value.as_ref()));
-        let partition_hash = (!follows_key || timestamp.is_some() || source.is_some()).then_some(partition_hash);
-        let mut details = RecordDetails { partition_hash, timestamp, in_table: None, source };
+        let may_be_rerouted = details.deferred || self.keeps_all_sources();
+        if let Some(row) = self.source_rows.remove(&ticket)
+            && may_be_rerouted
+        {
+            details.source = SourceRow::of(row, message.value.as_ref());
+        }
+        details.timestamp = timestamp;
+        if !follows_key || timestamp.is_some() || details.source.is_some() {
+            details.partition_hash = Some(partition_hash);
+        }
         match self.large_rows.remove(&ticket).filter(|_| bytes > KEPT_BYTES_MAX) {
             Some(LargeRowReference::Payload(reference)) => {
                 details.in_table = Some(ValueReference { bytes, ..reference });
@@ -78,15 +106,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
             // The value is computed from the row, so the row is parked, and a retry computes the record again.
             Some(LargeRowReference::Computed(row, locator)) => {
                 let row = Some(self.row_json(&row, Some(&locator)));
-                return self.park(ticket, ParkedMessage { value: None, headers: Vec::new(), row, ..message });
+                return ParkedMessage { value: None, headers: Vec::new(), row, ..message };
             }
             None => {}
         }
-        self.park(ticket, ParkedMessage { row: details.into_row(), ..message });
+        ParkedMessage { row: details.into_row(), ..message }
     }
 
     /// Returns a ticket for a row that bypasses the sink, or None if there is no space to park the row.
-    fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
+    pub(super) fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
         let ticket = self.parking.has_room(self.outbox.parked, 1, bytes).then(|| self.ticket(row, position))?;
         self.sink.pass(ticket);
         Some(ticket)
@@ -252,6 +280,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let count = tickets.len() as u64;
         for ticket in tickets {
             self.tracker.delivered(ticket);
+        }
+        if self.deferral.is_draining {
+            self.retries.poll_now();
         }
         self.rows_settled = true;
         self.last_delivery = Instant::now();

@@ -1,7 +1,7 @@
 //! Carries out `walpost parked retry` and `discard`. Parked messages are published in queue order, between
 //! transactions, through the same window as all other rows.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -63,6 +63,10 @@ impl ParkedRetries {
         self.allowance -= 1;
     }
 
+    pub(super) fn poll_now(&mut self) {
+        self.poll_at = None;
+    }
+
     /// Notes a delivery, and returns whether the record was a parked one.
     pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
         let Some((id, _)) = self.in_flight.remove(&ticket) else { return false };
@@ -74,18 +78,35 @@ impl ParkedRetries {
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Whether reading must wait for the current round. It always must if the previous session hit the parking limits.
     ///
-    /// While the table is more than half full, or the queue of a whole table is emptied, reading continues until it has
-    /// parked half as many messages as the last round removed. The queues then shrink, and rows of other keys do not
-    /// wait.
+    /// While the table is more than half full, or the messages of a whole table or topic are published, reading continues
+    /// until it has parked half as many messages as the last round removed. The queues then shrink, and rows of other
+    /// keys do not wait.
     pub(crate) fn retries_come_first(&self) -> bool {
-        let queues = &self.parking.queues;
-        let limits = self.outbox.parked;
         let retries = &self.retries;
-        let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
-        let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
-        // A round that waits for a topic cannot shrink the queues, and must not stop the other topics.
-        let can_shrink = || self.sink.refusing_topics(TOPIC_PATIENCE).is_empty();
-        !queues.is_empty() && (retries.parked_first || outgrows() && can_shrink())
+        if self.parking.queues.is_empty() {
+            return false;
+        }
+        if retries.parked_first {
+            return true;
+        }
+        if retries.allowance > 0 {
+            return false;
+        }
+        if self.deferral.is_draining {
+            return true;
+        }
+        let must_shrink = retries.has_table || self.is_parking_half_full();
+        if retries.phase == RetryPhase::Idle || !must_shrink {
+            return false;
+        }
+        // Messages that wait for a topic cannot be removed, and must not stop the other topics.
+        let polls_in_vain = retries.phase == RetryPhase::Polling && self.deferral.skips_any();
+        !polls_in_vain && self.sink.refusing_topics(TOPIC_PATIENCE).is_empty()
+    }
+
+    fn is_parking_half_full(&self) -> bool {
+        let (queues, limits) = (&self.parking.queues, self.outbox.parked);
+        queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes
     }
 
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
@@ -99,20 +120,20 @@ impl<O: PublishObserver> Publisher<'_, O> {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
         }
-        let retries = &mut self.retries;
         if read_state.is_ending() {
-            retries.waiting.clear();
+            self.retries.waiting.clear();
+            // No further round begins, so reading must not wait for one.
+            self.deferral.is_draining = false;
         }
-        if self.parking.full && retries.count_at.is_none_or(|at| now >= at) {
-            retries.count_at = Some(now + COUNT_EVERY);
+        if self.parking.full && self.retries.count_at.is_none_or(|at| now >= at) {
+            self.retries.count_at = Some(now + COUNT_EVERY);
             return Some(ControlConnectionRequest::CountParked);
         }
-        // Requests of the slot's previous holder may still reach the same keys.
-        let may_poll = !self.parking.queues.is_empty() && !read_state.is_ending() && read_state.quiet_until.is_none();
-        if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
-            retries.phase = RetryPhase::Polling;
-            return Some(ControlConnectionRequest::FindResolved);
+        if self.is_poll_due(read_state, now) {
+            self.retries.phase = RetryPhase::Polling;
+            return Some(ControlConnectionRequest::FindResolved { skipped_topics: self.topics_to_skip(now) });
         }
+        let retries = &mut self.retries;
         if retries.phase == RetryPhase::Publishing && retries.waiting.is_empty() && retries.in_flight.is_empty() {
             retries.phase = RetryPhase::WritingOutcome;
             return Some(ControlConnectionRequest::Settle(std::mem::take(&mut retries.outcome)));
@@ -124,14 +145,34 @@ impl<O: PublishObserver> Publisher<'_, O> {
         None
     }
 
+    fn is_poll_due(&self, read_state: &ReadState, now: Instant) -> bool {
+        let has_messages = !self.parking.queues.is_empty() || self.has_deferred();
+        if !has_messages || self.retries.phase != RetryPhase::Idle || read_state.is_ending() {
+            return false;
+        }
+        // Requests of the slot's previous holder may still reach the same keys.
+        if read_state.quiet_until.is_some() {
+            return false;
+        }
+        // After a crash, Postgres resends rows that precede the deferred ones. Their duplicates must not come last.
+        let expects_resent_rows = self.retries_by_itself && self.parking.queues.was_deferred_after(read_state.read_to);
+        let can_read = !self.retries.parked_first && self.stopped.is_none() && !read_state.is_at_goal();
+        if expects_resent_rows && can_read && !self.deferral.is_draining {
+            return false;
+        }
+        self.retries.poll_at.is_none_or(|at| now >= at)
+    }
+
     fn send_retry(&mut self, id: i64, queue: Option<OrderingScope>, record: Record, now: Instant) {
         // A row from the queue of a whole table must not overtake a parked message of its own topic and key.
         if let Some(table) = queue.as_ref().filter(|queue| queue.is_table())
             && let Some(own) = OrderingScope::of(&record.topic, record.key.as_ref())
             && self.parking.queues.has(&own)
         {
-            // If that message is part of this round, the row just waits for the next one.
-            if !self.retries.outcome.scopes.contains(&own) {
+            // If that message waits for its topic or is part of this round, the row just waits for a later one.
+            if self.deferral.skips(&own.topic) {
+                self.deferral.skip(table.topic.clone(), own.topic);
+            } else if !self.retries.outcome.scopes.contains(&own) {
                 let topic = &own.topic;
                 let key = QuotedBytes(&own.key);
                 let error = format!(
@@ -151,8 +192,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
     pub(crate) fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
-        self.retries.parked_first &= !messages.is_empty();
         self.retries.has_table = false;
+        if messages.is_empty() {
+            self.on_nothing_to_retry();
+        }
         let mut blocked = Vec::new();
         for message in messages {
             let id = message.id;
@@ -181,6 +224,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 tracing::warn!(id, message_id = message.message_id, "a parked message was discarded, as requested");
                 self.retries.outcome.done.push(id);
                 self.retries.outcome.discarded.push(id);
+                // It may have been the last message that waited for its topic.
+                self.deferral.skip_nothing();
             } else if self.stopped.is_none() {
                 match self.record_of(message, tables) {
                     Ok(Some(record)) => self.retries.waiting.push_back((id, queue, record)),
@@ -194,6 +239,22 @@ impl<O: PublishObserver> Publisher<'_, O> {
                         blocked.extend(queue);
                     }
                 }
+            }
+        }
+    }
+
+    fn on_nothing_to_retry(&mut self) {
+        self.on_empty_poll();
+        // A session that began to make space would otherwise reach the limits again, and end at each test of the topic.
+        let space_depends_on_topic = self.deferral.skips_any() && self.is_parking_half_full();
+        if !space_depends_on_topic {
+            self.retries.parked_first = false;
+        }
+        if self.deferral.is_draining {
+            // Rows were deferred during the poll. Reading pauses, so that the next poll finds the last of them.
+            self.retries.allowance = 0;
+            if self.parking.uncommitted() == 0 {
+                self.retries.poll_now();
             }
         }
     }
@@ -248,7 +309,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             (None, None) => return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };
         let origin = &self.outbox.headers.origin;
-        if !origin.is_empty() {
+        // Until the deferral of its topic has ended, no later record has overtaken a deferred one.
+        let is_deferred = details.is_some_and(|details| details.deferred);
+        let is_in_stream_order = is_deferred && self.parking.queues.defers(&record.topic, parked.position);
+        if !origin.is_empty() && !is_in_stream_order {
             // A message that a recovery parked already has this header.
             record.headers.retain(|header| *header.name != **origin);
             record.headers.push(Header { name: origin.as_str().into(), value: Some(Bytes::from_static(ORIGIN)) });
@@ -277,6 +341,36 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.withdraw_retries(|queue| queue.is_some_and(|queue| queue == scope || tables.contains(queue)));
     }
 
+    /// Leaves the unsent messages for these topics in the table, until Kafka lists the topics again.
+    pub(super) fn postpone_retries(&mut self, topics: &BTreeSet<&str>) {
+        if self.retries.phase != RetryPhase::Publishing {
+            return;
+        }
+        let mut postponed = Vec::new();
+        for (ticket, record) in self.unsent() {
+            if topics.contains(&*record.topic)
+                && let Some((_, queue)) = self.retries.in_flight.get(&ticket)
+            {
+                postponed.push((Some(ticket), queue.clone(), record.topic.clone()));
+            }
+        }
+        self.retries.waiting.retain(|(_, queue, record)| {
+            let is_refused = topics.contains(&*record.topic);
+            if is_refused {
+                postponed.push((None, queue.clone(), record.topic.clone()));
+            }
+            !is_refused
+        });
+        for (ticket, queue, topic) in postponed {
+            if let Some(ticket) = ticket {
+                self.retries.in_flight.remove(&ticket);
+                self.abandon(ticket);
+            }
+            let parked_as = queue.map_or_else(|| topic.clone(), |queue| queue.topic);
+            self.deferral.skip(parked_as, topic);
+        }
+    }
+
     /// Leaves the unsent messages of the `wanted` queues in the table.
     fn withdraw_retries(&mut self, wanted: impl Fn(Option<&OrderingScope>) -> bool) {
         self.retries.waiting.retain(|(_, queue, _)| !wanted(queue.as_ref()));
@@ -298,5 +392,6 @@ impl<O: PublishObserver> Publisher<'_, O> {
         // After any progress there may be more.
         self.retries.poll_at = (removed.messages == 0).then(|| now + POLL_EVERY);
         self.parking.on_removed(removed, empty);
+        self.update_draining();
     }
 }

@@ -28,7 +28,8 @@ impl<S: Transport> Session<'_, S> {
         let goal = self.read_state.goal;
         // A checkpoint that cannot be written must not keep the process running forever.
         let reached = if self.checkpoint_tracker.is_overdue(now) { confirmable } else { confirmed };
-        if goal.is_caught_up(reached) && !self.read_state.is_draining() {
+        let is_caught_up = goal.is_caught_up(reached) && !self.publisher.has_deferred();
+        if is_caught_up && !self.read_state.is_draining() {
             self.begin_draining(now, "caught up");
         }
         let publisher = &self.publisher;
@@ -46,7 +47,9 @@ impl<S: Transport> Session<'_, S> {
             Some(Ending::Fail { error, deadline }) if is_delivered || now >= deadline => {
                 SessionEnd::Failed(error.into())
             }
-            _ if is_stuck && goal.until.is_some() => SessionEnd::Stopped(publisher.stopped()?.clone()),
+            _ if is_stuck && goal.until.is_some() && !publisher.waits_for_deferred() => {
+                SessionEnd::Stopped(publisher.stopped()?.clone())
+            }
             _ if is_settled && goal.is_closed(confirmed) => SessionEnd::Closed,
             Some(Ending::Switch { request, deadline }) if is_delivered || now >= deadline => {
                 SessionEnd::SwitchesProtocol(request)

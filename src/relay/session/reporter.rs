@@ -56,7 +56,7 @@ impl ReadProgress {
         }
         let rows_arrive = self.late_at.is_some_and(|at| now - at < STALLED_AFTER);
         match self.pause {
-            Some(ReadPause::ParkedRetries) => UnreadCause::ParkedRetries,
+            Some(ReadPause::ParkedRetries | ReadPause::Stopped) => UnreadCause::ParkedRetries,
             None if !rows_arrive => UnreadCause::Decoding,
             _ => UnreadCause::Backlog,
         }
@@ -84,8 +84,11 @@ impl StateReporter {
         let unanswered = self.unanswered_question(reading, now);
         let pause = read_state.visibility.stall(now).or(unanswered);
         let unread_since = self.unread.overdue_since(read_state.read_to, now);
+        let awaited_topic = publisher.awaited_topic();
+        let deferred_since = awaited_topic.as_ref().map(|topic| topic.since);
         let own = condition::of(&SessionFacts {
-            stopped: publisher.stopped(),
+            stopped: if publisher.waits_for_deferred() { None } else { publisher.stopped() },
+            awaited_topic,
             draining: read_state.is_draining(),
             waiting: sink.waiting(),
             rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
@@ -102,14 +105,19 @@ impl StateReporter {
             unread: if unread_since.is_some() { Some(reading.cause_of_unread_events(now)) } else { None },
         });
         let of_tables = self.tables.clone().filter(|_| matches!(own.0, State::Streaming | State::CatchingUp));
-        self.warn_of_retained_wal(own.0, now);
+        // Deferred messages retain no WAL.
+        let waits_in_wal = deferred_since.is_none() || unread_since.is_some();
+        let retains_wal =
+            matches!(own.0, State::Stalled | State::Stopped) || (own.0 == State::WaitingForTopic && waits_in_wal);
+        self.warn_of_retained_wal(retains_wal, now);
         let (state, Diagnosis { reason, remedy }) = of_tables.unwrap_or(own);
         to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(|it| it.reason) });
         if let Some(skew) = server.clock.skew_seconds(now) {
             to.metrics.clock_skew.set(skew);
         }
         let oldest = tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?));
-        let waits = [oldest, read_state.visibility.waiting_since(), read_state.checking_since, unread_since];
+        let waits =
+            [oldest, read_state.visibility.waiting_since(), read_state.checking_since, unread_since, deferred_since];
         to.oldest_unconfirmed(waits.into_iter().flatten().min());
         to.set_state(state, reason, remedy);
     }
@@ -145,9 +153,8 @@ impl StateReporter {
     }
 
     /// Logs how much WAL Postgres retains while nothing is confirmed, and the limit that applies to it.
-    fn warn_of_retained_wal(&mut self, state: State, now: Instant) {
-        let holding = matches!(state, State::Stalled | State::WaitingForTopic | State::Stopped);
-        let Some(slot) = self.slot.as_ref().filter(|_| holding) else {
+    fn warn_of_retained_wal(&mut self, retains_wal: bool, now: Instant) {
+        let (true, Some(slot)) = (retains_wal, &self.slot) else {
             self.retained_wal = None;
             return;
         };

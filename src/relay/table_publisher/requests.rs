@@ -39,7 +39,7 @@ impl TablePublisher<'_> {
             let now = Instant::now();
             publisher.step(now, None, |_| false).await?;
             match publisher.retry_parked(&read_state, now) {
-                Some(ControlConnectionRequest::FindResolved) => {
+                Some(ControlConnectionRequest::FindResolved { .. }) => {
                     let messages = requests.resolved(client, store).await?;
                     if messages.is_empty() {
                         break;

@@ -51,6 +51,8 @@ struct MessageGroup {
     bytes: u64,
     has_earlier_epoch: bool,
     is_refused: bool,
+    is_deferred: bool,
+    deferred_to: Option<Lsn>,
 }
 
 impl FromRow for MessageGroup {
@@ -63,6 +65,8 @@ impl FromRow for MessageGroup {
             bytes: unsigned(row, 5)?,
             has_earlier_epoch: row.try_get(6)?,
             is_refused: row.try_get(7)?,
+            is_deferred: row.try_get(8)?,
+            deferred_to: row.try_get(9)?,
         })
     }
 }
@@ -77,10 +81,17 @@ impl ParkedStore {
         let has_earlier_epoch = groups.iter().any(|group| group.has_earlier_epoch);
         let messages = groups.iter().map(|group| group.messages).sum();
         let bytes = groups.iter().map(|group| group.bytes).sum();
-        let heads = groups.into_iter().filter_map(|MessageGroup { topic, key, head, .. }| {
-            Some((scope((topic?, key.filter(|key| !key.is_empty())?)), head))
+        let heads = groups.iter().filter_map(|MessageGroup { topic, key, head, .. }| {
+            Some((scope((topic.clone()?, key.clone().filter(|key| !key.is_empty())?)), *head))
         });
-        let queues = ParkedQueues::new(heads, messages, bytes);
+        let mut queues = ParkedQueues::new(heads, messages, bytes);
+        for group in groups {
+            if group.is_deferred
+                && let Some(topic) = group.topic
+            {
+                queues.load_deferred(topic.into(), group.head, group.deferred_to);
+            }
+        }
         Ok(LoadedQueues { queues, has_earlier_epoch, refusing_topics })
     }
 

@@ -53,9 +53,23 @@ pub struct RequestWatch {
     changed: HashSet<OrderingScope>,
     /// The queues to which this relay has added since it last worked on them. Adding more changes nothing.
     extended: HashSet<OrderingScope>,
+    /// The topics whose messages cannot be published now, in alphabetical order.
+    skipped_topics: Vec<String>,
 }
 
 impl RequestWatch {
+    /// Makes later searches omit the messages of these topics, unless they are to be discarded. The list must be sorted.
+    pub fn skip(&mut self, topics: &[String]) {
+        if self.skipped_topics != topics {
+            self.skipped_topics = topics.to_vec();
+            self.search_again();
+        }
+    }
+
+    fn search_again(&mut self) {
+        *self = RequestWatch { skipped_topics: std::mem::take(&mut self.skipped_topics), ..RequestWatch::default() };
+    }
+
     /// Returns the oldest messages that have no undecided message ahead of them in their queue. Values that stayed in
     /// the outbox are read from there.
     pub async fn resolved(
@@ -77,7 +91,7 @@ impl RequestWatch {
                 break batch;
             }
             // Another session has changed one of these messages.
-            *self = RequestWatch::default();
+            self.search_again();
         };
         in_table::shorten(&mut messages);
         for message in messages.iter_mut().filter(|message| message.resolution == ParkedAction::Publish) {
@@ -95,7 +109,8 @@ impl RequestWatch {
             return Ok(());
         }
         let (topics, keys): (Vec<&str>, Vec<&[u8]>) = self.changed.iter().map(|it| (&*it.topic, &*it.key)).unzip();
-        let params: Params<'_> = &[&store.slot, &store.system_identifier, &is_complete, &topics, &keys];
+        let params: Params<'_> =
+            &[&store.slot, &store.system_identifier, &is_complete, &topics, &keys, &self.skipped_topics];
         let found =
             by_index::<(Vec<i64>, Vec<i64>, Option<Lsn>, Option<i64>)>(client, statement!(parked, actionable), params);
         let (ids, queues, lsn, ordinal) = found.await?.pop().unwrap_or_default();
@@ -115,7 +130,7 @@ impl RequestWatch {
     pub fn on_settled(&mut self, outcome: &RetryBatchResults, empty: &[OrderingScope]) {
         if outcome.done.is_empty() && outcome.failed.is_empty() {
             // A relay that has stopped can only discard, so it must see new requests.
-            *self = RequestWatch::default();
+            self.search_again();
             return;
         }
         let batch = Vec::from_iter(self.found.drain(..self.found.len().min(BATCH_MESSAGES as usize)));
@@ -143,7 +158,13 @@ impl RequestWatch {
         for message in messages {
             if self.found_to.is_some_and(|last| message.position <= last) {
                 // The messages that were found may have to wait behind this one.
-                *self = RequestWatch::default();
+                self.search_again();
+            }
+            if let Some(topic) = message.deferred_topic()
+                && self.skipped_topics.binary_search_by(|skipped| skipped.as_str().cmp(topic)).is_err()
+            {
+                // The statistics that trigger a search do not include inserts.
+                self.searched = None;
             }
             let waits = matches!(message.state, ParkingCause::Waiting);
             // A key can be a slice of the stream's buffer, all of which it would keep in memory.

@@ -32,6 +32,10 @@ pub struct RecordDetails {
     pub in_table: Option<ValueReference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceRow>,
+    /// Whether the record comes from the stream and only waits for its topic. The statement `groups` expects this field
+    /// at the end, and earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deferred: bool,
 }
 
 /// The row from which a record was built, so that its topic can be determined again under other settings.
@@ -114,6 +118,7 @@ mod tests {
             (r#"[["k",25,"a"]]"#.to_owned(), false),
             (r#"{"oid":7,"schema":"s","table":"t","columns":[["k",25,"a"]]}"#.to_owned(), false),
             (r#"{"partition_hash":3}"#.to_owned(), true),
+            (r#"{"partition_hash":3,"deferred":true}"#.to_owned(), true),
             (format!("{{{reference}}}"), true),
             (format!(r#"{{"partition_hash":3,"timestamp":5,{reference}}}"#), true),
         ] {

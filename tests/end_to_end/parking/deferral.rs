@@ -1,0 +1,118 @@
+//! With the default settings, the events of a missing topic make way for the others, and follow without a command.
+
+use std::ops::RangeInclusive;
+
+use kit::*;
+
+const PARKED: &str = "select count(*) from walpost.parked_messages";
+
+/// Returns an outbox whose window holds 100 rows, and the missing topic of the rows that [`add_late`] inserts.
+pub fn with_missing_topic(postgres: &Postgres) -> (ShortPayloadOutbox, String) {
+    let mut outbox = ShortPayloadOutbox::new(postgres, "aggregate_type text, topic text");
+    let name = outbox.name.clone();
+    outbox.sql.execute(&format!("alter table outbox_messages alter topic set default '{name}'"));
+    outbox.set("TOPIC", &format!("{name}.{{aggregate_type}}")).set("TOPICS_CREATE", "never");
+    outbox.set("WINDOW_MESSAGES", "100").run("setup");
+    (outbox, format!("{name}.late"))
+}
+
+/// Inserts each number for the missing topic and for the working one.
+pub fn add_late(outbox: &ShortPayloadOutbox, numbers: RangeInclusive<u64>) {
+    let (first, last) = numbers.into_inner();
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, topic, payload)
+         select 'late', n % 700, topic, n from generate_series({first}, {last}) n, unnest(array[null, '{}']) topic order by n",
+        outbox.name
+    ));
+}
+
+fn wait_records(topic: &str, count: u64) {
+    wait_count(seconds(60), topic, count, || Kafka::shared().read(&[topic]).len() as u64);
+}
+
+/// Checks that the topic has the records that the stream would have given it.
+fn assert_streamed(topic: &str, count: u64) {
+    wait_records(topic, count);
+    let records = Kafka::shared().read(&[topic]);
+    let values: Vec<_> =
+        records.iter().map(|record| String::from_utf8(record.value.clone().unwrap()).unwrap()).collect();
+    assert_eq!(values, (1..=count).map(|number| number.to_string()).collect::<Vec<_>>());
+    assert!(records.iter().all(|record| record.header("origin").is_none()));
+    assert!(records.iter().map(|record| record.header("token").unwrap()).is_sorted());
+}
+
+#[test]
+fn other_topics_continue_and_the_late_topic_catches_up_under_load_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for producer in ["librdkafka", "direct"] {
+        let (mut outbox, late) = with_missing_topic(&postgres);
+        let relay = outbox.set("KAFKA_PRODUCER", producer).set("AFTER_PUBLISH", "delete").walpost("run").spawn();
+        add_late(&outbox, 1..=600);
+        wait_records(&outbox.name, 600);
+        relay.stop();
+        let relay = outbox.walpost("run").spawn();
+        add_late(&outbox, 601..=1200);
+        wait_records(&outbox.name, 1200);
+        relay.wait_state("waiting_for_topic", seconds(30));
+        assert!(relay.metric("walpost_oldest_unconfirmed_age_seconds", "") > Some(0.0));
+        assert_eq!(outbox.sql.number("select count(*) from outbox_messages where topic is null"), 1200);
+        Kafka::shared().create_topic(&late, 1, &[]);
+        let mut last = 1200;
+        wait_for(seconds(60), "the end of the deferral", || {
+            add_late(&outbox, last + 1..=last + 5);
+            last += 5;
+            relay.log().contains("no more events are waiting")
+        });
+        assert_streamed(&late, last);
+        assert_streamed(&outbox.name, last);
+        relay.wait_streaming();
+        outbox.wait_in_table("true", "");
+    }
+}
+
+#[test]
+fn a_run_until_caught_up_waits_for_the_topic_even_if_parking_is_full_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for max_rows in [1000, 150] {
+        let (mut outbox, late) = with_missing_topic(&postgres);
+        add_late(&outbox, 1..=300);
+        let job = outbox.set("PARKED_MAX_ROWS", &max_rows.to_string()).walpost("run --until-caught-up").spawn();
+        wait_for(seconds(60), "the parked rows", || outbox.sql.number(PARKED) == max_rows.min(300));
+        job.wait_state("waiting_for_topic", seconds(30));
+        hold(seconds(3), "the run keeps waiting", || job.state() == "waiting_for_topic");
+        Kafka::shared().create_topic(&late, 1, &[]);
+        assert_eq!(job.wait_exit(seconds(60)), 0, "{}", job.log());
+        assert_streamed(&late, 300);
+        assert_streamed(&outbox.name, 300);
+    }
+}
+
+#[test]
+fn a_restart_suffices_after_the_topic_was_corrected() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (mut outbox, late) = with_missing_topic(&postgres);
+    let relay = outbox.walpost("run").spawn();
+    add_late(&outbox, 1..=200);
+    wait_records(&outbox.name, 200);
+    relay.stop();
+    outbox.sql.execute("truncate outbox_messages");
+    add_late(&outbox, 201..=210);
+    let (template, corrected) = (format!("{}.{{aggregate_type}}.v2", outbox.name), format!("{late}.v2"));
+    Kafka::shared().create_topic(&corrected, 1, &[]);
+    outbox.set("TOPIC", &template).catch_up();
+    assert_streamed(&corrected, 210);
+}
+
+#[test]
+fn discarding_the_last_event_of_a_missing_topic_ends_the_wait() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (outbox, _) = with_missing_topic(&postgres);
+    let relay = outbox.walpost("run").spawn();
+    add_late(&outbox, 1..=1);
+    outbox.sql.execute("insert into outbox_messages (payload) select generate_series(2, 300)");
+    assert_streamed(&outbox.name, 300);
+    relay.wait_state("waiting_for_topic", seconds(30));
+    outbox.run(&format!("parked discard {} --yes", outbox.sql.value("select id from walpost.parked_messages")));
+    relay.wait_streaming();
+    assert_eq!(outbox.sql.number(PARKED), 0);
+}
