@@ -70,7 +70,7 @@ RETURNING epoch, confirmed_lsn::text, horizon::text
 -- xmin has its commit below that LSN. Once that LSN is confirmed, so are all of their rows, and the xmin becomes the
 -- horizon.
 WITH published AS MATERIALIZED (
-    SELECT {fingerprint} AS fingerprint
+    SELECT {fingerprint} AS fingerprint, pg_current_wal_insert_lsn() AS insert_lsn
 ), moved AS (
     UPDATE walpost.checkpoint c
     SET confirmed_lsn = $6::text::pg_lsn,
@@ -78,7 +78,8 @@ WITH published AS MATERIALIZED (
         pending_horizon = CASE WHEN c.pending_lsn > $6::text::pg_lsn THEN c.pending_horizon
                                ELSE pg_snapshot_xmin(pg_current_snapshot()) END,
         pending_lsn = CASE WHEN c.pending_lsn > $6::text::pg_lsn THEN c.pending_lsn
-                           ELSE pg_current_wal_insert_lsn() END,
+                           ELSE published.insert_lsn END,
+        {snapshots}
         updated_at = clock_timestamp()
     FROM published
     WHERE c.slot_name = $4::text
@@ -90,6 +91,32 @@ WITH published AS MATERIALIZED (
 )
 SELECT published.fingerprint, EXISTS (SELECT FROM moved), c.fingerprint, c.epoch, c.state, c.confirmed_lsn::text
 FROM published LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
+
+-- name: snapshots
+-- An assignment for `record`, which keeps the whole snapshots of the horizon and the pending horizon in a note. The note
+-- names the epoch and the pending LSN, so it is void after any other statement or an earlier release has changed them.
+-- It is written only beside a transaction that is older than the row's previous version, because the horizon suffices
+-- otherwise.
+notes = (
+    SELECT CASE
+        WHEN c.pending_lsn > $6::text::pg_lsn THEN c.notes
+        WHEN settled IS NULL AND pending IS NULL THEN c.notes
+        ELSE coalesce(c.notes, '{}') || jsonb_build_object('snapshots', jsonb_build_object(
+            'epoch', c.epoch, 'pending_lsn', published.insert_lsn, 'settled', settled, 'pending', pending))
+    END
+    FROM (SELECT CASE WHEN c.notes -> 'snapshots' @> jsonb_build_object('epoch', c.epoch, 'pending_lsn', c.pending_lsn)
+                      THEN c.notes #>> '{snapshots,pending}' END,
+                 CASE WHEN age(pg_snapshot_xmin(pg_current_snapshot())::xid) > age(c.xmin)
+                      THEN pg_current_snapshot()::text END) snapshots (settled, pending)),
+
+-- name: settled_snapshot
+-- Returns the xmax and the open transactions of the horizon's snapshot, if that is stored. $1 slot, $2 epoch, $3 confirmed
+-- LSN and $4 horizon of the inspected checkpoint.
+SELECT pg_snapshot_xmax(settled)::text::int8, ARRAY(SELECT pg_snapshot_xip(settled)::text::int8)
+FROM walpost.checkpoint c, LATERAL (SELECT (c.notes #>> '{snapshots,settled}')::pg_snapshot) note (settled)
+WHERE c.slot_name = $1::text AND c.epoch = $2::int8 AND c.confirmed_lsn = $3::text::pg_lsn
+  AND c.notes -> 'snapshots' @> jsonb_build_object('epoch', c.epoch, 'pending_lsn', c.pending_lsn)
+  AND pg_snapshot_xmin(settled)::text::int8 = $4::int8
 
 -- name: sign_on
 -- $1 slot, $2 epoch, $3 the new holder, $4 the fingerprint that it inspected (null: any). The checkpoint is left

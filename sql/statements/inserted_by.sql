@@ -37,6 +37,15 @@ CASE WHEN is_rewritten THEN xmin::text::oid END
 -- An expression. The xmax of a new slot's snapshot can be below its xmin.
 (SELECT greatest(pg_snapshot_xmin(s), pg_snapshot_xmax(s))::text::int8 FROM pg_current_snapshot() s)
 
+-- name: is_settled
+-- A condition on a row of the outbox: the settled snapshot shows the transaction in its column. The row's xmin must agree,
+-- because the column of a copied row names another transaction. An xmin that differs belongs to a savepoint or an UPDATE.
+-- The snapshot does not list savepoints, so such a row is settled only if its value needs_no_proof.
+CASE WHEN row_inserted_by >= horizon AND row_inserted_by < snapshot_xmax AND row_inserted_by <> ALL (in_progress::int8[])
+THEN xmin = row_inserted_by::text::xid8::xid
+    OR (needs_no_proof AND age(xmin) > age(snapshot_xmax::text::xid8::xid) AND xmin <> ALL (in_progress::xid8[]::xid[]))
+END
+
 -- name: note_false_values
 -- Stores the number of such a column if it is among those that have had other values, and returns its name. $1 outbox,
 -- $2 the oids of tables or partitions, $3 the names of their columns.

@@ -21,7 +21,7 @@ use crate::store::definition::JoinRecord;
 use crate::store::gaps::Gap;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{backlog, interval, shards};
+use crate::store::{backlog, checkpoint, interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
@@ -193,6 +193,14 @@ impl Recovery<'_> {
                 ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered: is_covered.as_deref() };
             inserted_by = self.trusted_column(table, &outbox, &columns, history).await?;
         }
+        let mut snapshot = None;
+        let may_use_snapshot = inserted_by.is_some() && gap.is_none() && !self.kind.is_after_upgrade();
+        if may_use_snapshot
+            && let Some(checkpoint) = &database.checkpoint
+            && checkpoint.horizon == horizon
+        {
+            snapshot = checkpoint::settled_snapshot(client, checkpoint).await?;
+        }
         let selection = select(&SelectionFacts {
             kind: self.kind,
             range,
@@ -203,6 +211,7 @@ impl Recovery<'_> {
             new_children: &new_children,
             joined,
             inserted_by: inserted_by.as_ref(),
+            snapshot: snapshot.as_ref(),
             order: recent.column.as_ref(),
             is_left_to_slot: is_left_to_slot.as_deref(),
             is_late_backfill,

@@ -5,6 +5,7 @@ use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{TableFacts, row_moves};
 use crate::config::{AfterPublish, Table};
 use crate::message::outbox::Mapping;
+use crate::store::checkpoint::SettledSnapshot;
 use crate::store::definition::JoinRecord;
 use crate::store::table_list::RowRange;
 use crate::table::inserted_by::TrustedColumn;
@@ -29,6 +30,8 @@ pub(super) struct SelectionFacts<'a> {
     pub new_children: &'a [u32],
     pub joined: Option<&'a JoinRecord>,
     pub inserted_by: Option<&'a TrustedColumn>,
+    /// The snapshot of the horizon. It is `None` for the gap of one table, whose rows the checkpoint has passed.
+    pub snapshot: Option<&'a SettledSnapshot>,
     pub order: Option<&'a OrderColumn>,
     /// The slot stays, and sends the row or has sent it.
     pub is_left_to_slot: Option<&'a str>,
@@ -83,6 +86,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
         RowRange::AtRisk(horizon) => {
             wanted.extend(given.inserted_by.map(TrustedColumn::condition));
             wanted.push(at_risk_condition(horizon, given.new_children));
+            wanted.extend(is_settled_beyond(horizon, given).as_deref().map(not));
             let joined = given.joined.filter(|joined| joined.oldest_open.abs_diff(horizon) < RECENT_JOIN);
             allowed.extend(joined.map(|joined| not(&joining::was_left(joined, table, table_facts, mapping))));
         }
@@ -118,9 +122,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
         if matches!(kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
             allowed.extend(is_earlier.take().as_deref().map(not));
         }
-        // A timestamp has no index, so the search for successors would read the table that the shortcut has spared.
-        let uses_index = given.inserted_by.is_some_and(|column| column.uses_index);
-        if given.order.is_some_and(|order| order.is_sequence || !uses_index) {
+        if finds_successors(given) {
             let has_evidence = format!("{} OR NOT ({has_no_receipt})", given.is_covered.unwrap_or("false"));
             is_settled = Some([not(&all(&wanted)), has_evidence]);
         }
@@ -137,6 +139,23 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
         history: is_earlier.map(|is_earlier| all(wanted.iter().chain(&allowed).chain([&is_earlier, &has_no_receipt]))),
         undecided,
     }
+}
+
+fn finds_successors(given: &SelectionFacts<'_>) -> bool {
+    // A timestamp has no index, so the search for successors would read the table that the shortcut has spared.
+    let uses_index = given.inserted_by.is_some_and(|column| column.uses_index);
+    given.order.is_some_and(|order| order.is_sequence || !uses_index)
+}
+
+/// Returns the condition for the rows that are newer than the horizon, but settled according to its snapshot.
+fn is_settled_beyond(horizon: u64, given: &SelectionFacts<'_>) -> Option<String> {
+    let joined_recently = given.joined.is_some_and(|joined| joined.oldest_open >= horizon);
+    // Some older rows are still repeated, and only their successors then give each key its newest event again.
+    let keeps_newest_last = finds_successors(given) && given.is_covered.is_some();
+    if joined_recently || !keeps_newest_last {
+        return None;
+    }
+    Some(given.inserted_by?.is_settled_in(given.snapshot?))
 }
 
 /// Returns the condition that corresponds to the row filter, and one for the excluded rows that need a decision.

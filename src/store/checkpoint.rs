@@ -151,10 +151,9 @@ impl CheckpointWriter {
         epoch: i64,
         holder: &str,
     ) -> CheckpointWriter {
-        let statement = |text: &str| text.replace("{fingerprint}", &fingerprint::expression(version));
         CheckpointWriter {
-            statement: statement(statement!(checkpoint, record)),
-            look: statement(statement!(checkpoint, look)),
+            statement: record_statement(version, ""),
+            look: statement!(checkpoint, look).replace("{fingerprint}", &fingerprint::expression(version)),
             publication: publication.to_owned(),
             schema: schema.to_owned(),
             table: table.to_owned(),
@@ -162,6 +161,11 @@ impl CheckpointWriter {
             epoch,
             holder: holder.to_owned(),
         }
+    }
+
+    /// Also stores the [`SettledSnapshot`]. The checkpoint must have the column `notes`.
+    pub fn with_snapshots(self, version: u32) -> CheckpointWriter {
+        CheckpointWriter { statement: record_statement(version, statement!(checkpoint, snapshots)), ..self }
     }
 
     pub fn epoch(&self) -> i64 {
@@ -216,6 +220,30 @@ impl CheckpointWriter {
     pub async fn sign_off(&self, client: &Client) -> Result<bool, QueryError> {
         execute(client, statement!(checkpoint, sign_off), &[&self.slot, &self.epoch, &self.holder]).await
     }
+}
+
+fn record_statement(version: u32, snapshots: &str) -> String {
+    let statement = statement!(checkpoint, record).replace("{snapshots}", snapshots);
+    statement.replace("{fingerprint}", &fingerprint::expression(version))
+}
+
+/// The rest of the snapshot whose `xmin` is the horizon. The rows of every transaction that it shows are settled.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettledSnapshot {
+    pub xmax: i64,
+    /// These are only top-level transactions, without their savepoints.
+    pub in_progress: Vec<i64>,
+}
+
+/// Returns the snapshot that belongs to this version of the checkpoint, if a relay has stored it.
+pub async fn settled_snapshot(client: &Client, checkpoint: &Checkpoint) -> Result<Option<SettledSnapshot>, QueryError> {
+    if !super::notes::is_available(client).await? {
+        return Ok(None);
+    }
+    let horizon = checkpoint.horizon.map(u64::cast_signed);
+    let params: Params<'_> = &[&checkpoint.slot_name, &checkpoint.epoch, &checkpoint.confirmed_lsn, &horizon];
+    let found = query::checkpoint(client, "read").first(statement!(checkpoint, settled_snapshot), params).await?;
+    Ok(found.map(|(xmax, in_progress)| SettledSnapshot { xmax, in_progress }))
 }
 
 /// Stores the Kafka cluster of the first run. Returns false if a cluster is already stored.

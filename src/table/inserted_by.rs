@@ -20,7 +20,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, Params};
 use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::COMPARABLE;
+use crate::store::checkpoint::{COMPARABLE, SettledSnapshot};
 use crate::store::interval::integer_id;
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::units::human_bytes;
@@ -163,6 +163,27 @@ impl TrustedColumn {
             self.is_protected.as_ref().map(|is_protected| format!("{is_protected} AND xmin <> '{rewriter}'::xid")),
         );
         terms.join(" OR ")
+    }
+
+    /// Returns the condition for the rows that are settled although an older transaction has held the horizon back.
+    pub(crate) fn is_settled_in(&self, snapshot: &SettledSnapshot) -> String {
+        // These are the rows that only the first term of `condition` selects.
+        let mut needs_no_proof = vec!["true".to_owned()];
+        if let Some((id, last)) = &self.last_id {
+            needs_no_proof.push(format!("{id} <= {last}"));
+        }
+        if let Some(is_protected) = &self.is_protected {
+            needs_no_proof.push(format!("({is_protected}) IS NOT TRUE"));
+        }
+        let in_progress: Vec<String> = snapshot.in_progress.iter().map(i64::to_string).collect();
+        let words = [
+            ("row_inserted_by", &*self.column.sql()),
+            ("horizon", &self.horizon.to_string()),
+            ("snapshot_xmax", &snapshot.xmax.to_string()),
+            ("in_progress", &format!("'{{{}}}'", in_progress.join(","))),
+            ("needs_no_proof", &needs_no_proof.join(" AND ")),
+        ];
+        fill(statement!(inserted_by, is_settled), &words)
     }
 
     /// Stores that a recovery has relied on the column for the transactions from the horizon until now, if it has.

@@ -89,6 +89,17 @@ impl Sql {
         });
     }
 
+    /// Waits until the stored snapshot of the horizon shows everything that has committed. A writer must be open.
+    #[track_caller]
+    pub fn wait_settled_snapshot(&self) {
+        let next = self.value("select pg_current_xact_id()");
+        let is_shown = format!("pg_visible_in_snapshot('{next}', (notes #>> '{{snapshots,settled}}')::pg_snapshot)");
+        wait_for(seconds(60), "the snapshot of the horizon", || {
+            self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            self.is_true(&format!("select bool_and({is_shown} is true) from walpost.checkpoint"))
+        });
+    }
+
     /// Returns all rows, with each column as text.
     #[track_caller]
     pub fn rows(&self, sql: &str) -> Vec<Vec<Option<String>>> {

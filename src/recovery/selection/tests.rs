@@ -24,6 +24,7 @@ fn with_facts(after_publish: AfterPublish, test: impl FnOnce(SelectionFacts<'_>)
         new_children: &[],
         joined: None,
         inserted_by: None,
+        snapshot: None,
         order: None,
         is_left_to_slot: None,
         is_late_backfill: false,

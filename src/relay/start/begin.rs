@@ -22,7 +22,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, gaps, held_tables, owner};
+use crate::store::{development, gaps, held_tables, notes, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -52,7 +52,10 @@ impl SessionStarter {
         let fallback = FallbackCheck::new(version, &publication, &recorded, fingerprint.clone());
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
-            let writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
+            let mut writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
+            if notes::is_available(&control).await? {
+                writer = writer.with_snapshots(version);
+            }
             let found = plan.inspection.checkpoint.as_ref();
             self.phantoms.signed_on(&control, &self.outbox, &identity, found, epoch).await;
             // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.

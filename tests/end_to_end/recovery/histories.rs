@@ -8,6 +8,7 @@ use kit::*;
 
 mod disturbances;
 mod history;
+mod long_jobs;
 mod run;
 
 use history::History;

@@ -208,3 +208,35 @@ fn the_values_of_a_dump_do_not_make_the_index_useless() {
     assert!(pages < 600, "{pages} pages were read");
     assert_eq!(outbox.records().len(), 1);
 }
+
+#[test]
+fn a_recovery_omits_what_was_published_beside_a_long_transaction_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let insert =
+        |key, payload| format!("insert into outbox_messages (aggregate_id, payload) values ('{key}', '{payload}')");
+    let copy = "insert into outbox_messages (id, aggregate_id, payload, inserted_by)
+                select id - 1, 'other', 'copied', inserted_by from outbox_messages where payload = '2'";
+    let update = "update outbox_messages set payload = payload where payload = '3'";
+    // An earlier release moves the pending horizon without the note.
+    let earlier_release = "update walpost.checkpoint set pending_lsn = pending_lsn + 8";
+    for (statement, recovered) in [(copy, "a b copied 5"), (update, "a b 3 4 5"), (earlier_release, "a b 2 3 4 5")] {
+        let outbox = large_outbox(&postgres);
+        follow_doctor(&outbox);
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        let job = postgres.sql(&outbox.name);
+        job.execute(&format!("begin; {}; savepoint s; {}; release s", insert("job", "a"), insert("job", "b")));
+        outbox.sql.execute("select nextval('outbox_messages_id_seq')");
+        outbox.sql.execute(&format!("begin; savepoint s; {}; commit", insert("k", "2")));
+        outbox.add("3 4");
+        outbox.sql.wait_settled_snapshot();
+        relay.stop();
+        job.execute("commit");
+        outbox.lose_slots();
+        outbox.sql.execute(statement);
+        outbox.add("5");
+        prune(&outbox);
+        assert_eq!(outbox.published(), format!("1 2 3 4 {recovered}"), "{statement}");
+        assert_eq!(outbox.in_table("id > 12000"), "");
+    }
+}

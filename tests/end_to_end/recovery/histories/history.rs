@@ -13,6 +13,8 @@ pub struct History {
     /// Whether the columns have the names of the preset `debezium`.
     pub is_debezium: bool,
     pub has_inserted_by: bool,
+    /// Whether the first table exceeds 16 MiB and has an index on `inserted_by`.
+    pub is_large: bool,
     pub steps: Vec<Step>,
 }
 
@@ -58,6 +60,11 @@ pub enum Step {
     /// The relay loses its SQL sessions and is restarted while no connection is free.
     UseUpConnections,
     DiscardParked,
+    /// Begins a transaction that writes events, and stays open while later ones are published.
+    BeginJob {
+        in_savepoint: bool,
+    },
+    CommitJob,
     Stop,
     Kill,
     Start(Obstacle),
@@ -148,6 +155,7 @@ impl History {
             has_batch_job: random.below(4) == 0,
             is_debezium: random.below(2) == 0,
             has_inserted_by: random.below(2) == 0,
+            is_large: false,
             steps,
         };
         // Marks renew commit timestamps, so `doctor` asks for a column in this case.
@@ -155,6 +163,25 @@ impl History {
             history.order = Clock;
         }
         history.is_debezium &= !matches!(history.order, Id);
+        if seed.is_multiple_of(3) {
+            history.add_long_jobs(random);
+        }
         history
+    }
+
+    /// Lets a job span the beginning of each outage. A copied row would end the trust in `inserted_by`.
+    fn add_long_jobs(&mut self, random: &mut Random) {
+        self.has_inserted_by = true;
+        self.is_large = random.below(2) == 0;
+        for step in std::mem::take(&mut self.steps) {
+            match step {
+                Step::CopyRow => {}
+                Step::Stop | Step::Kill => {
+                    let begin = Step::BeginJob { in_savepoint: random.below(2) == 0 };
+                    self.steps.extend([begin, step, Step::CommitJob]);
+                }
+                _ => self.steps.push(step),
+            }
+        }
     }
 }

@@ -34,6 +34,8 @@ pub struct Run<'a> {
     owes_warning: bool,
     /// Whether an operator runs `walpost recover` when the relay asks for it.
     pub has_operator: bool,
+    /// The session of [`Step::BeginJob`].
+    pub job: Option<Sql>,
 }
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
@@ -55,6 +57,7 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
         has_discarded: false,
         owes_warning: false,
         has_operator: false,
+        job: None,
     };
     run.set_up();
     if history.has_batch_job {
@@ -82,6 +85,9 @@ impl Run<'_> {
         let History { layout, cleanup, .. } = *self.history;
         let (tables, name) = if layout == Layout::Tenants { (4, "tenant_*.outbox") } else { (1, "tenant_0.outbox") };
         (0..tables).for_each(|_| self.create_table());
+        if self.history.is_large {
+            self.enlarge_table();
+        }
         self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
         self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
         self.schedule_rows();
@@ -156,6 +162,8 @@ impl Run<'_> {
             }
             Step::UseUpConnections => self.use_up_connections(),
             Step::DiscardParked => self.discard(),
+            Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
+            Step::CommitJob => self.commit_job(),
             Step::Stop | Step::Kill => {
                 self.wait("a session", || self.is_recovered());
                 let relay = self.relay.take().expect("a relay");
