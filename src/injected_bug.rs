@@ -104,6 +104,18 @@ bugs! {
     ResumesStreamingEarly,
     /// The relay never returns to streaming after a fallback.
     NeverResumesStreaming,
+    /// The control worker reports a checkpoint before it has written it.
+    ReportsAnUnwrittenCheckpoint,
+    /// The control worker writes a checkpoint without first storing which rows were skipped.
+    CheckpointsWithoutReceipts,
+    /// The control worker does not check to which server it has reconnected.
+    TrustsAnyServer,
+    /// The control worker does not repeat a request after a lost connection.
+    DropsAFailedRequest,
+    /// The control worker does not count the parked messages after a lost response.
+    SkipsTheRecount,
+    /// The control worker answers a check of the publication that has failed as if it had passed.
+    PassesAFailedCheck,
     /// The window does not close.
     ReadsWithoutBound,
     /// The state is not asked what the rows do.

@@ -50,6 +50,8 @@ mod publisher;
 pub mod read_coalescer;
 mod read_state;
 pub(crate) mod receipts;
+#[cfg(feature = "simulation")]
+pub use receipts::ReceiptIssuer;
 pub(crate) mod recovery;
 mod server_watch;
 mod slot_watch;

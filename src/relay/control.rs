@@ -27,8 +27,10 @@ use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod connector_watch;
+pub mod database;
 mod fallback_check;
 mod list_watch;
+mod postgres;
 mod publication_change;
 mod recovery_notes;
 mod shutdown_watch;
@@ -40,12 +42,13 @@ mod worker;
 pub use connector_watch::ConnectorWatch;
 pub use fallback_check::FallbackCheck;
 pub use list_watch::{ListChange, ListWatch, TableNews};
+use postgres::PostgresControl;
 pub use recovery_notes::RecoveryNoteWriter;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 pub use transactions::TransactionQuestion;
 use transactions::TransactionWorker;
-use worker::ControlWorker;
+pub use worker::ControlWorker;
 
 /// The name of the connection in `pg_stat_activity`.
 pub const APPLICATION_NAME: &str = "walpost control";
@@ -185,16 +188,18 @@ impl ControlConnection {
         let (questions, asked) = mpsc::unbounded_channel();
         let mut connection = ControlConnection::over(|requests, events| async move {
             let answers = TransactionWorker::new(&connector, &context).serve(asked, events.clone());
+            let server = context.server.clone();
+            let worker = ControlWorker::new(PostgresControl::new(connector, context), server, requests, events);
             tokio::select! {
                 never = answers => match never {},
-                () = ControlWorker::new(connector, context, requests, events).run(session) => {}
+                () = worker.run(session) => {}
             }
         });
         connection.questions = Some(questions);
         connection
     }
 
-    /// Starts the task with another worker, which the simulation uses.
+    /// Starts the task that `worker` returns. The simulation uses this to give the worker another database.
     pub fn over<F>(
         worker: impl FnOnce(
             mpsc::UnboundedReceiver<ControlConnectionRequest>,

@@ -213,6 +213,17 @@ impl ReceiptQueue {
         }
     }
 
+    /// Returns the ids of the unsent messages that are queued.
+    #[cfg(feature = "simulation")]
+    pub fn unsent_ids(&self) -> Vec<String> {
+        self.lock().unsent.iter().map(|message| message.message_id.clone()).collect()
+    }
+
+    /// Removes the oldest unsent messages, because they have been committed.
+    pub fn on_unsent_written(&self, count: usize) {
+        self.lock().unsent.drain(..count);
+    }
+
     pub(crate) fn push_other_id(&self, relation: u32, column: &str) {
         self.lock().other_ids.insert((relation, column.to_owned()));
     }
@@ -326,7 +337,7 @@ impl ReceiptStore {
             };
             tracing::warn!("{}; {consequence}. Run `{}` as the owner", error.text(), grants_command());
         }
-        self.queue.lock().unsent.drain(..unsent.len());
+        self.queue.on_unsent_written(unsent.len());
         Ok(())
     }
 

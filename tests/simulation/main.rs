@@ -30,6 +30,7 @@ mod postgres;
 mod relay;
 mod run;
 mod parked;
+mod sql;
 mod streaming;
 mod visibility;
 mod walsender;

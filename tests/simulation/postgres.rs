@@ -259,9 +259,9 @@ impl WorldState {
         Some(())
     }
 
-    /// Writes a position to the checkpoint, as the real statement does.
-    pub fn record(&mut self, lsn: Lsn, epoch: i64) -> CheckpointOutcome {
-        let Some(checkpoint) = self.postgres.checkpoint.clone() else { return CheckpointOutcome::Gone };
+    /// Checks that the checkpoint belongs to this epoch and matches the publication.
+    pub fn compare(&self, epoch: i64) -> CheckpointOutcome {
+        let Some(checkpoint) = &self.postgres.checkpoint else { return CheckpointOutcome::Gone };
         let now = self.postgres.fingerprint();
         if checkpoint.epoch != epoch || checkpoint.state == LastHolderState::Recovering {
             return CheckpointOutcome::Superseded {
@@ -270,8 +270,17 @@ impl WorldState {
             };
         }
         if checkpoint.fingerprint != now {
-            return CheckpointOutcome::FingerprintChanged { recorded: checkpoint.fingerprint, now };
+            return CheckpointOutcome::FingerprintChanged { recorded: checkpoint.fingerprint.clone(), now };
         }
+        CheckpointOutcome::Done
+    }
+
+    /// Writes a position to the checkpoint, as the real statement does.
+    pub fn record(&mut self, lsn: Lsn, epoch: i64) -> CheckpointOutcome {
+        let outcome = self.compare(epoch);
+        let (CheckpointOutcome::Done, Some(checkpoint)) = (&outcome, self.postgres.checkpoint.clone()) else {
+            return outcome;
+        };
         if checkpoint.confirmed_lsn > lsn {
             return CheckpointOutcome::Behind { recorded: checkpoint.confirmed_lsn };
         }

@@ -8,10 +8,11 @@ use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use walpost::catalog::history::ResumeVerdict;
-use walpost::config::{OnNullPayload, OnPoison, OnRouteError, Outbox, Secret, Settings};
+use walpost::config::Outbox;
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
+use walpost::relay::ReceiptIssuer;
 use walpost::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
@@ -20,18 +21,21 @@ use walpost::relay::session::{
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
 use walpost::store::checkpoint::{LastHolderState, ReplaceableCheckpoint};
+use walpost::store::receipts::{ReceiptAccess, ReceiptQueue, ReceiptStore};
 use walpost::units::Lsn;
 
-use crate::control::{self, SqlConnection};
+use crate::control::SimulatedControl;
 use crate::kafka::client::SimulatedKafkaClient;
 use crate::killable::KillSwitch;
 use crate::postgres::{FactsReadAtSessionStart, SlotCondition};
+use crate::sql::SqlConnection;
 use crate::streaming;
 use crate::walsender::{self, WalsenderFaultHandle};
 use crate::window::InFlightRowsSeenByKafka;
 use crate::world::{PostgresStatus, SharedWorld};
 
 mod recovery;
+mod settings;
 
 pub const NAME: &str = "orders";
 /// These values match those of the real relay.
@@ -103,7 +107,7 @@ pub fn new(world: &SharedWorld, kill_switch: &Arc<KillSwitch>) -> (u32, watch::R
 pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool>) -> Option<DrainResult> {
     let (outbox, telemetry) = {
         let state = world.lock();
-        let mut settings = settings(&state.plan, state.ledger.policy);
+        let mut settings = settings::of(&state.plan, state.ledger.policy);
         settings.postgres.streaming = state.streaming.is_some();
         settings.messages.prefix = state.streaming.as_ref().map(|_| streaming::PREFIX.to_owned());
         if !state.names_topics {
@@ -131,6 +135,11 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         resume_state: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
+        receipts: ReceiptStore {
+            outbox: NAME.to_owned(),
+            access: ReceiptAccess::Writable,
+            queue: ReceiptQueue::default(),
+        },
         world,
         number,
         outbox,
@@ -140,23 +149,6 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
 }
 
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-
-fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Settings {
-    let mut settings = Settings { name: NAME.to_owned(), ..Settings::default() };
-    settings.window.messages = plan.window_messages;
-    settings.window.bytes = plan.window_bytes;
-    settings.shutdown.timeout = plan.shutdown_timeout;
-    settings.on_poison = on_poison;
-    settings.on_route_error = if plan.parks_routes { OnRouteError::Park } else { OnRouteError::Wait };
-    settings.parked.max_rows = plan.parked_most;
-    settings.auto_recover = plan.failover.auto_recover;
-    settings.postgres.wait_until_visible = plan.failover.wait_until_visible;
-    settings.read_back = plan.read_back;
-    settings.kafka.producer = plan.producer;
-    settings.main.on_null_payload = OnNullPayload::Skip;
-    settings.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
-    settings
-}
 
 /// A running relay process in the simulation. It owns the real sink, router and resume state, and runs one session
 /// after another.
@@ -170,6 +162,7 @@ struct RelayProcess {
     resume_state: ResumeState,
     shutdown: Shutdown,
     pause: Duration,
+    receipts: ReceiptStore,
 }
 
 /// Why a relay cannot start a session now.
@@ -420,13 +413,22 @@ impl RelayProcess {
         state.note(|| format!("relay {}: session {session} in epoch {epoch} resumes after {confirmed}", self.number));
         let has_synchronous_standbys = state.plan.failover.is_synchronous;
         drop(state);
+        let control = SimulatedControl {
+            world: self.world.clone(),
+            holder,
+            streamed: again.identity.clone(),
+            fingerprint: again.fingerprint,
+            epoch,
+            receipts: self.receipts.queue.clone(),
+            has_note: false,
+        };
         Ok(SessionStart {
             has_synchronous_standbys,
             unpublished_from: again.identity.flush_lsn,
             topic_gate: None,
             protocol,
             stream: Stream::new(socket, bytes::BytesMut::new()),
-            control: control::start(&self.world, holder, again.identity, epoch),
+            control: control.start(),
             epoch: epoch.unsigned_abs(),
             clock_ahead_ms: 0,
             confirmed,
@@ -437,7 +439,7 @@ impl RelayProcess {
             tables: KnownTables::of(&self.outbox, [&walsender::outbox_table()]),
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),
-            receipts: Default::default(),
+            receipts: ReceiptIssuer::new(&self.outbox, &self.receipts, Vec::new()),
         })
     }
 

@@ -1,6 +1,5 @@
 //! Handles a fingerprint that has changed during a session.
 
-use super::ControlConnectionEvent;
 use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference, only_name_differs};
 use crate::catalog::{self, TableFacts, history, renaming};
 use crate::config::Outbox;
@@ -26,17 +25,17 @@ pub(super) async fn record_ancestor(
     session: &SqlSession,
     slot: &str,
     ancestor: &TableName,
-) -> Result<ControlConnectionEvent, QueryError> {
+) -> Result<Diagnosis, QueryError> {
     match checkpoint::read(session, slot).await {
         Ok(Some(stored)) => _ = checkpoint::mark_changed(session, slot, &stored.fingerprint, None).await?,
         Err(error) if !error.is_absent() => return Err(error),
         _ => {}
     }
     let change = PublicationChange::Ancestor;
-    Ok(ControlConnectionEvent::PublicationChanged(Diagnosis {
+    Ok(Diagnosis {
         reason: format!("events were streamed as rows of {}: {change}", some_of(&[ancestor.to_string()])),
         remedy: history::remedy_for(&[change]),
-    }))
+    })
 }
 
 /// Describes a change that may have cost no rows. The next session decides that, so it is not recorded yet.
@@ -60,10 +59,10 @@ pub(super) async fn harmless_reason(
     Some(format!("the table was renamed to {}", within(new_name).await.ok()??))
 }
 
-pub(super) fn publication_changed(recorded: &StoredFingerprint, now: &str) -> ControlConnectionEvent {
+pub(super) fn publication_changed(recorded: &StoredFingerprint, now: &str) -> Diagnosis {
     let changes = difference(recorded, now);
-    ControlConnectionEvent::PublicationChanged(Diagnosis {
+    Diagnosis {
         reason: format!("the publication was changed while rows were being read: {changes}"),
         remedy: history::remedy_for(&changes.0),
-    })
+    }
 }

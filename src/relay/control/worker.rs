@@ -1,29 +1,23 @@
-//! The task behind the control connection: it carries out requests, watches the slot, and reconnects.
+//! The task behind the control connection. It decides the order of the session's requests, repeats them after a lost
+//! connection, and turns their results into events. It runs no SQL itself: see [`ControlDatabase`].
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
-use super::shutdown_watch::ShutdownWatch;
-use super::{
-    APPLICATION_NAME, ConnectorWatch, ControlConnectionEvent, ControlConnectionRequest, ControlContext, FallbackCheck,
-    ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter, StatusWriter, TableNews, TableWatch,
-};
-use crate::catalog::{self, DatabaseIdentity, TableFacts, history, lineage, slot, synchronous};
-use crate::config::Outbox;
-use crate::diagnosis::ErrorChainText as _;
-use crate::postgres::error::ErrorKind;
-use crate::postgres::query::within;
-use crate::postgres::{Connector, QueryError, SqlSession};
-use crate::store::checkpoint::{self, CheckpointOutcome};
-use crate::store::parked::{self, ParkedStore, RequestWatch};
-use crate::store::receipts::{ReceiptQueue, ReceiptStore, SettledRows};
-use crate::store::{gaps, leader, shard_layout};
+use super::database::{CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, TableCheck};
+use super::{ControlConnectionEvent as Event, ControlConnectionRequest as Request};
+use crate::catalog::fingerprint::StoredFingerprint;
+use crate::catalog::{DatabaseIdentity, history};
+use crate::postgres::ErrorKind;
+use crate::store::checkpoint::CheckpointOutcome;
+use crate::store::gaps;
+use crate::store::parked::RetryBatchResults;
+use crate::store::parked_queues::ParkedMessage;
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -31,100 +25,82 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(500);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
+/// The time to wait for a connection's own error after one of its statements has failed.
+const CLOSES_WITHIN: Duration = Duration::from_millis(100);
 
 /// Executes the requests of one session over an SQL connection, which it reopens whenever it is lost.
-pub(super) struct ControlWorker {
-    connector: Connector,
-    outbox: Arc<Outbox>,
-    slot: String,
+pub struct ControlWorker<D> {
+    database: D,
     /// The server whose WAL is streamed.
     server: DatabaseIdentity,
     /// The furthest position that the stream has reached, and the last one that was checkpointed.
     received: Lsn,
     recorded: Lsn,
-    recorded_table: TableFacts,
-    checkpointing: OptionalCheckpointWriter,
-    fallback: FallbackCheck,
-    /// The table of parked messages, or None if parking is unavailable.
-    store: Option<ParkedStore>,
-    parked_requests: RequestWatch,
-    receipts: Option<ReceiptStore>,
-    tables: TableWatch,
-    list: Option<ListWatch>,
-    connectors: ConnectorWatch,
-    shutdown: ShutdownWatch,
-    status: StatusWriter,
-    notes: RecoveryNoteWriter,
-    requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
-    events: mpsc::UnboundedSender<ControlConnectionEvent>,
+    requests: mpsc::UnboundedReceiver<Request>,
+    events: mpsc::UnboundedSender<Event>,
     /// A checkpoint that was requested but is not committed yet.
     wanted: Option<Lsn>,
     /// The other requests. They remain queued across reconnects until they have been executed.
-    todo: VecDeque<ControlConnectionRequest>,
-    /// Whether the response to a change of the parked table may have been lost.
-    uncertain: bool,
+    todo: VecDeque<Request>,
+    /// Whether the session's count of the parked messages may be wrong, for example because a response was lost.
+    needs_recount: bool,
 }
 
 /// The reason why the worker has stopped using a connection.
 enum ConnectionEnd {
     /// The task has nothing more to do.
     Finished,
-    Lost {
-        kind: ErrorKind,
-        text: String,
-    },
+    CheckpointLost(String),
+    Failed(ConnectionFailure),
 }
 
-impl From<QueryError> for ConnectionEnd {
-    fn from(error: QueryError) -> ConnectionEnd {
-        // If the connection ended during a statement, the statement received the server's error.
-        ConnectionEnd::Lost { kind: error.kind().unwrap_or(ErrorKind::Other), text: error.text() }
+impl From<ConnectionFailure> for ConnectionEnd {
+    fn from(failure: ConnectionFailure) -> ConnectionEnd {
+        ConnectionEnd::Failed(failure)
     }
 }
 
-impl ControlWorker {
-    pub(super) fn new(
-        connector: Connector,
-        context: ControlContext,
-        requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
-        events: mpsc::UnboundedSender<ControlConnectionEvent>,
-    ) -> ControlWorker {
+impl From<CheckpointLost> for ConnectionEnd {
+    fn from(CheckpointLost(reason): CheckpointLost) -> ConnectionEnd {
+        ConnectionEnd::CheckpointLost(reason)
+    }
+}
+
+impl<D: ControlDatabase> ControlWorker<D> {
+    pub fn new(
+        database: D,
+        server: DatabaseIdentity,
+        requests: mpsc::UnboundedReceiver<Request>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> ControlWorker<D> {
         ControlWorker {
-            connector,
-            slot: context.outbox.postgres.slot.clone(),
-            outbox: context.outbox,
-            server: context.server,
+            database,
+            server,
             received: Lsn::INVALID,
             recorded: Lsn::INVALID,
-            recorded_table: context.recorded_table,
-            checkpointing: context.checkpointing,
-            fallback: context.fallback,
-            store: context.parked,
-            parked_requests: RequestWatch::default(),
-            receipts: context.receipts,
-            tables: context.tables,
-            list: context.list,
-            connectors: context.connectors,
-            status: context.status,
-            notes: context.notes,
             requests,
             events,
-            shutdown: ShutdownWatch::new(),
             wanted: None,
             todo: VecDeque::new(),
-            uncertain: false,
+            needs_recount: false,
         }
     }
 
-    pub(super) async fn run(mut self, mut session: SqlSession) {
+    /// Runs until the session has signed off, has ended, or has lost its checkpoint.
+    pub async fn run(mut self, mut connection: D::Connection) {
         let mut delays = reconnect_delays();
         loop {
             let began = Instant::now();
-            let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
-            let terminated = kind == ErrorKind::ShuttingDown;
-            if !terminated {
-                self.emit(ControlConnectionEvent::Disconnected(text));
-                self.check_without_session().await;
+            let Err(end) = self.serve(connection).await;
+            let ConnectionFailure { kind, text } = match end {
+                ConnectionEnd::Finished => return,
+                ConnectionEnd::CheckpointLost(reason) => return self.emit(Event::CheckpointLost(reason)),
+                ConnectionEnd::Failed(failure) => failure,
+            };
+            let was_terminated = kind == ErrorKind::ShuttingDown;
+            if !was_terminated {
+                self.emit(Event::Disconnected(text));
+                self.check_without_connection().await;
             }
             if began.elapsed() > STEADY_AFTER {
                 delays = reconnect_delays();
@@ -132,359 +108,293 @@ impl ControlWorker {
                 // A failed statement is likely to fail again, so the worker waits before it reconnects.
                 sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             }
-            // Reconnecting at once distinguishes a server that shuts down from one that only ended this session.
-            session = loop {
-                let error = match self.connector.sql(APPLICATION_NAME).await {
-                    Ok(session) => break session,
-                    Err(error) => error,
-                };
-                // If the connection string lists several hosts, the standbys still respond while the primary is down.
-                let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
-                let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
-                let event = if stopping {
-                    ControlConnectionEvent::ServerStopping
-                } else {
-                    ControlConnectionEvent::Disconnected
-                };
-                self.emit(event(error.text()));
-                self.check_without_session().await;
-                sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
+            // Reconnecting at once distinguishes a server that shuts down from one that only ended this connection.
+            connection = self.reconnect(was_terminated, &mut delays).await;
+            self.emit(Event::Connected);
+        }
+    }
+
+    async fn reconnect(&mut self, was_terminated: bool, delays: &mut ExponentialBackoff) -> D::Connection {
+        loop {
+            let ConnectionFailure { kind, text } = match self.database.connect().await {
+                Ok(connection) => return connection,
+                Err(failure) => failure,
             };
-            self.emit(ControlConnectionEvent::Connected);
+            // If the connection string lists several hosts, the standbys still respond while the primary is down.
+            let primary_has_left = was_terminated && matches!(kind, ErrorKind::Unreachable | ErrorKind::ReadOnly);
+            if kind == ErrorKind::ShuttingDown || primary_has_left {
+                self.emit(Event::ServerStopping(text));
+            } else {
+                self.emit(Event::Disconnected(text));
+            }
+            self.check_without_connection().await;
+            sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
         }
     }
 
-    /// Answers a waiting check of the publication if nothing has changed. Otherwise, the check waits for a session.
-    async fn check_without_session(&mut self) {
-        self.enqueue(None);
-        let is_check =
-            |request: &ControlConnectionRequest| matches!(request, ControlConnectionRequest::CheckPublication);
-        if self.todo.iter().any(is_check) && self.fallback.passes(&self.connector, &self.server, self.received).await {
+    /// Answers a waiting check of the publication if nothing has changed. Otherwise, the check waits for a connection.
+    async fn check_without_connection(&mut self) {
+        self.enqueue_waiting();
+        let is_check = |request: &Request| matches!(request, Request::CheckPublication);
+        if !self.todo.iter().any(is_check) {
+            return;
+        }
+        let is_unchanged = self.database.check_without_connection(&self.server, self.received).await;
+        if is_unchanged || injected_bug!(PassesAFailedCheck) {
             self.todo.retain(|request| !is_check(request));
-            self.emit(ControlConnectionEvent::PublicationUnchanged);
+            self.emit(Event::PublicationUnchanged);
         }
     }
 
-    fn emit(&self, event: ControlConnectionEvent) {
+    fn emit(&self, event: Event) {
         let _ = self.events.send(event);
     }
 
-    async fn serve(&mut self, mut session: SqlSession) -> Result<(), ConnectionEnd> {
+    async fn serve(&mut self, mut connection: D::Connection) -> Result<Infallible, ConnectionEnd> {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
-            within(checkpoint::make_durable(&session, self.outbox.postgres.wait_until_visible)).await?;
+        self.database.make_durable(&connection).await?;
+        self.enqueue_waiting();
+        if !injected_bug!(TrustsAnyServer) {
+            self.require_same_server(&connection).await?;
         }
-        self.enqueue(None);
-        self.is_same_server(&session).await?;
-        self.run_pending(&session).await?;
-        let queue = self.receipts.as_ref().map_or_else(ReceiptQueue::default, |receipts| receipts.queue.clone());
+        self.run_pending(&connection).await?;
         loop {
             let outcome = tokio::select! {
                 biased;
-                closed = session.closed() => Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() }),
+                closed = D::closed(&mut connection) => Err(closed.into()),
                 request = self.requests.recv() => {
-                    self.enqueue(Some(request.ok_or(ConnectionEnd::Finished)?));
-                    self.run_pending(&session).await
+                    self.enqueue(request.ok_or(ConnectionEnd::Finished)?);
+                    self.enqueue_waiting();
+                    self.run_pending(&connection).await
                 }
-                _ = watch.tick() => self.poll(&session).await,
-                () = queue.filled() => self.write_settled(&session).await,
+                _ = watch.tick() => self.poll(&connection).await,
+                () = self.database.receipts_filled() => self.database.write_settled(&connection).await.map_err(Into::into),
             };
             // A statement may fail because the connection did; then the connection's error says why.
-            if matches!(outcome, Err(ConnectionEnd::Lost { kind, .. }) if kind != ErrorKind::ShuttingDown)
-                && let Ok(closed) = timeout(Duration::from_millis(100), session.closed()).await
+            if let Err(ConnectionEnd::Failed(failure)) = &outcome
+                && failure.kind != ErrorKind::ShuttingDown
+                && let Ok(closed) = timeout(CLOSES_WITHIN, D::closed(&mut connection)).await
             {
-                return Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() });
+                return Err(closed.into());
             }
             outcome?;
         }
     }
 
-    /// Checks that the session is connected to the server whose WAL is streamed. See [`history::is_streamed_wal`].
-    async fn is_same_server(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        let now = within(catalog::identity(session)).await?;
-        let checkpoint = match self.checkpointing {
-            OptionalCheckpointWriter::Enabled(_) => match within(checkpoint::read(session, &self.slot)).await {
-                Err(error @ QueryError::NotSetUp { .. }) if self.outbox.is_development => {
-                    self.emit(ControlConnectionEvent::CheckpointLost(error.text()));
-                    return Err(ConnectionEnd::Finished);
-                }
-                checkpoint => checkpoint?,
-            },
-            OptionalCheckpointWriter::Disabled { .. } => None,
-        };
-        let found = checkpoint.map(|checkpoint| checkpoint.confirmed_lsn);
+    /// Checks that the connection leads to the server whose WAL is streamed. See [`history::is_streamed_wal`].
+    async fn require_same_server(&self, connection: &D::Connection) -> Result<(), ConnectionEnd> {
+        let now = self.database.identity(connection).await?;
+        let found = self.database.position(connection).await??;
         if history::is_streamed_wal(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
-        self.emit(ControlConnectionEvent::CheckpointLost(
-            "the connection string now leads to a different server, or the server has lost part of its WAL".to_owned(),
-        ));
-        Err(ConnectionEnd::Finished)
+        let reason = "the connection string now leads to a different server, or the server has lost part of its WAL";
+        Err(ConnectionEnd::CheckpointLost(reason.to_owned()))
     }
 
-    /// Takes `first` and all requests that wait in the channel.
-    fn enqueue(&mut self, mut first: Option<ControlConnectionRequest>) {
-        while let Some(request) = first.take().or_else(|| self.requests.try_recv().ok()) {
-            match request {
-                // The newest position covers all earlier ones.
-                ControlConnectionRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
-                ControlConnectionRequest::Received(lsn) => self.received = self.received.max(lsn),
-                ControlConnectionRequest::CountParked => self.uncertain = true,
-                request => self.todo.push_back(request),
-            }
+    fn enqueue_waiting(&mut self) {
+        while let Ok(request) = self.requests.try_recv() {
+            self.enqueue(request);
+        }
+    }
+
+    fn enqueue(&mut self, request: Request) {
+        match request {
+            // The newest position covers all earlier ones.
+            Request::Checkpoint(lsn) => self.wanted = Some(lsn),
+            Request::Received(lsn) => self.received = self.received.max(lsn),
+            Request::CountParked => self.needs_recount = true,
+            request => self.todo.push_back(request),
         }
     }
 
     /// Reads the synchronous standbys. This must precede any commit, because if the relay counts as a synchronous
     /// standby, the commit and its confirmation would wait for each other.
-    async fn poll_standbys(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        self.emit(ControlConnectionEvent::Synchronous(within(synchronous::standbys(session)).await?));
+    async fn poll_standbys(&self, connection: &D::Connection) -> Result<(), ConnectionEnd> {
+        self.emit(Event::Synchronous(self.database.standbys(connection).await?));
         Ok(())
     }
 
-    async fn run_pending(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        self.poll_standbys(session).await?;
+    async fn run_pending(&mut self, connection: &D::Connection) -> Result<(), ConnectionEnd> {
+        self.poll_standbys(connection).await?;
         if let Some(lsn) = self.wanted {
-            self.write_settled(session).await?;
-            self.write_checkpoint(session, lsn).await?;
+            self.checkpoint(connection, lsn).await?;
         }
-        while let Some(request) = self.todo.front() {
-            let event = match (request, &self.store) {
-                (ControlConnectionRequest::SignOff, _) => {
-                    if let OptionalCheckpointWriter::Enabled(writer) = &self.checkpointing
-                        && let Err(error) = within(writer.sign_off(session)).await
-                    {
-                        tracing::info!(
-                            error = error.text(),
-                            "the graceful stop could not be recorded in the checkpoint"
-                        );
+        while let Some(request) = self.todo.pop_front() {
+            match self.execute(connection, &request).await {
+                Ok(event) => self.emit(event),
+                Err(end) => {
+                    // The next connection repeats the request.
+                    if !injected_bug!(DropsAFailedRequest) {
+                        self.todo.push_front(request);
                     }
-                    return Err(ConnectionEnd::Finished);
+                    return Err(end);
                 }
-                (ControlConnectionRequest::ReserveSlot, _) => {
-                    within(leader::reserve_slot(session, &self.slot)).await?;
-                    self.emit(ControlConnectionEvent::SlotReserved);
-                    // The session must stay open and idle until the relay drops its end, which aborts this task.
-                    std::future::pending().await
-                }
-                (ControlConnectionRequest::Park(messages), Some(store)) => {
-                    self.parked_requests.on_parking(messages);
-                    let before = std::mem::replace(&mut self.uncertain, true);
-                    let (added, flushed) = match within(store.park(session, messages)).await {
-                        Err(error @ QueryError::Superseded(_)) => {
-                            self.emit(ControlConnectionEvent::CheckpointLost(error.text()));
-                            return Err(ConnectionEnd::Finished);
-                        }
-                        parked => parked?,
-                    };
-                    // A late statement of the previous session may have parked the others after this one counted.
-                    self.uncertain = before || added.messages < messages.len() as u64;
-                    ControlConnectionEvent::Parked { added, flushed }
-                }
-                (ControlConnectionRequest::CheckPublication, _) => {
-                    self.check(session).await?.unwrap_or(ControlConnectionEvent::PublicationUnchanged)
-                }
-                (ControlConnectionRequest::Identify(oid), _) => {
-                    let publications = std::slice::from_ref(&self.outbox.postgres.publication);
-                    ControlConnectionEvent::Identified(*oid, within(lineage::read(session, *oid, publications)).await?)
-                }
-                (ControlConnectionRequest::RecordAncestor(name), _) => {
-                    within(record_ancestor(session, &self.slot, name)).await?
-                }
-                (ControlConnectionRequest::FindResolved { skipped_topics }, Some(store)) => {
-                    self.parked_requests.skip(skipped_topics);
-                    let messages = within(self.parked_requests.resolved(session, store)).await?;
-                    // Another session has parked the rows of the gap.
-                    self.uncertain |= messages.iter().any(|message| message.is_gap(gaps::CLOSED));
-                    ControlConnectionEvent::Resolved(messages)
-                }
-                (ControlConnectionRequest::Settle(outcome), Some(store)) => {
-                    // The receipts of these messages may still be queued.
-                    self.notes.write_with_receipts(session, self.receipts.as_ref()).await?;
-                    let before = std::mem::replace(&mut self.uncertain, true);
-                    let (gone, empty) = within(store.settle(session, outcome, self.receipts.as_ref())).await?;
-                    self.uncertain = before;
-                    self.parked_requests.on_settled(outcome, &empty);
-                    ControlConnectionEvent::Settled { gone, empty }
-                }
-                // Without a store, nothing about parking is requested.
-                _ => {
-                    self.todo.pop_front();
-                    continue;
-                }
-            };
-            self.todo.pop_front();
-            self.emit(event);
+            }
         }
         // This is also needed if the connection was lost after the last request had been executed.
-        if let (true, Some(store)) = (self.uncertain, &self.store) {
-            let size = within(parked::size(session, &store.slot)).await?;
-            self.uncertain = false;
-            self.emit(ControlConnectionEvent::ParkedSize(size));
+        if self.needs_recount {
+            let size = self.database.parked_size(connection).await?;
+            self.needs_recount = false;
+            self.emit(Event::ParkedSize(size));
         }
         Ok(())
     }
 
-    /// Writes what must be stored about the settled rows before a checkpoint passes them.
-    async fn write_settled(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        Ok(self.notes.write_with_receipts(session, self.receipts.as_ref()).await?)
-    }
-
-    /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped or
-    /// added tables differ.
-    async fn following_tables<F, T>(
-        &self,
-        session: &SqlSession,
-        compare: impl Fn() -> F,
-    ) -> Result<(CheckpointOutcome, T), QueryError>
-    where
-        F: Future<Output = Result<(CheckpointOutcome, T), QueryError>>,
-    {
-        loop {
-            let outcome = within(compare()).await?;
-            let outbox = self.list.as_ref().map_or(&*self.outbox, ListWatch::outbox);
-            match &outcome.0 {
-                CheckpointOutcome::FingerprintChanged { .. }
-                    if within(follow(session, outbox, &self.recorded_table)).await? => {}
-                // The statement has waited for a transaction that changed both the publication and the checkpoint.
-                CheckpointOutcome::Behind { recorded } if self.wanted.is_some_and(|wanted| *recorded <= wanted) => {}
-                _ => return Ok(outcome),
-            }
+    async fn checkpoint(&mut self, connection: &D::Connection, lsn: Lsn) -> Result<(), ConnectionEnd> {
+        if injected_bug!(ReportsAnUnwrittenCheckpoint) {
+            self.emit(Event::Checkpointed(lsn));
         }
-    }
-
-    /// Does what [`ControlWorker::compare`] does, and otherwise reports the list of tables.
-    async fn check(&mut self, session: &SqlSession) -> Result<Option<ControlConnectionEvent>, ConnectionEnd> {
-        let checked_to = within(catalog::identity(session)).await?.flush_lsn;
-        let fingerprint = match self.compare(session).await? {
-            Ok(fingerprint) => fingerprint,
-            Err(event) => return Ok(Some(event)),
-        };
-        if let Some(reason) = within(self.tables.outdated_receipts(session)).await? {
-            return Ok(Some(ControlConnectionEvent::Outdated(reason)));
+        // Cleanup takes a row behind the checkpoint for published, unless something else is stored about it.
+        if !injected_bug!(CheckpointsWithoutReceipts) {
+            self.database.write_settled(connection).await?;
         }
-        let Some(list) = &mut self.list else {
-            self.emit(ControlConnectionEvent::Tables(TableNews { checked_to, change: None, problem: None }));
-            self.fallback.accepted = fingerprint;
-            return Ok(None);
-        };
-        let change = within(list.poll(session)).await?.map(|(change, tables)| {
-            self.tables.update(&change.outbox, &tables, &change.policies);
-            self.notes.update(&change.outbox, &tables);
-            change
-        });
-        let reason = match within(list.has_new_gap(session)).await {
-            Ok(has_new) => {
-                has_new.then(|| "a table was added to the publication, and its earlier rows come first".into())
-            }
-            // The session would otherwise never learn of the change.
-            Err(error) => Some(error.text()),
-        };
-        if let Some(reason) = reason {
-            return Ok(Some(ControlConnectionEvent::Outdated(reason)));
-        }
-        let news = TableNews { checked_to, change, problem: list.problem() };
-        self.emit(ControlConnectionEvent::Tables(news));
-        self.fallback.accepted = fingerprint;
-        Ok(None)
-    }
-
-    async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
-        let event = match &self.checkpointing {
-            OptionalCheckpointWriter::Enabled(writer) => {
-                let record = || async move { Ok((writer.record(session, lsn).await?, ())) };
-                let (answer, ()) = self.following_tables(session, record).await?;
-                if matches!(answer, CheckpointOutcome::Done) {
-                    self.recorded = lsn;
-                }
-                self.event_for(session, answer, lsn).await
-            }
-            OptionalCheckpointWriter::Disabled { .. } => {
-                self.compare(session).await?.err().unwrap_or(ControlConnectionEvent::Checkpointed(lsn))
-            }
-        };
+        let outcome = self.database.write_checkpoint(connection, lsn).await?;
         self.wanted = None;
-        self.emit(event);
+        if let Some(objection) = self.objection(connection, outcome, lsn).await {
+            self.emit(objection);
+        } else {
+            self.recorded = lsn;
+            self.emit(Event::Checkpointed(lsn));
+        }
         Ok(())
     }
 
-    /// Converts the result of a checkpoint statement to an event for the main loop.
-    async fn event_for(&self, session: &SqlSession, answer: CheckpointOutcome, lsn: Lsn) -> ControlConnectionEvent {
-        match answer {
-            CheckpointOutcome::Done => ControlConnectionEvent::Checkpointed(lsn),
-            CheckpointOutcome::FingerprintChanged { recorded, now } => {
-                if let Some(reason) =
-                    harmless_reason(session, &self.outbox, self.recorded_table.oid, &recorded, &now).await
-                {
-                    return ControlConnectionEvent::Outdated(reason);
+    async fn execute(&mut self, connection: &D::Connection, request: &Request) -> Result<Event, ConnectionEnd> {
+        match request {
+            Request::SignOff => {
+                if let Err(failure) = self.database.sign_off(connection).await {
+                    tracing::info!(error = failure.text, "the graceful stop could not be recorded in the checkpoint");
                 }
-                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded, None)).await {
+                Err(ConnectionEnd::Finished)
+            }
+            Request::ReserveSlot => {
+                self.database.reserve_slot(connection).await?;
+                self.emit(Event::SlotReserved);
+                // The connection must stay open and idle until the relay drops its end, which aborts this task.
+                std::future::pending().await
+            }
+            Request::Park(messages) => self.park(connection, messages).await,
+            Request::FindResolved { skipped_topics } => {
+                let messages = self.database.resolved(connection, skipped_topics).await?;
+                if messages.iter().any(|message| message.is_gap(gaps::CLOSED)) {
+                    // Another connection has parked the rows of the gap.
+                    self.needs_recount = true;
+                }
+                Ok(Event::Resolved(messages))
+            }
+            Request::Settle(outcome) => self.settle(connection, outcome).await,
+            Request::CheckPublication => Ok(self.check(connection).await?.unwrap_or(Event::PublicationUnchanged)),
+            Request::Identify(oid) => Ok(Event::Identified(*oid, self.database.identify(connection, *oid).await?)),
+            Request::RecordAncestor(name) => {
+                Ok(Event::PublicationChanged(self.database.record_ancestor(connection, name).await?))
+            }
+            Request::Checkpoint(_) | Request::Received(_) | Request::CountParked | Request::Ask(_) => {
+                unreachable!("these requests are never queued")
+            }
+        }
+    }
+
+    async fn park(&mut self, connection: &D::Connection, messages: &[ParkedMessage]) -> Result<Event, ConnectionEnd> {
+        let answer = self.database.park(connection, messages).await;
+        // A statement whose response was lost, in this session or in the previous one, may have parked the others.
+        let has_added_all = matches!(&answer, Ok(Ok((added, _))) if added.messages >= messages.len() as u64);
+        if !has_added_all && !injected_bug!(SkipsTheRecount) {
+            self.needs_recount = true;
+        }
+        let (added, flushed) = answer??;
+        Ok(Event::Parked { added, flushed })
+    }
+
+    async fn settle(
+        &mut self,
+        connection: &D::Connection,
+        outcome: &RetryBatchResults,
+    ) -> Result<Event, ConnectionEnd> {
+        // The receipts of these messages may still be queued.
+        self.database.write_settled(connection).await?;
+        let answer = self.database.settle(connection, outcome).await;
+        if answer.is_err() {
+            self.needs_recount = true;
+        }
+        let (gone, empty) = answer?;
+        Ok(Event::Settled { gone, empty })
+    }
+
+    /// Checks the checkpoint, the publication and the tables. Returns the event that ends the session, if it must end.
+    async fn check(&mut self, connection: &D::Connection) -> Result<Option<Event>, ConnectionEnd> {
+        // The position is read first, so that the comparison sees every change before it.
+        let checked_to = self.database.identity(connection).await?.flush_lsn;
+        let (outcome, fingerprint) = self.database.compare(connection).await?;
+        if let Some(objection) = self.objection(connection, outcome, self.recorded).await {
+            return Ok(Some(objection));
+        }
+        match self.database.check_tables(connection, fingerprint, checked_to).await? {
+            TableCheck::Outdated(reason) => Ok(Some(Event::Outdated(reason))),
+            TableCheck::Current(news) => {
+                self.emit(Event::Tables(news));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Returns the event that ends the session, unless the outcome allows `lsn` to be confirmed.
+    async fn objection(&self, connection: &D::Connection, outcome: CheckpointOutcome, lsn: Lsn) -> Option<Event> {
+        let reason = match outcome {
+            CheckpointOutcome::Done => return None,
+            CheckpointOutcome::FingerprintChanged { recorded, now } => {
+                return Some(self.on_other_fingerprint(connection, &recorded, &now).await);
+            }
+            CheckpointOutcome::Behind { recorded } => {
+                format!("another relay has recorded {recorded}, which is past {lsn}")
+            }
+            CheckpointOutcome::Superseded { epoch, state } => {
+                format!("the checkpoint now has epoch {epoch} and state {state:?}")
+            }
+            CheckpointOutcome::Gone => "this slot has no checkpoint".to_owned(),
+        };
+        Some(Event::CheckpointLost(reason))
+    }
+
+    async fn on_other_fingerprint(&self, connection: &D::Connection, stored: &StoredFingerprint, now: &str) -> Event {
+        match self.database.explain_change(connection, stored, now).await {
+            FingerprintChange::Routine(reason) => Event::Outdated(reason),
+            FingerprintChange::MayOmitRows(diagnosis) => {
+                if let Err(failure) = self.database.mark_changed(connection, stored).await {
                     tracing::warn!(
-                        error = error.text(),
+                        error = failure.text,
                         "the change of the publication could not be recorded in the checkpoint"
                     );
                 }
-                publication_changed(&recorded, &now)
-            }
-            CheckpointOutcome::Behind { recorded } => ControlConnectionEvent::CheckpointLost(format!(
-                "another relay has recorded {recorded}, which is past {lsn}"
-            )),
-            CheckpointOutcome::Superseded { epoch, state } => ControlConnectionEvent::CheckpointLost(format!(
-                "the checkpoint now has epoch {epoch} and state {state:?}"
-            )),
-            CheckpointOutcome::Gone => ControlConnectionEvent::CheckpointLost("this slot has no checkpoint".to_owned()),
-        }
-    }
-
-    /// Returns the fingerprint, or an event if the checkpoint belongs to another process or no longer matches it.
-    async fn compare(&self, session: &SqlSession) -> Result<Result<String, ControlConnectionEvent>, ConnectionEnd> {
-        match &self.checkpointing {
-            OptionalCheckpointWriter::Enabled(writer) => {
-                match self.following_tables(session, || writer.look(session)).await? {
-                    (CheckpointOutcome::Done, now) => Ok(Ok(now)),
-                    (answer, _) => Ok(Err(self.event_for(session, answer, self.recorded).await)),
-                }
-            }
-            OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
-                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
-                Ok(if now == *fingerprint {
-                    Ok(now)
-                } else {
-                    Err(publication_changed(&fingerprint.as_str().into(), &now))
-                })
+                Event::PublicationChanged(diagnosis)
             }
         }
     }
 
-    async fn poll(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
-        self.poll_standbys(session).await?;
+    async fn poll(&mut self, connection: &D::Connection) -> Result<(), ConnectionEnd> {
+        self.poll_standbys(connection).await?;
         // An idle relay writes no checkpoint for a minute, too long for a command that waits for it to notice a change.
-        if let Some(event) = self.check(session).await? {
+        if let Some(event) = self.check(connection).await? {
             self.emit(event);
         }
-        let may_have_new_events = within(self.tables.may_have_new_events(session, &self.outbox)).await?;
-        let facts = within(slot::facts(session, &self.slot)).await?;
-        if may_have_new_events && let Some(end) = facts.as_ref().and_then(|slot| slot.current_lsn) {
-            self.emit(ControlConnectionEvent::EventsWritten(end));
-        }
-        if facts.as_ref().is_some_and(|slot| slot.has_shards_table)
-            && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
+        let observed = self.database.observe(connection).await?;
+        let end_of_wal = observed.slot.as_ref().and_then(|slot| slot.current_lsn);
+        if observed.may_have_new_events
+            && let Some(end) = end_of_wal
         {
-            self.emit(ControlConnectionEvent::Closes(at));
+            self.emit(Event::EventsWritten(end));
         }
-        self.emit(ControlConnectionEvent::Slot(facts.map(Box::new)));
-        let rows = within(catalog::estimated_rows(session, self.recorded_table.oid)).await?;
-        self.emit(ControlConnectionEvent::Rows(rows));
-        if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
-            within(self.notes.write(session, &SettledRows::default())).await?;
-            within(self.status.poll(session, &self.slot)).await?;
+        if let Some(at) = observed.closes_at {
+            self.emit(Event::Closes(at));
         }
-        if let Some(refusal) = within(self.shutdown.poll(session, &self.connector)).await? {
-            self.emit(ControlConnectionEvent::ServerStopping(refusal));
+        self.emit(Event::Slot(observed.slot.map(Box::new)));
+        self.emit(Event::Rows(observed.estimated_rows));
+        self.database.write_status(connection).await?;
+        if let Some(refusal) = self.database.shutdown_refusal(connection).await? {
+            self.emit(Event::ServerStopping(refusal));
         }
-        within(self.connectors.poll(session)).await?;
-        Ok(within(self.tables.poll(session, &self.outbox)).await?)
+        Ok(self.database.watch_tables(connection).await?)
     }
 }
 

@@ -10,11 +10,11 @@ use walpost::status::State as RelayState;
 use walpost::units::Lsn;
 
 use super::{BLOCKED_EVERY, RelayProcess, STANDBY_EVERY, TAKE_OVER_WAIT};
-use crate::control::SqlConnection;
 use crate::failover::{Expectation, RestoredCopy};
 use crate::ledger::StoredRecordOrigin;
 use crate::log::{RowId, RowKind};
 use crate::postgres::SlotCondition;
+use crate::sql::SqlConnection;
 use crate::world::WorldState;
 
 const ROWS_PER_FETCH: usize = 8;

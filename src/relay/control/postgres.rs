@@ -1,0 +1,282 @@
+//! Carries out the control worker's operations on a real server.
+
+use super::database::{
+    Answer, CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, Observation, SynchronousStandbys,
+    TableCheck,
+};
+use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
+use super::shutdown_watch::ShutdownWatch;
+use super::{APPLICATION_NAME, ControlContext, ListWatch, OptionalCheckpointWriter, TableNews};
+use crate::catalog::fingerprint::StoredFingerprint;
+use crate::catalog::lineage::{self, Lineage};
+use crate::catalog::{self, DatabaseIdentity, slot, synchronous};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::names::TableName;
+use crate::postgres::query::within;
+use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
+use crate::store::parked::{self, ActionableMessage, ParkedSize, ParkedStore, RequestWatch, RetryBatchResults};
+use crate::store::parked_queues::{OrderingScope, ParkedMessage};
+use crate::store::receipts::SettledRows;
+use crate::store::{leader, shard_layout};
+use crate::units::Lsn;
+
+/// The stores and watches of one session.
+pub(super) struct PostgresControl {
+    connector: Connector,
+    context: ControlContext,
+    parked_requests: RequestWatch,
+    shutdown: ShutdownWatch,
+}
+
+impl PostgresControl {
+    pub(super) fn new(connector: Connector, context: ControlContext) -> PostgresControl {
+        PostgresControl { connector, context, parked_requests: RequestWatch::default(), shutdown: ShutdownWatch::new() }
+    }
+
+    fn slot(&self) -> &str {
+        &self.context.outbox.postgres.slot
+    }
+
+    fn writer(&self) -> Option<&CheckpointWriter> {
+        match &self.context.checkpointing {
+            OptionalCheckpointWriter::Enabled(writer) => Some(writer),
+            OptionalCheckpointWriter::Disabled { .. } => None,
+        }
+    }
+
+    /// Returns whether only dropped or added tables caused this outcome, and the checkpoint has now followed them.
+    async fn has_followed_tables(&self, session: &SqlSession, outcome: &CheckpointOutcome) -> Answer<bool> {
+        if !matches!(outcome, CheckpointOutcome::FingerprintChanged { .. }) {
+            return Ok(false);
+        }
+        let outbox = self.context.list.as_ref().map_or(&*self.context.outbox, ListWatch::outbox);
+        Ok(within(follow(session, outbox, &self.context.recorded_table)).await?)
+    }
+}
+
+fn parked_store(context: &ControlContext) -> &ParkedStore {
+    match &context.parked {
+        Some(store) => store,
+        None => unreachable!("a session without a table for parked messages makes no request about them"),
+    }
+}
+
+impl ControlDatabase for PostgresControl {
+    type Connection = SqlSession;
+
+    async fn connect(&self) -> Answer<SqlSession> {
+        let connected = self.connector.sql(APPLICATION_NAME).await;
+        connected.map_err(|error| ConnectionFailure { kind: error.kind(), text: error.text() })
+    }
+
+    async fn closed(session: &mut SqlSession) -> ConnectionFailure {
+        let closed = session.closed().await;
+        ConnectionFailure { kind: closed.kind(), text: closed.to_string() }
+    }
+
+    async fn make_durable(&self, session: &SqlSession) -> Answer<()> {
+        if self.writer().is_some() {
+            within(checkpoint::make_durable(session, self.context.outbox.postgres.wait_until_visible)).await?;
+        }
+        Ok(())
+    }
+
+    async fn identity(&self, session: &SqlSession) -> Answer<DatabaseIdentity> {
+        Ok(within(catalog::identity(session)).await?)
+    }
+
+    async fn position(&self, session: &SqlSession) -> Answer<Result<Option<Lsn>, CheckpointLost>> {
+        if self.writer().is_none() {
+            return Ok(Ok(None));
+        }
+        match within(checkpoint::read(session, self.slot())).await {
+            Err(error @ QueryError::NotSetUp { .. }) if self.context.outbox.is_development => {
+                Ok(Err(CheckpointLost(error.text())))
+            }
+            checkpoint => Ok(Ok(checkpoint?.map(|checkpoint| checkpoint.confirmed_lsn))),
+        }
+    }
+
+    async fn standbys(&self, session: &SqlSession) -> Answer<SynchronousStandbys> {
+        Ok(within(synchronous::standbys(session)).await?)
+    }
+
+    async fn receipts_filled(&self) {
+        match &self.context.receipts {
+            Some(receipts) => receipts.queue.filled().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn write_settled(&mut self, session: &SqlSession) -> Answer<()> {
+        Ok(self.context.notes.write_with_receipts(session, self.context.receipts.as_ref()).await?)
+    }
+
+    async fn write_checkpoint(&self, session: &SqlSession, lsn: Lsn) -> Answer<CheckpointOutcome> {
+        let Some(writer) = self.writer() else {
+            let (outcome, _) = self.compare(session).await?;
+            return Ok(outcome);
+        };
+        loop {
+            let outcome = within(writer.record(session, lsn)).await?;
+            // The statement has waited for a transaction that changed both the publication and the checkpoint.
+            let was_overtaken = matches!(outcome, CheckpointOutcome::Behind { recorded } if recorded <= lsn);
+            if !was_overtaken && !self.has_followed_tables(session, &outcome).await? {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    async fn sign_off(&self, session: &SqlSession) -> Answer<()> {
+        if let Some(writer) = self.writer() {
+            within(writer.sign_off(session)).await?;
+        }
+        Ok(())
+    }
+
+    async fn reserve_slot(&self, session: &SqlSession) -> Answer<()> {
+        Ok(within(leader::reserve_slot(session, self.slot())).await?)
+    }
+
+    async fn park(
+        &mut self,
+        session: &SqlSession,
+        messages: &[ParkedMessage],
+    ) -> Answer<Result<(ParkedSize, Lsn), CheckpointLost>> {
+        self.parked_requests.on_parking(messages);
+        match within(parked_store(&self.context).park(session, messages)).await {
+            Err(error @ QueryError::Superseded(_)) => Ok(Err(CheckpointLost(error.text()))),
+            parked => Ok(Ok(parked?)),
+        }
+    }
+
+    async fn resolved(&mut self, session: &SqlSession, skipped_topics: &[String]) -> Answer<Vec<ActionableMessage>> {
+        self.parked_requests.skip(skipped_topics);
+        Ok(within(self.parked_requests.resolved(session, parked_store(&self.context))).await?)
+    }
+
+    async fn settle(
+        &mut self,
+        session: &SqlSession,
+        outcome: &RetryBatchResults,
+    ) -> Answer<(ParkedSize, Vec<OrderingScope>)> {
+        let receipts = self.context.receipts.as_ref();
+        let (gone, empty) = within(parked_store(&self.context).settle(session, outcome, receipts)).await?;
+        self.parked_requests.on_settled(outcome, &empty);
+        Ok((gone, empty))
+    }
+
+    async fn parked_size(&self, session: &SqlSession) -> Answer<ParkedSize> {
+        match &self.context.parked {
+            Some(store) => Ok(within(parked::size(session, &store.slot)).await?),
+            None => Ok(ParkedSize::default()),
+        }
+    }
+
+    async fn compare(&self, session: &SqlSession) -> Answer<(CheckpointOutcome, String)> {
+        match &self.context.checkpointing {
+            OptionalCheckpointWriter::Enabled(writer) => loop {
+                let (outcome, now) = within(writer.look(session)).await?;
+                if !self.has_followed_tables(session, &outcome).await? {
+                    return Ok((outcome, now));
+                }
+            },
+            OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
+                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
+                if now == *fingerprint {
+                    return Ok((CheckpointOutcome::Done, now));
+                }
+                let recorded = fingerprint.as_str().into();
+                Ok((CheckpointOutcome::FingerprintChanged { recorded, now: now.clone() }, now))
+            }
+        }
+    }
+
+    async fn check_tables(&mut self, session: &SqlSession, fingerprint: String, checked_to: Lsn) -> Answer<TableCheck> {
+        let ControlContext { tables, list, notes, fallback, .. } = &mut self.context;
+        if let Some(reason) = within(tables.outdated_receipts(session)).await? {
+            return Ok(TableCheck::Outdated(reason));
+        }
+        let mut news = TableNews { checked_to, change: None, problem: None };
+        if let Some(list) = list {
+            if let Some((change, changed)) = within(list.poll(session)).await? {
+                tables.update(&change.outbox, &changed, &change.policies);
+                notes.update(&change.outbox, &changed);
+                news.change = Some(change);
+            }
+            match within(list.has_new_gap(session)).await {
+                Ok(false) => news.problem = list.problem(),
+                Ok(true) => {
+                    let reason = "a table was added to the publication, and its earlier rows come first";
+                    return Ok(TableCheck::Outdated(reason.to_owned()));
+                }
+                // The list has already been updated, so a repeated check would not report the change.
+                Err(error) => return Ok(TableCheck::Outdated(error.text())),
+            }
+        }
+        fallback.accepted = fingerprint;
+        Ok(TableCheck::Current(news))
+    }
+
+    async fn check_without_connection(&self, server: &DatabaseIdentity, received: Lsn) -> bool {
+        self.context.fallback.passes(&self.connector, server, received).await
+    }
+
+    async fn explain_change(&self, session: &SqlSession, stored: &StoredFingerprint, now: &str) -> FingerprintChange {
+        let ControlContext { outbox, recorded_table, .. } = &self.context;
+        if self.writer().is_some()
+            && let Some(reason) = harmless_reason(session, outbox, recorded_table.oid, stored, now).await
+        {
+            return FingerprintChange::Routine(reason);
+        }
+        FingerprintChange::MayOmitRows(publication_changed(stored, now))
+    }
+
+    async fn mark_changed(&self, session: &SqlSession, stored: &StoredFingerprint) -> Answer<()> {
+        if self.writer().is_some() {
+            within(checkpoint::mark_changed(session, self.slot(), stored, None)).await?;
+        }
+        Ok(())
+    }
+
+    async fn identify(&self, session: &SqlSession, oid: u32) -> Answer<Lineage> {
+        let publications = std::slice::from_ref(&self.context.outbox.postgres.publication);
+        Ok(within(lineage::read(session, oid, publications)).await?)
+    }
+
+    async fn record_ancestor(&self, session: &SqlSession, ancestor: &TableName) -> Answer<Diagnosis> {
+        Ok(within(record_ancestor(session, self.slot(), ancestor)).await?)
+    }
+
+    async fn observe(&mut self, session: &SqlSession) -> Answer<Observation> {
+        // The events that the statistics show precede the end of the WAL, which the slot's facts include.
+        let may_have_new_events =
+            within(self.context.tables.may_have_new_events(session, &self.context.outbox)).await?;
+        let slot = within(slot::facts(session, self.slot())).await?;
+        let mut closes_at = None;
+        if slot.as_ref().is_some_and(|slot| slot.has_shards_table) {
+            closes_at = within(shard_layout::closes_at(session, self.slot())).await?;
+        }
+        let estimated_rows = within(catalog::estimated_rows(session, self.context.recorded_table.oid)).await?;
+        Ok(Observation { slot, may_have_new_events, closes_at, estimated_rows })
+    }
+
+    async fn write_status(&mut self, session: &SqlSession) -> Answer<()> {
+        if self.writer().is_some() {
+            let ControlContext { notes, status, outbox, .. } = &mut self.context;
+            within(notes.write(session, &SettledRows::default())).await?;
+            within(status.poll(session, &outbox.postgres.slot)).await?;
+        }
+        Ok(())
+    }
+
+    async fn shutdown_refusal(&mut self, session: &SqlSession) -> Answer<Option<String>> {
+        Ok(within(self.shutdown.poll(session, &self.connector)).await?)
+    }
+
+    async fn watch_tables(&mut self, session: &SqlSession) -> Answer<()> {
+        within(self.context.connectors.poll(session)).await?;
+        Ok(within(self.context.tables.poll(session, &self.context.outbox)).await?)
+    }
+}
