@@ -9,6 +9,7 @@
 //! A relay keeps running through any failure of either server, and its state says what it is waiting for. It gives up
 //! with a [`Failure`] only if it was asked to end when it has caught up.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::relay::repeated_failure::RepeatedFailure;
 use crate::relay::session::{DrainResult, Session, SessionContext, SessionEnd, SessionError};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{SessionStarter, SetupHook, StartBlocked};
-use crate::status::{ConnectionStatus, State, Target, Telemetry, TopicMetrics};
+use crate::status::{ConnectionStatus, LeaderStatus, State, Target, Telemetry, TopicMetrics};
 use crate::store::shard_layout::ShardLayout;
 use crate::units::{Lsn, counted};
 
@@ -192,93 +193,111 @@ impl Relay {
             let leader = self.starter.take_leader_status();
             self.telemetry.update(|status| status.leader.clone_from(&leader));
             self.telemetry.metrics.leader.set(started.is_ok().into());
-            let pause = match started {
-                Ok(start) => {
-                    self.waiting_since = None;
-                    self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
-                    let outbox = self.starter.outbox();
-                    let goal = start.goal;
-                    let context = SessionContext {
-                        outbox: &outbox,
-                        telemetry: &self.telemetry,
-                        sink: &mut self.sink,
-                        router: &mut self.router,
-                        topics: &mut self.topics,
-                        shutdown: &mut self.shutdown,
-                        unreadable: self.unreadable.as_ref(),
-                    };
-                    let hook = self.recovery.as_deref().filter(|_| self.starter.has_gaps && !self.until_caught_up);
-                    let (end, result) = tokio::select! {
-                        ended = Session::new(context, start).run() => ended,
-                        never = recovery::close_gaps(hook, &outbox, &self.telemetry) => match never {},
-                    };
-                    self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
-                    if result.progressed {
-                        self.backoff = backoff();
-                    }
-                    self.detect_repeated_failure(&end, result.progressed, result.confirmed);
-                    let has_caught_up = goal.ends_run(result.confirmed);
-                    self.starter.keep(result);
-                    match self.after(end)? {
-                        Some(pause) => pause,
-                        None if has_caught_up && self.close_gaps_once().await? => Duration::ZERO,
-                        None if has_caught_up => {
-                            return match self.starter.table_problem.take() {
-                                Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),
-                                Some((_, why)) => Err(gave_up(FailureKind::Configuration, why)),
-                                None => Ok(RunOutcome::CaughtUp),
-                            };
-                        }
-                        // The next iteration handles a request to stop, or else closes the slot.
-                        None => Duration::ZERO,
-                    }
-                }
-                Err(StartBlocked::Divided(layout)) => return Ok(RunOutcome::Divided(layout)),
-                Err(StartBlocked::Refused(why)) => return Err(gave_up(FailureKind::Configuration, why)),
-                Err(StartBlocked::Closed) => return Ok(RunOutcome::Closed),
-                Err(StartBlocked::Waits(why)) => {
-                    self.check_patience(why.clone())?;
-                    self.report(State::Starting, why);
-                    STANDBY_EVERY
-                }
-                Err(StartBlocked::Unfinished(why)) => {
-                    self.waiting_since = None;
-                    self.report(State::Starting, why);
-                    STANDBY_EVERY
-                }
-                Err(StartBlocked::Standby { reason }) => {
-                    self.check_patience(Diagnosis::new(&reason, "another relay is already streaming; stop it first"))?;
-                    let why = match leader {
-                        Some(leader) => {
-                            Diagnosis::new(format!("{reason}; {leader}"), leader.remedy.unwrap_or_default())
-                        }
-                        None => Diagnosis::new(reason, ""),
-                    };
-                    self.report(State::Standby, why);
-                    STANDBY_EVERY
-                }
-                Err(StartBlocked::DecisionRequired(state, why)) => self.recover(state, why).await?,
-                Err(StartBlocked::Misconfigured(why)) => {
-                    self.blocked(State::Starting, why, FailureKind::Configuration)?
-                }
-                Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => {
-                    return Err(gave_up(FailureKind::of_relay_connection(kind), why));
-                }
-                Err(StartBlocked::Transient(kind, why)) => {
-                    let pause = self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why);
-                    if matches!(kind, ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly) {
-                        // The first attempt on the new primary can fail for another reason, such as another relay.
-                        self.backoff = backoff();
-                        NO_PRIMARY_EVERY
-                    } else {
-                        pause
-                    }
-                }
+            let next = match started {
+                Ok(start) => self.run_session(start).await?,
+                Err(blocked) => self.on_blocked_start(blocked, leader).await?,
+            };
+            let pause = match next {
+                ControlFlow::Continue(pause) => pause,
+                ControlFlow::Break(outcome) => return Ok(outcome),
             };
             if !self.pause(pause).await {
                 return Ok(RunOutcome::Stopped);
             }
         }
+    }
+
+    /// Runs one session, and returns the delay before the next one or the end of the run.
+    async fn run_session(&mut self, start: session::SessionStart) -> Fallible<ControlFlow<RunOutcome, Duration>> {
+        self.waiting_since = None;
+        self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
+        let outbox = self.starter.outbox();
+        let goal = start.goal;
+        let context = SessionContext {
+            outbox: &outbox,
+            telemetry: &self.telemetry,
+            sink: &mut self.sink,
+            router: &mut self.router,
+            topics: &mut self.topics,
+            shutdown: &mut self.shutdown,
+            unreadable: self.unreadable.as_ref(),
+        };
+        let closes_gaps = self.starter.has_gaps && !self.until_caught_up;
+        let hook = if closes_gaps { self.recovery.as_deref() } else { None };
+        let (end, result) = tokio::select! {
+            ended = Session::new(context, start).run() => ended,
+            never = recovery::close_gaps(hook, &outbox, &self.telemetry) => match never {},
+        };
+        self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
+        if result.progressed {
+            self.backoff = backoff();
+        }
+        self.detect_repeated_failure(&end, result.progressed, result.confirmed);
+        let has_caught_up = goal.ends_run(result.confirmed);
+        self.starter.keep(result);
+        if let Some(pause) = self.after(end)? {
+            return Ok(ControlFlow::Continue(pause));
+        }
+        if !has_caught_up {
+            // The next iteration handles a request to stop, or else closes the slot.
+            return Ok(ControlFlow::Continue(Duration::ZERO));
+        }
+        if self.close_gaps_once().await? {
+            return Ok(ControlFlow::Continue(Duration::ZERO));
+        }
+        match self.starter.table_problem.take() {
+            Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),
+            Some((_, why)) => Err(gave_up(FailureKind::Configuration, why)),
+            None => Ok(ControlFlow::Break(RunOutcome::CaughtUp)),
+        }
+    }
+
+    /// Reports why no session could begin, and returns the delay before the next attempt or the end of the run.
+    async fn on_blocked_start(
+        &mut self,
+        blocked: StartBlocked,
+        leader: Option<LeaderStatus>,
+    ) -> Fallible<ControlFlow<RunOutcome, Duration>> {
+        let pause = match blocked {
+            StartBlocked::Divided(layout) => return Ok(ControlFlow::Break(RunOutcome::Divided(layout))),
+            StartBlocked::Refused(why) => return Err(gave_up(FailureKind::Configuration, why)),
+            StartBlocked::Closed => return Ok(ControlFlow::Break(RunOutcome::Closed)),
+            StartBlocked::Waits(why) => {
+                self.check_patience(why.clone())?;
+                self.report(State::Starting, why);
+                STANDBY_EVERY
+            }
+            StartBlocked::Unfinished(why) => {
+                self.waiting_since = None;
+                self.report(State::Starting, why);
+                STANDBY_EVERY
+            }
+            StartBlocked::Standby { reason } => {
+                self.check_patience(Diagnosis::new(&reason, "another relay is already streaming; stop it first"))?;
+                let why = match leader {
+                    Some(leader) => Diagnosis::new(format!("{reason}; {leader}"), leader.remedy.unwrap_or_default()),
+                    None => Diagnosis::new(reason, ""),
+                };
+                self.report(State::Standby, why);
+                STANDBY_EVERY
+            }
+            StartBlocked::DecisionRequired(state, why) => self.recover(state, why).await?,
+            StartBlocked::Misconfigured(why) => self.blocked(State::Starting, why, FailureKind::Configuration)?,
+            StartBlocked::Transient(kind, why) if self.until_caught_up => {
+                return Err(gave_up(FailureKind::of_relay_connection(kind), why));
+            }
+            StartBlocked::Transient(kind, why) => {
+                let pause = self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why);
+                if matches!(kind, ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly) {
+                    // The first attempt on the new primary can fail for another reason, such as another relay.
+                    self.backoff = backoff();
+                    NO_PRIMARY_EVERY
+                } else {
+                    pause
+                }
+            }
+        };
+        Ok(ControlFlow::Continue(pause))
     }
 
     /// Waits until a broker responds, so that no slot retains WAL before Kafka is reachable. Returns false if the relay

@@ -172,7 +172,8 @@ impl Router {
         let may_lack_columns = relation.oid == MESSAGES_OID || mapping.is_from_wal();
         let may_lack = |name: &str| {
             let field = name.split('|').next().and_then(Field::by_name);
-            field.is_some() && mapping.found(Field::Topic).is_some() || may_lack_columns
+            let is_replaced_by_topic_column = field.is_some() && mapping.found(Field::Topic).is_some();
+            is_replaced_by_topic_column || may_lack_columns
         };
         let place = |setting: &str, text: &str| {
             let expression =
@@ -195,7 +196,7 @@ impl Router {
             },
         };
         let infers_topic = self.template_is_default && mapping.found(Field::AggregateType).is_none();
-        let by_name = mapping.topic_column().filter(|_| infers_topic).cloned();
+        let by_name = if infers_topic { mapping.topic_column().cloned() } else { None };
         let topic = match by_name {
             Some(column) => vec![ResolvedTemplatePart::Field(column)],
             None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
@@ -214,9 +215,10 @@ impl Router {
         let name_of =
             |field: Field| mapping.found(field).map_or_else(|| field.name().into(), |found| found.name().clone());
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
+        let has_usable_topic_column = infers_topic || !mapping.is_by_name(Field::Topic);
         let mut binding = RelationRouting {
             connect: None,
-            uses_row_topic: (infers_topic || !mapping.is_by_name(Field::Topic)) && !names_row_topic(&topic, mapping),
+            uses_row_topic: has_usable_topic_column && !names_row_topic(&topic, mapping),
             topic,
             columns: columns.collect::<Result<_, _>>()?,
             key_column: name_of(Field::AggregateId),

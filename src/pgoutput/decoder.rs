@@ -155,7 +155,7 @@ impl Decoder {
     /// server does not always report, can have left that block with an outdated catalog.
     #[inline]
     pub fn unverified(&self) -> Option<u32> {
-        self.unverified.filter(|_| !self.is_in_block())
+        if self.is_in_block() { None } else { self.unverified }
     }
 
     /// Accepts that block, because the outbox tables have not changed.
@@ -181,9 +181,11 @@ impl Decoder {
     pub fn next_released(&mut self) -> Option<SourceEvent> {
         let (rows, _) = self.released.as_mut()?;
         assert!(self.undecided.is_none(), "no row is released while its subtransaction may have been rolled back");
-        rows.pop_front()
-            .map(|(_, row)| SourceEvent::Row(row))
-            .or_else(|| self.released.take().map(|(_, commit)| commit))
+        if let Some((_, row)) = rows.pop_front() {
+            return Some(SourceEvent::Row(row));
+        }
+        let (_, commit) = self.released.take()?;
+        Some(commit)
     }
 
     /// Decodes one XLogData payload. Returns None if the message produces no event at this point.
@@ -251,22 +253,24 @@ impl Decoder {
                 if transactional {
                     self.require_transaction("Message")?;
                 }
-                match self.messages.as_ref().filter(|messages| messages.has_prefix(&prefix)) {
-                    Some(messages) if transactional => match self.block {
-                        // A message always names the top-level transaction, even if a subtransaction wrote it.
-                        Some(xid) if !injected_bug!(HoldsLogicalMessages) => {
-                            Err(StreamingFallbackReason::LogicalMessage { xid })?
-                        }
-                        _ => return self.on_row(xid, messages.row(&content)),
-                    },
-                    Some(_) => SourceEvent::Ignored(IgnoredChange::UnsafeMessage),
-                    None => SourceEvent::Ignored(IgnoredChange::Message),
+                let Some(messages) = self.messages.as_ref().filter(|messages| messages.has_prefix(&prefix)) else {
+                    return Ok(Some(SourceEvent::Ignored(IgnoredChange::Message)));
+                };
+                if !transactional {
+                    return Ok(Some(SourceEvent::Ignored(IgnoredChange::UnsafeMessage)));
                 }
+                // A message always names the top-level transaction, even if a subtransaction wrote it.
+                if let Some(xid) = self.block
+                    && !injected_bug!(HoldsLogicalMessages)
+                {
+                    return Err(StreamingFallbackReason::LogicalMessage { xid }.into());
+                }
+                return self.on_row(xid, messages.row(&content));
             }
             Message::StreamStart { xid, is_first } => {
                 self.held_between_transactions("Stream Start")?.start_block(xid, is_first)?;
                 self.block = Some(xid);
-                self.unverified = (!is_first).then_some(xid);
+                self.unverified = if is_first { None } else { Some(xid) };
                 return Ok(None);
             }
             Message::StreamStop => {
@@ -328,8 +332,11 @@ impl Decoder {
         if !injected_bug!(ForgetsCommittedRelations) {
             self.relations.adopt(transaction.relations);
         }
-        let writers = BTreeSet::from_iter(transaction.rows.iter().map(|(writer, _)| *writer).filter(|it| *it != xid));
-        self.undecided = (!writers.is_empty()).then(|| Subtransactions { parent: xid, xids: Vec::from_iter(writers) });
+        let mut savepoints: BTreeSet<u32> = transaction.rows.iter().map(|(writer, _)| *writer).collect();
+        savepoints.remove(&xid);
+        if !savepoints.is_empty() {
+            self.undecided = Some(Subtransactions { parent: xid, xids: savepoints.into_iter().collect() });
+        }
         self.released = Some((transaction.rows.into(), SourceEvent::Commit { commit_lsn, end_lsn }));
         self.outcome = Some(StreamedTransactionEnd::Committed);
         Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })

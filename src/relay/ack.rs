@@ -103,7 +103,8 @@ impl AckTracker {
 
     /// Returns the commit time of a ticket's row, or None if its record does not come from the stream.
     pub fn commit_time(&self, ticket: Ticket) -> Option<SystemTime> {
-        self.transaction(ticket).filter(|it| it.commit_lsn != Lsn::INVALID).map(|it| it.commit_time)
+        let transaction = self.transaction(ticket)?;
+        if transaction.commit_lsn == Lsn::INVALID { None } else { Some(transaction.commit_time) }
     }
 
     fn transaction(&self, ticket: Ticket) -> Option<&PendingTransaction> {
@@ -262,8 +263,9 @@ impl AckTracker {
                     delivered.insert(row.ordinal);
                 }
             }
-            // Records that do not come from the stream are not read again.
-            if transaction.commit_lsn != Lsn::INVALID && (transaction.settled > 0 || !delivered.is_empty()) {
+            let is_streamed = transaction.commit_lsn != Lsn::INVALID;
+            let has_delivered_rows = transaction.settled > 0 || !delivered.is_empty();
+            if is_streamed && has_delivered_rows {
                 transactions.insert(transaction.commit_lsn, (transaction.settled, delivered));
             }
         }

@@ -26,7 +26,7 @@ pub(super) struct CheckpointTracker {
     /// The position that was confirmed before this session.
     start: Lsn,
     /// The last checkpoint that this session has committed.
-    pub(super) committed: Lsn,
+    pub(super) recorded: Lsn,
     /// The position that status updates report as flushed.
     pub(super) confirmed: Lsn,
     /// The last position that was confirmed without a checkpoint, because the write was overdue.
@@ -35,7 +35,9 @@ pub(super) struct CheckpointTracker {
     requested_at: Instant,
     /// The amount of WAL that an overdue checkpoint may retain in this slot.
     retained_bytes_max: u64,
+    /// Whether positions are being confirmed without a checkpoint.
     is_bypassed: bool,
+    /// How many of the [`CHECKPOINTS_AFTER_ROWS`] are left.
     owed: u8,
 }
 
@@ -43,7 +45,7 @@ impl CheckpointTracker {
     pub(super) fn new(start: Lsn, now: Instant) -> CheckpointTracker {
         CheckpointTracker {
             start,
-            committed: Lsn::INVALID,
+            recorded: Lsn::INVALID,
             confirmed: start,
             unsaved: Lsn::INVALID,
             writing: None,
@@ -62,10 +64,11 @@ impl CheckpointTracker {
     /// Returns whether `confirmable` should be written now. If so, no other checkpoint begins until this one is
     /// committed.
     pub(super) fn begin_if_due(&mut self, confirmable: Lsn, urgent: bool, now: Instant) -> bool {
-        let ahead = confirmable.bytes_since(self.start.max(self.committed));
+        let ahead = confirmable.bytes_since(self.start.max(self.recorded));
         let is_active = self.owed > 0 || ahead >= IDLE_CHECKPOINT_BYTES;
         let interval = if is_active { CHECKPOINT_EVERY } else { IDLE_CHECKPOINT_EVERY };
-        if self.writing.is_some() || ahead == 0 || !urgent && now - self.requested_at < interval {
+        let is_due = urgent || now - self.requested_at >= interval;
+        if self.writing.is_some() || ahead == 0 || !is_due {
             return false;
         }
         if injected_bug!(ConfirmsBeforeTheCheckpoint) {
@@ -90,7 +93,10 @@ impl CheckpointTracker {
 
     /// Confirms `confirmable` without a checkpoint if an overdue write retains too much WAL.
     pub(super) fn confirm_if_overdue(&mut self, confirmable: Lsn, now: Instant) {
-        let Some(writing) = self.writing.filter(|_| self.is_overdue(now)) else { return };
+        let Some(writing) = self.writing else { return };
+        if !self.is_overdue(now) {
+            return;
+        }
         if !self.is_bypassed {
             let retained = confirmable.bytes_since(self.confirmed);
             if retained < self.retained_bytes_max {
@@ -113,13 +119,13 @@ impl CheckpointTracker {
             tracing::info!("walpost.checkpoint is writable again, so gap detection is on");
         }
         self.writing = None;
-        self.committed = self.committed.max(lsn);
+        self.recorded = self.recorded.max(lsn);
         self.confirmed = self.confirmed.max(lsn);
     }
 
     /// Returns whether the confirmed position is in the checkpoint, or was confirmed while the checkpoint was overdue.
     pub(super) fn is_backed(&self) -> bool {
-        self.confirmed <= self.start.max(self.committed).max(self.unsaved)
+        self.confirmed <= self.start.max(self.recorded).max(self.unsaved)
     }
 
     pub(super) fn is_up_to_date(&self, confirmable: Lsn) -> bool {
@@ -181,7 +187,7 @@ mod tests {
             assert_eq!(tracker.confirmed, Lsn(10), "the retained WAL does no harm yet");
             tracker.confirm_if_overdue(Lsn(10 + limit), late);
             tracker.confirm_if_overdue(Lsn(11 + limit), late);
-            assert_eq!((tracker.confirmed, tracker.committed), (Lsn(11 + limit), Lsn::INVALID));
+            assert_eq!((tracker.confirmed, tracker.recorded), (Lsn(11 + limit), Lsn::INVALID));
         }
     }
 }

@@ -108,7 +108,7 @@ impl ParkingBuffer {
             self.writing_topics.extend(message.topic.clone());
             batch.push(message);
         }
-        (!batch.is_empty()).then_some(batch)
+        if batch.is_empty() { None } else { Some(batch) }
     }
 
     /// Records that the batch was committed before the position `flushed`, and returns its tickets.

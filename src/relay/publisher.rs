@@ -236,11 +236,12 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     pub(crate) fn window_has_room(&self) -> bool {
-        (self.tracker.window_messages() < self.outbox.window.messages || injected_bug!(ReadsWithoutBound))
-            && self.tracker.window_bytes() < self.outbox.window.bytes
-            // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer
-            // returns them.
-            && self.tracker.in_flight().1 * 2 < self.outbox.window.bytes
+        let (tracker, limits) = (&self.tracker, &self.outbox.window);
+        let has_message_room = tracker.window_messages() < limits.messages || injected_bug!(ReadsWithoutBound);
+        // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer returns them.
+        let (_, undelivered_bytes) = tracker.in_flight();
+        let has_byte_room = tracker.window_bytes() < limits.bytes && undelivered_bytes * 2 < limits.bytes;
+        has_message_room && has_byte_room
     }
 
     pub(crate) fn has_pending_record(&self) -> bool {
@@ -256,7 +257,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         if self.pending.is_some() && self.awaits_topic_check {
             return Some(now + TOPIC_CHECK_POLL_EVERY);
         }
-        (self.sink.needs_iterations() || self.pending.is_some()).then(|| now + SINK_ITERATION_EVERY)
+        if self.sink.needs_iterations() || self.pending.is_some() {
+            return Some(now + SINK_ITERATION_EVERY);
+        }
+        None
     }
 
     /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
@@ -352,7 +356,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
-        let committed = self.tracker.commit_time(ticket).filter(|_| matches!(self.source, RowSource::Stream { .. }));
+        let committed = match self.source {
+            RowSource::Stream { .. } => self.tracker.commit_time(ticket),
+            RowSource::Table(_) => None,
+        };
         if self.topic_gate.is_some() && !self.passes_gate(ticket, &record, now) {
             self.pending = Some((ticket, record));
         } else if let Err(SinkBusy(record)) = self.sink.send(ticket, record, committed, now) {
@@ -385,7 +392,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             match delivery {
                 Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {
                     let was_parked = self.retries.on_delivered(ticket);
-                    let commit_time = self.on_stored(ticket).filter(|_| !was_parked);
+                    let committed = self.on_stored(ticket);
+                    let commit_time = if was_parked { None } else { committed };
                     let record = DeliveredRecord { ticket, topic, bytes, publish_latency, age: now - at, commit_time };
                     self.observer.delivered(record, self.sink);
                 }
@@ -438,7 +446,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     /// Returns whether the publisher has stopped, and has delivered everything that it still can.
     pub(crate) fn has_stopped_fully(&self) -> bool {
-        self.stopped.is_some() && (self.tracker.in_flight().0 == 0 || self.sink.only_frozen_left())
+        if self.stopped.is_none() {
+            return false;
+        }
+        let (undelivered, _) = self.tracker.in_flight();
+        undelivered == 0 || self.sink.only_frozen_left()
     }
 }
 

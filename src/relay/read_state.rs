@@ -60,9 +60,9 @@ impl ReadState {
     /// stream must be between transactions, after the rows that an earlier session delivered, and after the commits
     /// that parked messages (`parked_passed`).
     pub(super) fn may_stop(&self, parked_passed: bool) -> bool {
-        parked_passed
-            && (self.next_row.is_none() || injected_bug!(StopsInATransaction))
-            && (!self.remembered.awaits(self.read_to) || injected_bug!(StopsBeforeWhatItRemembers))
+        let is_at_boundary = self.is_between_transactions() || injected_bug!(StopsInATransaction);
+        let remembered_passed = !self.remembered.awaits(self.read_to) || injected_bug!(StopsBeforeWhatItRemembers);
+        is_at_boundary && remembered_passed && parked_passed
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -132,23 +132,23 @@ impl<'a, S: Transport> Session<'a, S> {
             self;
         history.advance(read_state.read_to);
         let confirmed = checkpoint_tracker.confirmed;
-        let recorded = checkpoint_tracker.committed;
+        let recorded = checkpoint_tracker.recorded;
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking().flushed);
         read_state.remembered.parked_until = read_state.remembered.parked_until.max(publisher.parking().flushed);
         // A server that went away may return from a snapshot that lacks the messages that were parked since the last
         // checkpoint. The next session must then park them again instead of skipping them.
-        let may_lose_parked = read_state.remembered.parked_until > recorded
-            && matches!(
-                end,
-                SessionEnd::ServerStopping(_)
-                    | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone)
-            );
+        let server_has_left = matches!(
+            end,
+            SessionEnd::ServerStopping(_) | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone)
+        );
+        let may_lose_parked = server_has_left && read_state.remembered.parked_until > recorded;
         let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight from both this relay and the previous holder.
             let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
-            let sign_off = publisher.sink().nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
+            let is_quiet = publisher.sink().nothing_in_flight() && waited;
+            let sign_off = is_quiet || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
         } else if matches!(end, SessionEnd::SwitchesProtocol(_) | SessionEnd::Failed(SessionError::Outdated(_))) {
             reservation = control.reserve_slot().await;
@@ -166,7 +166,7 @@ impl<'a, S: Transport> Session<'a, S> {
         read_state.remembered.merge(delivered);
         read_state.remembered.forget_below(confirmed);
         let is_in_doubt = may_lose_parked || matches!(end, SessionEnd::Failed(SessionError::Sink(_)));
-        let remembered = (!is_in_doubt).then_some(read_state.remembered);
+        let remembered = if is_in_doubt { None } else { Some(read_state.remembered) };
         let result = SessionCarryover {
             confirmed,
             received,
@@ -201,7 +201,7 @@ impl<'a, S: Transport> Session<'a, S> {
             let next_iteration = self.publisher.next_iteration(now);
             // Delivery reports may be deferred only if no record is waiting for one.
             let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
-            let reports_at = self.coalescer.reports_wait_until.filter(|_| only_waits_for_rows);
+            let reports_at = if only_waits_for_rows { self.coalescer.reports_wait_until } else { None };
             let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.read_state.next_deadline()];
             let wake_at = timers.into_iter().flatten().min();
             // Rows that will not be read must not wake the loop either.
@@ -246,7 +246,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.control.request(request);
         }
         let activity = self.read_frames(now)?;
-        if activity != Activity::Work && self.read_state.next_row.is_none() {
+        if activity != Activity::Work && self.read_state.is_between_transactions() {
             self.publisher.sink_mut().on_input_idle(now);
         }
         if let Some((pause, committed)) = self.read_state.visibility.next_request(now) {
@@ -260,7 +260,10 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         self.checkpoint(now);
         self.telemetry.record_iteration();
-        self.publisher.sink().fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
+        if let Some(reason) = self.publisher.sink().fault() {
+            return Err(SessionError::Sink(reason.to_owned()));
+        }
+        Ok(activity)
     }
 
     fn confirmable(&mut self) -> Lsn {
@@ -284,8 +287,9 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let ending = self.read_state.is_ending()
             || self.read_state.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
+        let is_last = ending && self.publisher.tracker().is_idle();
         // After a stop, this may be the last checkpoint before the process is replaced.
-        let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
+        let urgent = is_last || self.publisher.stopped().is_some();
         if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
             self.control.request(ControlConnectionRequest::Checkpoint(confirmable));
         }
@@ -305,7 +309,8 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_since = None,
             ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
-                (self.read_state.checked_to, self.reporter.tables) = (checked_to, problem);
+                self.read_state.checked_to = checked_to;
+                self.reporter.tables = problem;
                 if let Some(ListChange { outbox, tables, policies }) = change {
                     publisher.update_receipts(&outbox, policies);
                     self.mapper.mappings.update(outbox, &tables);
@@ -429,7 +434,9 @@ impl<'a, S: Transport> Session<'a, S> {
 
     fn report_state(&mut self, now: Instant) {
         self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
-        self.reporter.unreadable.take_if(|_| self.checkpoint_tracker.has_progressed());
+        if self.checkpoint_tracker.has_progressed() {
+            self.reporter.unreadable = None;
+        }
         let sink = self.publisher.sink_mut();
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
         self.telemetry.producers(sink.producer_count(), sink.is_direct(), sink.is_throttled(), sink.take_throttled());

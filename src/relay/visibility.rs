@@ -117,7 +117,13 @@ impl VisibilityWait {
 
     pub(super) fn on_snapshot(&mut self, result: Result<Snapshot, String>, now: Instant) {
         self.is_requested = false;
-        self.error = result.map(|snapshot| self.snapshot = Some((snapshot, now))).err();
+        match result {
+            Ok(snapshot) => {
+                self.snapshot = Some((snapshot, now));
+                self.error = None;
+            }
+            Err(error) => self.error = Some(error),
+        }
     }
 
     pub(super) fn waiting_since(&self) -> Option<Instant> {

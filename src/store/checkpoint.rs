@@ -260,9 +260,11 @@ pub async fn mark_changed(
     recorded: &StoredFingerprint,
     newer_than_slot: Option<ObjectNewerThanSlot>,
 ) -> Result<bool, QueryError> {
+    if recorded.has_changed() {
+        return Ok(false);
+    }
     let changed = recorded.changed(newer_than_slot);
-    Ok(!recorded.has_changed()
-        && execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &&*changed]).await?)
+    execute(client, statement!(checkpoint, changed), &[&slot, &&**recorded, &&*changed]).await
 }
 
 /// Sets the start of an unused slot to `lsn`. Returns false if a relay has already streamed from the slot.
@@ -304,7 +306,7 @@ pub(crate) async fn execute(client: &Client, statement: &str, params: Params<'_>
 /// Keeps relays from streaming until a recovery has read the tables, although the fingerprint matches. The recovery keeps
 /// the slot, and a relay runs it by itself unless `auto_recover` forbids that.
 pub(crate) async fn request_recovery(client: &Client, settings: &Settings, reason: &str) -> Result<(), QueryError> {
-    let [relay, operator] = [HoldingCommand::Run, HoldingCommand::Recover].map(|it| it.holder().to_string());
+    let [relay, operator] = [HoldingCommand::Run, HoldingCommand::Recover].map(|command| command.holder().to_string());
     let holder = if settings.auto_recover == AutoRecover::Never { &operator } else { &relay };
     execute(client, statement!(checkpoint, request_recovery), &[&settings.postgres.slot, holder, &operator]).await?;
     tracing::warn!("{reason}, so a recovery must first publish the recent rows from the table");

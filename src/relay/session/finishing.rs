@@ -6,6 +6,7 @@ use super::{DrainResult, Session, SessionEnd};
 use crate::postgres::replication::stream::Transport;
 use crate::relay::PATIENCE;
 use crate::relay::ending::Ending;
+use crate::units::Lsn;
 
 impl<S: Transport> Session<'_, S> {
     pub(super) fn begin_draining(&mut self, now: Instant, why: &str) {
@@ -19,59 +20,118 @@ impl<S: Transport> Session<'_, S> {
         self.report_state(now);
     }
 
+    /// Returns how the session ends, if it must end now.
     pub(super) fn finished(&mut self, now: Instant) -> Option<SessionEnd> {
         if self.server.is_shutting_down() {
             return Some(SessionEnd::ServerStopping("the server requests replies continuously".to_owned()));
         }
         let confirmable = self.confirmable();
-        let confirmed = self.checkpoint_tracker.confirmed;
-        let goal = self.read_state.goal;
-        // A checkpoint that cannot be written must not keep the process running forever.
-        let reached = if self.checkpoint_tracker.is_overdue(now) { confirmable } else { confirmed };
-        let is_caught_up = goal.is_caught_up(reached) && !self.publisher.has_deferred();
-        if is_caught_up && !self.read_state.is_draining() {
+        if self.has_caught_up(confirmable, now) && !self.read_state.is_draining() {
             self.begin_draining(now, "caught up");
         }
-        let publisher = &self.publisher;
-        let checkpointed = self.checkpoint_tracker.is_up_to_date(confirmable);
-        let undelivered = publisher.tracker().in_flight().0;
-        let is_settled =
-            publisher.is_idle() && self.read_state.may_stop(publisher.parking().is_passed(self.stream.received()));
-        // A transaction that cannot be read to its end keeps the publisher from becoming idle.
-        let is_delivered =
-            checkpointed && (publisher.is_idle() || self.read_state.next_row.is_some() && undelivered == 0);
-        // Waiting does not help the rows behind a poison message.
-        let is_stuck = checkpointed && publisher.has_stopped_fully();
-        Some(match self.read_state.ending.take() {
-            Some(Ending::ParkedFirst) => SessionEnd::ParkedFirst,
-            Some(Ending::Fail { error, deadline }) if is_delivered || now >= deadline => {
-                SessionEnd::Failed(error.into())
-            }
-            _ if is_stuck && goal.until.is_some() && !publisher.waits_for_deferred() => {
-                SessionEnd::Stopped(publisher.stopped()?.clone())
-            }
-            _ if is_settled && goal.is_closed(confirmed) => SessionEnd::Closed,
-            Some(Ending::Switch { request, deadline }) if is_delivered || now >= deadline => {
-                SessionEnd::SwitchesProtocol(request)
-            }
-            Some(Ending::Drain { .. }) if is_settled && checkpointed => {
+        let progress = self.progress(confirmable);
+        let is_complete = self.read_state.ending.as_ref().is_some_and(|ending| progress.completes(ending, now));
+        let needs_new_session = matches!(self.read_state.ending, Some(Ending::ParkedFirst | Ending::Fail { .. }));
+        if !(is_complete && needs_new_session)
+            && let Some(end) = self.end_of_goal(progress, now)
+        {
+            return Some(end);
+        }
+        if !is_complete {
+            return None;
+        }
+        Some(match self.read_state.ending.take()? {
+            Ending::ParkedFirst => SessionEnd::ParkedFirst,
+            Ending::Fail { error, .. } => SessionEnd::Failed(error.into()),
+            Ending::Switch { request, .. } => SessionEnd::SwitchesProtocol(request),
+            Ending::Drain { .. } if progress.allows_clean_stop() => {
                 SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false })
             }
-            Some(Ending::Drain { deadline, may_read }) if is_stuck || is_delivered && !may_read || now >= deadline => {
-                let stopped = publisher.stopped().is_some();
-                SessionEnd::Drained(DrainResult { undelivered, confirmed: false, stopped })
-            }
-            None if goal.until.is_some()
-                && undelivered > 0
-                && now - publisher.last_delivery() > PATIENCE
-                && !publisher.sink().connection().0 =>
-            {
-                SessionEnd::KafkaUnreachable
-            }
-            ending => {
-                self.read_state.ending = ending;
-                return None;
+            Ending::Drain { .. } => {
+                let stopped = self.publisher.stopped().is_some();
+                SessionEnd::Drained(DrainResult { undelivered: progress.undelivered, confirmed: false, stopped })
             }
         })
+    }
+
+    fn has_caught_up(&self, confirmable: Lsn, now: Instant) -> bool {
+        // A checkpoint that cannot be written must not keep the process running forever.
+        let reached =
+            if self.checkpoint_tracker.is_overdue(now) { confirmable } else { self.checkpoint_tracker.confirmed };
+        self.read_state.goal.is_caught_up(reached) && !self.publisher.has_deferred()
+    }
+
+    fn progress(&self, confirmable: Lsn) -> Progress {
+        let publisher = &self.publisher;
+        let (undelivered, _) = publisher.tracker().in_flight();
+        let parked_passed = publisher.parking().is_passed(self.stream.received());
+        // A transaction that cannot be read to its end keeps the publisher from becoming idle.
+        let only_lacks_commit = !self.read_state.is_between_transactions() && undelivered == 0;
+        Progress {
+            undelivered,
+            is_checkpointed: self.checkpoint_tracker.is_up_to_date(confirmable),
+            is_delivered: publisher.is_idle() || only_lacks_commit,
+            is_at_boundary: publisher.is_idle() && self.read_state.may_stop(parked_passed),
+            has_stopped: publisher.has_stopped_fully(),
+        }
+    }
+
+    /// Returns the end of a session whose slot is closed, or that cannot catch up as it was asked to.
+    fn end_of_goal(&self, progress: Progress, now: Instant) -> Option<SessionEnd> {
+        let (goal, publisher) = (self.read_state.goal, &self.publisher);
+        let must_catch_up = goal.until.is_some();
+        let needs_user = progress.is_stuck() && !publisher.waits_for_deferred();
+        if must_catch_up && needs_user {
+            return Some(SessionEnd::Stopped(publisher.stopped()?.clone()));
+        }
+        if progress.is_at_boundary && goal.is_closed(self.checkpoint_tracker.confirmed) {
+            return Some(SessionEnd::Closed);
+        }
+        let has_waited_too_long = progress.undelivered > 0 && now - publisher.last_delivery() > PATIENCE;
+        if must_catch_up && has_waited_too_long && self.read_state.ending.is_none() {
+            let (is_connected, _) = publisher.sink().connection();
+            if !is_connected {
+                return Some(SessionEnd::KafkaUnreachable);
+            }
+        }
+        None
+    }
+}
+
+/// What has become of the rows that a session has read.
+#[derive(Clone, Copy)]
+struct Progress {
+    undelivered: usize,
+    /// Whether every position that may be confirmed has been.
+    is_checkpointed: bool,
+    /// Whether every row is settled.
+    is_delivered: bool,
+    /// Whether, in addition, the stream is at a position from which the next session repeats nothing.
+    is_at_boundary: bool,
+    /// Whether the publisher has stopped at a row, and has delivered all earlier ones.
+    has_stopped: bool,
+}
+
+impl Progress {
+    fn allows_clean_stop(self) -> bool {
+        self.is_checkpointed && self.is_at_boundary
+    }
+
+    /// Waiting does not help the rows behind a poison message.
+    fn is_stuck(self) -> bool {
+        self.is_checkpointed && self.has_stopped
+    }
+
+    fn completes(self, ending: &Ending, now: Instant) -> bool {
+        if ending.deadline().is_some_and(|deadline| now >= deadline) {
+            return true;
+        }
+        let is_confirmed = self.is_checkpointed && self.is_delivered;
+        match ending {
+            Ending::ParkedFirst => true,
+            Ending::Fail { .. } | Ending::Switch { .. } => is_confirmed,
+            Ending::Drain { may_read: true, .. } => self.allows_clean_stop() || self.is_stuck(),
+            Ending::Drain { may_read: false, .. } => is_confirmed || self.is_stuck(),
+        }
     }
 }

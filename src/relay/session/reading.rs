@@ -36,9 +36,7 @@ impl<S: Transport> Session<'_, S> {
                 Some(ReadPause::WindowFull | ReadPause::RecordPending) => return Ok(Activity::WaitingForKafka),
                 Some(_) => return Ok(Activity::Paused),
             }
-            let waiting = self.read_state.identified_row.take().map(SourceEvent::Row);
-            let waiting = waiting.or_else(|| self.read_state.visibility.release());
-            if let Some(event) = waiting.or_else(|| self.decoder.next_released()) {
+            if let Some(event) = self.take_held_event() {
                 self.on_event(event, now)?;
                 continue;
             }
@@ -67,12 +65,24 @@ impl<S: Transport> Session<'_, S> {
         Ok(Activity::Work)
     }
 
+    /// Returns an event that was decoded before a pause, and so precedes the next frame.
+    fn take_held_event(&mut self) -> Option<SourceEvent> {
+        if let Some(row) = self.read_state.identified_row.take() {
+            return Some(SourceEvent::Row(row));
+        }
+        if let Some(begin) = self.read_state.visibility.release() {
+            return Some(begin);
+        }
+        self.decoder.next_released()
+    }
+
     fn on_server_error(&mut self, error: Box<ServerError>, now: Instant) -> Result<(), StreamError> {
         let is_fatal = matches!(error.severity.as_str(), "FATAL" | "PANIC");
+        let is_encoding_error = matches!(&*error.sqlstate, "22021" | "22P05");
         if self.decoder.is_in_block() && !is_fatal && !injected_bug!(FailsAtAnUncommittedRow) {
             // A row that is never committed must not block the slot, and the same error would end every session.
             self.fall_back(FallbackCause::Server(error.message), now);
-        } else if matches!(&*error.sqlstate, "22021" | "22P05") {
+        } else if is_encoding_error {
             let deadline = now + DELIVER_EARLIER_ROWS_WITHIN;
             self.read_state.end(Ending::Fail { error: StreamError::Server(error), deadline });
         } else {
@@ -89,8 +99,11 @@ impl<S: Transport> Session<'_, S> {
             }
             event => event?,
         };
-        let (known, is_announced) = (&mut self.mapper.mappings.known, self.decoder.take_announced());
-        self.decoder.take_partitions().for_each(|partition| known.on_partition(partition));
+        let known = &mut self.mapper.mappings.known;
+        let is_announced = self.decoder.take_announced();
+        for partition in self.decoder.take_partitions() {
+            known.on_partition(partition);
+        }
         if is_announced {
             known.on_announced();
         }
@@ -141,7 +154,9 @@ impl<S: Transport> Session<'_, S> {
     fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {
         match event {
             SourceEvent::Begin { final_lsn, commit_time, xid } => {
-                if let Some(end) = self.read_state.goal.ends_before.filter(|end| final_lsn >= *end) {
+                if let Some(end) = self.read_state.goal.ends_before
+                    && final_lsn >= end
+                {
                     // Transactions arrive in commit order, so everything before the end has been read.
                     self.read_state.advance(end);
                     self.publisher.keepalive(end);
@@ -152,34 +167,7 @@ impl<S: Transport> Session<'_, S> {
                 self.server.commit_time = Some(commit_time);
                 self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
-            SourceEvent::Row(row) => {
-                debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
-                let Some(position) = self.read_state.next_row else { return Ok(()) };
-                if let Some(commit_time) = self.server.commit_time.filter(|_| position.ordinal == 0)
-                    && !self.history.note_transaction(position.commit_lsn, commit_time)
-                {
-                    return Err(SessionError::OtherHistory(position.commit_lsn));
-                }
-                let kind = self.mapper.mappings.known.kind_of(&row.relation);
-                if let Some(request) = request_for(kind, &row) {
-                    self.control.request(request);
-                    self.read_state.unidentified_row = Some(row);
-                    return Ok(());
-                }
-                self.read_state.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
-                if self.read_state.remembered.contains(position.commit_lsn, position.ordinal)
-                    || self.mapper.mappings.known.precedes_take_over(&row.relation, position.commit_lsn)
-                {
-                    self.telemetry.metrics.messages_skipped.inc();
-                    // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
-                    self.checkpoint_tracker.on_rows_settled();
-                } else if kind == RowKind::Foreign {
-                    self.mapper.skip_foreign(&row, position, &mut self.publisher);
-                } else {
-                    self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
-                    self.mapper.publish(&row, position, &mut self.publisher, now);
-                }
-            }
+            SourceEvent::Row(row) => self.on_row(row, now)?,
             SourceEvent::Commit { end_lsn, .. } => {
                 self.read_state.next_row = None;
                 self.read_state.advance(end_lsn);
@@ -187,15 +175,48 @@ impl<S: Transport> Session<'_, S> {
             }
             SourceEvent::Ignored(kind) => {
                 self.telemetry.metrics.ignored(kind.as_str());
-                if kind == IgnoredChange::UnsafeMessage
-                    && !std::mem::replace(&mut self.reporter.warned_of_message, true)
-                {
+                if kind == IgnoredChange::UnsafeMessage && !self.reporter.warned_of_message {
+                    self.reporter.warned_of_message = true;
                     tracing::warn!(
                         "a logical message was not published because it is not transactional, and may come from a \
                          transaction that rolled back; write pg_logical_emit_message(true, ...)"
                     );
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn on_row(&mut self, row: Row, now: Instant) -> Result<(), SessionError> {
+        debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
+        let Some(position) = self.read_state.next_row else { return Ok(()) };
+        if position.ordinal == 0
+            && let Some(commit_time) = self.server.commit_time
+        {
+            let is_same_history = self.history.note_transaction(position.commit_lsn, commit_time);
+            if !is_same_history {
+                return Err(SessionError::OtherHistory(position.commit_lsn));
+            }
+        }
+        let known = &self.mapper.mappings.known;
+        let kind = known.kind_of(&row.relation);
+        if let Some(request) = request_for(kind, &row) {
+            self.control.request(request);
+            self.read_state.unidentified_row = Some(row);
+            return Ok(());
+        }
+        self.read_state.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
+        let is_already_delivered = self.read_state.remembered.contains(position.commit_lsn, position.ordinal)
+            || known.precedes_take_over(&row.relation, position.commit_lsn);
+        if is_already_delivered {
+            self.telemetry.metrics.messages_skipped.inc();
+            // The row is not checkpointed yet, and the checkpoint must not wait for a later row.
+            self.checkpoint_tracker.on_rows_settled();
+        } else if kind == RowKind::Foreign {
+            self.mapper.skip_foreign(&row, position, &mut self.publisher);
+        } else {
+            self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
+            self.mapper.publish(&row, position, &mut self.publisher, now);
         }
         Ok(())
     }

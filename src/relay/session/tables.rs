@@ -72,7 +72,9 @@ impl KnownTables {
             warned_of: HashSet::new(),
             taken_over: Vec::new(),
         };
-        tables.into_iter().for_each(|table| known.add(table));
+        for table in tables {
+            known.add(table);
+        }
         known
     }
 
@@ -119,18 +121,21 @@ impl KnownTables {
     /// Returns the name under which the relation's rows are routed, or None if it is no configured table. That is its own
     /// name if the table's entry selects it, and otherwise the name in the list.
     pub fn called(&self, relation: &Relation) -> Option<TableName> {
-        let (Relation { oid, schema, name, .. }, list) = (relation, &self.outbox.list);
-        match list.with_oid(*oid).or_else(|| list.with_name(schema, name)) {
-            Some(table) if list.entry_of(schema, name) != Some(table.entry) => {
-                Some(TableName::qualified(table.name.schema.as_ref().unwrap_or(schema), &table.name.name))
-            }
-            _ if list.entry_of(schema, name).is_some() => Some(TableName::qualified(schema, name)),
-            // The list has no OID of a table that is found by its name.
-            _ => {
-                let found = self.by_oid.iter().find(|(own, table)| *own == oid || table.name.is(schema, name));
-                found.map(|(_, table)| table.name.clone())
-            }
+        let Relation { oid, schema, name, .. } = relation;
+        let list = &self.outbox.list;
+        let entry = list.entry_of(schema, name);
+        let listed = list.with_oid(*oid).or_else(|| list.with_name(schema, name));
+        if let Some(table) = listed
+            && entry != Some(table.entry)
+        {
+            return Some(TableName::qualified(table.name.schema.as_ref().unwrap_or(schema), &table.name.name));
         }
+        if entry.is_some() {
+            return Some(TableName::qualified(schema, name));
+        }
+        // The list has no OID of a table that is found by its name.
+        let (_, table) = self.by_oid.iter().find(|(own, table)| *own == oid || table.name.is(schema, name))?;
+        Some(table.name.clone())
     }
 
     /// Returns the OID of the inspected table that is or contains a relation.
@@ -149,11 +154,14 @@ impl KnownTables {
         if own != RowKind::Foreign {
             return own;
         }
-        let mut partitions = self.partitions.get(&relation.oid).into_iter().flatten();
-        match partitions.find_map(|partition| Some(self.own_kind(partition)).filter(|it| *it != RowKind::Foreign)) {
-            Some(RowKind::Event) => RowKind::Mixed,
-            kind => kind.unwrap_or(RowKind::Foreign),
+        for partition in self.partitions.get(&relation.oid).into_iter().flatten() {
+            match self.own_kind(partition) {
+                RowKind::Foreign => {}
+                RowKind::Event | RowKind::Mixed => return RowKind::Mixed,
+                RowKind::Unknown(oid) => return RowKind::Unknown(oid),
+            }
         }
+        RowKind::Foreign
     }
 
     fn own_kind(&self, relation: &Relation) -> RowKind {
@@ -161,10 +169,12 @@ impl KnownTables {
             || relation.oid == MESSAGES_OID
             || (&*relation.schema, &*relation.name) == CARRIER
             || self.called(relation).is_some();
-        match is_event {
-            true => RowKind::Event,
-            false if self.lineages.contains_key(&relation.oid) => RowKind::Foreign,
-            false => RowKind::Unknown(relation.oid),
+        if is_event {
+            RowKind::Event
+        } else if self.lineages.contains_key(&relation.oid) {
+            RowKind::Foreign
+        } else {
+            RowKind::Unknown(relation.oid)
         }
     }
 

@@ -123,10 +123,11 @@ impl RowMapper {
 
 fn waits_with_table(row: &Row, position: StreamPosition, publisher: &StreamPublisher) -> bool {
     let queues = &publisher.parking().queues;
-    queues.has_tables() && {
-        let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
-        queues.holds(&topic, Some(&key), position)
+    if !queues.has_tables() {
+        return false;
     }
+    let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
+    queues.holds(&topic, Some(&key), position)
 }
 
 fn id_of(row: &Row, outbox: &Outbox) -> Option<Bytes> {
