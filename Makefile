@@ -175,16 +175,11 @@ combinations: ## cleanup with random features, faults and commands (range=1..100
 	WALPOST_TEST_SEEDS=$(or $(range),1..100) WALPOST_TEST_JOBS=$(jobs) \
 	  $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
 
-# The commits of the releases whose stored data must stay usable.
-first_release := 715cab0
-previous_release := 858526a
-third_release := 9be9139
-latest_release := 8452a37
+# The commits of the releases whose stored data must stay usable, with the oldest first.
+releases := 715cab0 858526a 9be9139 8452a37 3dc2f11
 upgrade: ## upgrades from earlier releases, both side by side, and rollbacks; builds those releases once
-	first=$$(scripts/previous-release $(first_release)) && previous=$$(scripts/previous-release $(previous_release)) && \
-	  third=$$(scripts/previous-release $(third_release)) && \
-	  latest=$$(scripts/previous-release $(latest_release)) && $(MAKE) --no-print-directory binary && \
-	  WALPOST_TEST_FIRST=$$first WALPOST_TEST_PREVIOUS=$$previous WALPOST_TEST_THIRD=$$third WALPOST_TEST_LATEST=$$latest \
+	binaries=$$(for commit in $(releases); do scripts/previous-release $$commit || exit; done) && \
+	  $(MAKE) --no-print-directory binary && WALPOST_TEST_RELEASES=$$binaries \
 	  $(cargo_test) --test end_to_end -- --ignored --test-threads $(jobs) earlier_release::
 
 # The walsender of this version can go on using a publication that has changed.
@@ -200,7 +195,7 @@ torture: ## inject random faults for MINUTES (default: 10), chosen by SEED (defa
 # An interrupted run continues where it stopped, because the results are kept in the target directory.
 comparison = cargo bench --locked --bench comparison --
 form ?= short
-baseline ?= $$(scripts/previous-release $(latest_release) --release)
+baseline ?= $$(scripts/previous-release $(lastword $(releases)) --release)
 bench: programs ## compare walpost with its peers and update the manual; needs root, and over an hour (form=usual or long: more)
 	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
 	$(comparison) report

@@ -7,11 +7,20 @@ use std::path::PathBuf;
 
 use kit::*;
 
+use crate::parking::deferral;
+
 const UNMARKED: &str = "published_at is null";
 
-/// Returns the binary that an environment variable names.
-fn release(variable: &str) -> PathBuf {
-    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set; run `make upgrade`")).into()
+/// Returns the binaries of the release with this commit and of all later ones.
+fn releases_since(commit: &str) -> Vec<PathBuf> {
+    let all = std::env::var("WALPOST_TEST_RELEASES").expect("WALPOST_TEST_RELEASES, which `make upgrade` sets");
+    let releases: Vec<_> = all.lines().skip_while(|path| !path.ends_with(commit)).map(PathBuf::from).collect();
+    assert!(!releases.is_empty(), "WALPOST_TEST_RELEASES lacks {commit}");
+    releases
+}
+
+fn release(commit: &str) -> PathBuf {
+    releases_since(commit).remove(0)
 }
 
 fn uuid_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
@@ -66,15 +75,12 @@ fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
-fn both_releases_run_side_by_side_and_the_previous_one_takes_over_again() {
-    run_side_by_side(release("WALPOST_TEST_PREVIOUS"));
-}
-
-#[test]
-#[ignore = "requires the binary of the first release; run with `make upgrade`"]
-fn the_first_release_runs_beside_this_one_and_takes_over_again() {
-    run_side_by_side(release("WALPOST_TEST_FIRST"));
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn each_release_runs_beside_this_one_and_takes_over_again() {
+    for release in releases_since("715cab0") {
+        println!("{}", release.display());
+        run_side_by_side(release);
+    }
 }
 
 fn run_side_by_side(previous: PathBuf) {
@@ -146,27 +152,31 @@ fn run_side_by_side(previous: PathBuf) {
 }
 
 #[test]
-#[ignore = "requires the binary of the third release; run with `make upgrade`"]
-fn the_third_release_runs_beside_this_one_and_takes_over_again() {
-    run_side_by_side(release("WALPOST_TEST_THIRD"));
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn either_release_completes_the_recovery_of_the_other() {
+    for release in releases_since("9be9139") {
+        println!("{}", release.display());
+        complete_recoveries(release);
+    }
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
-fn the_latest_release_runs_beside_this_one_and_takes_over_again() {
-    run_side_by_side(release("WALPOST_TEST_LATEST"));
-}
-
-#[test]
-#[ignore = "requires the binary of the third release; run with `make upgrade`"]
-fn either_the_third_or_this_release_completes_the_recovery_of_the_other() {
-    complete_recoveries(release("WALPOST_TEST_THIRD"));
-}
-
-#[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
-fn either_the_latest_or_this_release_completes_the_recovery_of_the_other() {
-    complete_recoveries(release("WALPOST_TEST_LATEST"));
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn an_earlier_release_publishes_the_events_that_wait_for_their_topic() {
+    let postgres = Postgres::start_major(MAJOR);
+    for release in releases_since("3dc2f11") {
+        let (mut outbox, late) = deferral::with_missing_topic(&postgres);
+        let relay = outbox.walpost("run").spawn();
+        deferral::add_late(&outbox, 1..=800);
+        relay.wait_published(800, seconds(60));
+        relay.stop();
+        deferral::add_late(&outbox, 801..=810);
+        Kafka::shared().create_topic(&late, 1, &[]);
+        outbox.use_program(Some(release));
+        outbox.catch_up();
+        let values: Vec<_> = Kafka::shared().read(&[&late]).into_iter().filter_map(|record| record.value).collect();
+        assert_eq!(values, (1..=810).map(|number| number.to_string().into_bytes()).collect::<Vec<_>>());
+    }
 }
 
 /// Neither release may delete a row before the recovery is complete.
@@ -195,7 +205,7 @@ fn complete_recoveries(earlier: PathBuf) {
 }
 
 #[test]
-#[ignore = "requires the binary of the third release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
     use crate::recovery::table_gaps::{add, rows_of_a, tenants_without_a_slot};
     let postgres = Postgres::start_major(MAJOR);
@@ -204,7 +214,7 @@ fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
     outbox.refuses("run --until-caught-up", 77);
     outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
 
-    outbox.use_program(Some(release("WALPOST_TEST_THIRD")));
+    outbox.use_program(Some(release("9be9139")));
     add(&outbox, "a3 z3");
     outbox.run("parked retry --all");
     let relay = outbox.walpost("run").spawn();

@@ -7,7 +7,7 @@ use kit::*;
 const UUID: &str = "message_id uuid not null default gen_random_uuid()";
 
 fn use_latest(outbox: &mut ShortPayloadOutbox) -> &mut ShortPayloadOutbox {
-    outbox.use_program(Some(release("WALPOST_TEST_LATEST")));
+    outbox.use_program(Some(release("8452a37")));
     outbox
 }
 
@@ -43,7 +43,7 @@ fn with_held_table(postgres: &Postgres) -> ShortPayloadOutbox {
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_rows_of_a_held_table_arrive_once_the_settings_name_it() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = with_held_table(&postgres);
@@ -56,7 +56,7 @@ fn the_rows_of_a_held_table_arrive_once_the_settings_name_it() {
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn a_held_table_is_given_up_with_the_printed_commands() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = with_held_table(&postgres);
@@ -72,10 +72,10 @@ fn a_held_table_is_given_up_with_the_printed_commands() {
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn either_release_closes_the_gap_that_the_other_has_opened() {
     let postgres = Postgres::start_major(MAJOR);
-    let latest = Some(release("WALPOST_TEST_LATEST"));
+    let latest = Some(release("8452a37"));
     for (opens, closes) in [(latest.clone(), None), (None, latest)] {
         let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "z"].map(create_tenant).join(";"));
         let (role, url) = outbox.role(&postgres);
@@ -105,7 +105,7 @@ fn either_release_closes_the_gap_that_the_other_has_opened() {
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn cleanup_keeps_the_row_that_a_recovery_with_the_shortcut_has_missed() {
     let postgres = Postgres::builder(MAJOR).conf("autovacuum = off").start();
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -135,7 +135,7 @@ fn cleanup_keeps_the_row_that_a_recovery_with_the_shortcut_has_missed() {
 }
 
 #[test]
-#[ignore = "requires the binary of the latest release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_evidence_from_before_a_new_owner_is_kept() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");

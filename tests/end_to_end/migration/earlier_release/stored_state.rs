@@ -17,7 +17,7 @@ struct Upgrade {
 
 impl Upgrade {
     fn use_previous(&mut self, previous: bool) {
-        self.outbox.use_program(previous.then(|| release("WALPOST_TEST_PREVIOUS")));
+        self.outbox.use_program(previous.then(|| release("858526a")));
     }
 
     fn relay(&self) -> WalpostCommand {
@@ -191,31 +191,31 @@ fn upgrade_and_roll_back(id: &str, has_role: bool, has_filter: bool, shards: u32
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_of_a_plain_table_survives_an_upgrade_and_a_rollback() {
     upgrade_and_roll_back(INTEGER, false, false, 1);
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_a_relay_that_does_not_own_the_schema() {
     upgrade_and_roll_back(INTEGER, true, false, 1);
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_a_message_id_beside_the_primary_key() {
     upgrade_and_roll_back(&format!("{INTEGER}, message_id uuid not null default gen_random_uuid()"), true, false, 1);
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_receipts_of_a_table_without_an_integer_id_survive() {
     upgrade_and_roll_back("id uuid primary key default gen_random_uuid()", true, false, 1);
 }
 
 #[test]
-#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_shards_and_a_row_filter() {
     upgrade_and_roll_back(INTEGER, false, true, 2);
 }
