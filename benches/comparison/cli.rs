@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, value_parser};
 
+use super::incidents::IncidentArgs;
 use super::plan::{self, Form, Group};
 use super::runner::Job;
 use super::spec::{Peer, Spec, USUAL_PAYLOAD, Workload};
@@ -43,6 +44,8 @@ pub enum Task {
     Costs,
     /// Measure the start, the connections, the idle statements and the memory with 10 to 1,000 tables
     Tenants,
+    /// Measure the longest delay and the duplicates during everyday incidents, and fail if a goal is missed
+    Incidents(IncidentArgs),
     /// Print each ratio with its goal
     Goals,
     /// Write the results to docs/development, docs/performance.md and README.md

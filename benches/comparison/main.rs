@@ -11,6 +11,7 @@ mod debezium;
 mod drain;
 mod events;
 mod goals;
+mod incidents;
 mod latency;
 mod limits;
 mod link;
@@ -75,6 +76,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
             return report::publish("costs", &costs::table(&runner.binaries));
         }
         Some(Task::Tenants) => return report::publish("tables", &tenants::table(&runner.binaries)),
+        Some(Task::Incidents(args)) => return incidents::run(&runner.binaries, &args),
         Some(Task::Goals) => {
             print!("{}", goals::table(&Results::open(&path)));
             return Ok(());

@@ -4,23 +4,30 @@
 // The relay reads unpublished rows in id order, publishes them, waits for all acknowledgements, and marks the rows. It
 // pauses after a partial batch. A notification ends the pause, if the table has a trigger that sends one. The settings
 // are the environment variables DATABASE_URL, KAFKA_BOOTSTRAP_SERVERS and TABLE.
+//
+// It reconnects after an error, finishes its batch on SIGTERM, and skips a missing topic for a while.
 package main
 
 import (
 	"context"
+	"errors"
 	"log"
 	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 const (
 	batchRows = 5000
 	pause     = 100 * time.Millisecond
+	skipFor   = 10 * time.Second
 	// One lock keeps a second relay out, so the rows need no locks. A lost mark causes only a duplicate. The statistics
 	// of a queue are often those of an empty table, for which the planner would use no index.
 	session = "select pg_advisory_lock(1); set synchronous_commit = off; set enable_seqscan = off; " +
@@ -28,7 +35,16 @@ const (
 )
 
 func main() {
-	log.Fatal(poll(context.Background(), os.Getenv("TABLE")))
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	for {
+		err := poll(ctx, os.Getenv("TABLE"))
+		if ctx.Err() != nil {
+			return
+		}
+		log.Print(err)
+		time.Sleep(pause)
+	}
 }
 
 func poll(ctx context.Context, table string) error {
@@ -42,6 +58,7 @@ func poll(ctx context.Context, table string) error {
 	if err != nil {
 		return err
 	}
+	defer database.Close(context.Background())
 	if _, err := database.Exec(ctx, session+"; listen "+table); err != nil {
 		return err
 	}
@@ -51,13 +68,17 @@ func poll(ctx context.Context, table string) error {
 		kgo.SeedBrokers(brokers...),
 		kgo.ProducerLinger(0),
 		kgo.ProducerBatchCompression(kgo.NoCompression()),
+		kgo.UnknownTopicRetries(0),
+		kgo.MetadataMinAge(pause),
 	)
 	if err != nil {
 		return err
 	}
-	for {
+	defer kafka.Close()
+	missingSince := map[string]time.Time{}
+	for ctx.Err() == nil {
 		notified = false
-		count, err := relayBatch(ctx, database, kafka, table)
+		count, err := relayBatch(context.Background(), database, kafka, table, missingSince)
 		if err != nil {
 			return err
 		}
@@ -71,12 +92,25 @@ func poll(ctx context.Context, table string) error {
 			return err
 		}
 	}
+	return ctx.Err()
 }
 
 // relayBatch publishes and marks the oldest rows, and returns their number.
-func relayBatch(ctx context.Context, database *pgx.Conn, kafka *kgo.Client, table string) (int, error) {
+func relayBatch(ctx context.Context, database *pgx.Conn, kafka *kgo.Client, table string,
+	missingSince map[string]time.Time) (int, error) {
+	var skipped []string
+	for topic, since := range missingSince {
+		if time.Since(since) < skipFor {
+			skipped = append(skipped, topic)
+		}
+	}
+	condition, arguments := "published_at is null", []any{batchRows}
+	if len(skipped) > 0 {
+		condition += " and 'outbox.event.' || aggregate_type <> all($2)"
+		arguments = append(arguments, skipped)
+	}
 	rows, err := database.Query(ctx, "select id, 'outbox.event.' || aggregate_type, aggregate_id, payload::text, "+
-		"message_id::text, event_type from "+table+" where published_at is null order by id limit $1", batchRows)
+		"message_id::text, event_type from "+table+" where "+condition+" order by id limit $1", arguments...)
 	if err != nil {
 		return 0, err
 	}
@@ -91,9 +125,21 @@ func relayBatch(ctx context.Context, database *pgx.Conn, kafka *kgo.Client, tabl
 	if err != nil || len(records) == 0 {
 		return 0, err
 	}
-	if err := kafka.ProduceSync(ctx, records...).FirstErr(); err != nil {
-		return 0, err
+	failed := map[*kgo.Record]bool{}
+	for _, result := range kafka.ProduceSync(ctx, records...) {
+		if errors.Is(result.Err, kerr.UnknownTopicOrPartition) {
+			missingSince[result.Record.Topic] = time.Now()
+			failed[result.Record] = true
+		} else if result.Err != nil {
+			return 0, result.Err
+		}
 	}
-	_, err = database.Exec(ctx, "update "+table+" set published_at = now() where id = any($1)", ids)
+	published := ids[:0]
+	for index, record := range records {
+		if !failed[record] {
+			published = append(published, ids[index])
+		}
+	}
+	_, err = database.Exec(ctx, "update "+table+" set published_at = now() where id = any($1)", published)
 	return len(ids), err
 }

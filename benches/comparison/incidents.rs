@@ -1,0 +1,93 @@
+//! Measures how long events wait during everyday incidents, and how many are duplicated.
+
+mod ledger;
+mod scenarios;
+mod stage;
+
+use std::error::Error;
+
+use clap::{Args, ValueEnum};
+
+use super::markdown::{self, integer, number};
+use super::relay::Binaries;
+use super::report;
+use super::spec::Peer;
+use kit::{JvmProfile, Kafka};
+use ledger::{EVENTS_PER_SECOND, Tally};
+use scenarios::Incident;
+use stage::Stage;
+
+#[derive(Args)]
+pub struct IncidentArgs {
+    /// Run only these incidents, and leave the manual unchanged
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<Incident>,
+}
+
+struct Outcome {
+    tally: Tally,
+    /// The seconds that Kafka needed to elect new leaders, if it had to.
+    election_s: Option<f64>,
+}
+
+pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error>> {
+    let builder = Kafka::builder().brokers(3).heap("1g").jvm(JvmProfile::Lasting);
+    let kafka = builder.property("auto.create.topics.enable=false").start();
+    eprintln!("bench: warming up the brokers");
+    measure(&kafka, binaries, Incident::Analyze, Peer::Walpost);
+    let incidents = if args.only.is_empty() { Incident::value_variants() } else { &args.only };
+    let mut rows = Vec::new();
+    let mut misses = 0;
+    for &incident in incidents {
+        let outcomes =
+            [Peer::Walpost, Peer::WalpostDirect, Peer::Polling].map(|peer| measure(&kafka, binaries, incident, peer));
+        let [default, direct, poller] = &outcomes;
+        let is_met = meets_goal(incident, default, poller) && meets_goal(incident, direct, poller);
+        misses += usize::from(!is_met);
+        let mut row = vec![incident.title().to_owned()];
+        row.extend(outcomes.iter().map(cell));
+        row.push(if is_met { "Met" } else { "Missed" }.to_owned());
+        rows.push(row);
+    }
+    let table =
+        markdown::table(1, &["Incident", "Default producer", "Direct producer", "Polling relay", "Goal"], &rows);
+    if args.only.is_empty() {
+        report::publish("incidents", &format!("{table}\nThese figures are from commit {}.\n", binaries.revision()))?;
+    } else {
+        print!("{table}");
+    }
+    if misses > 0 {
+        return Err(format!("walpost has missed its goal in {misses} of the incidents above").into());
+    }
+    Ok(())
+}
+
+fn measure(kafka: &Kafka, binaries: &Binaries, incident: Incident, peer: Peer) -> Outcome {
+    let mut stage = Stage::start(kafka, binaries, incident, peer);
+    let election_s = incident.play(&mut stage);
+    let outcome = Outcome { tally: stage.finish(), election_s };
+    eprintln!("bench: {}, {}: {} in {} events", incident.title(), peer.name(), cell(&outcome), outcome.tally.events);
+    outcome
+}
+
+fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
+    let (delay_s, duplicates) = match incident {
+        Incident::ImportOn16
+        | Incident::ImportOn17
+        | Incident::Midnight
+        | Incident::Analyze
+        | Incident::MissingTopic => (poller.tally.longest_delay_s + 2.0, 0),
+        Incident::FrozenBroker => (own.election_s.expect("an election") + 10.0, 0),
+        Incident::RollingDeploy => (3.0, 0),
+        Incident::Failover => (poller.tally.longest_delay_s + 10.0, 5 * EVENTS_PER_SECOND),
+    };
+    own.tally.longest_delay_s <= delay_s && own.tally.duplicates <= duplicates
+}
+
+fn cell(outcome: &Outcome) -> String {
+    let mut text = format!("{} s", number(outcome.tally.longest_delay_s));
+    if let Some(election_s) = outcome.election_s {
+        text += &format!(" (election: {} s)", number(election_s));
+    }
+    format!("{text} / {}", integer(outcome.tally.duplicates))
+}

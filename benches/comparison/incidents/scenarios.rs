@@ -1,0 +1,153 @@
+//! What happens in each incident.
+
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+
+use super::ledger::insert;
+use super::stage::Stage;
+use kit::{Sql, pace, seconds, wait_for};
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Incident {
+    ImportOn16,
+    ImportOn17,
+    Midnight,
+    Analyze,
+    MissingTopic,
+    RollingDeploy,
+    Failover,
+    FrozenBroker,
+}
+
+impl Incident {
+    pub fn title(self) -> &'static str {
+        match self {
+            Incident::ImportOn16 => "An import that skips known rows, Postgres 16",
+            Incident::ImportOn17 => "An import that skips known rows, Postgres 17",
+            Incident::Midnight => "A large job at midnight",
+            Incident::Analyze => "`ANALYZE` beside 40 writers",
+            Incident::MissingTopic => "Another topic is missing for two minutes",
+            Incident::RollingDeploy => "A rolling deploy of two relays",
+            Incident::Failover => "A failover beside a job of one minute",
+            Incident::FrozenBroker => "A broker freezes",
+        }
+    }
+
+    /// Returns the seconds that Kafka needed to elect new leaders, if it had to.
+    pub fn play(self, stage: &mut Stage<'_>) -> Option<f64> {
+        match self {
+            Incident::ImportOn16 | Incident::ImportOn17 => import(&stage.sql()),
+            Incident::Midnight => midnight(stage),
+            Incident::Analyze => analyze(stage),
+            Incident::MissingTopic => missing_topic(stage),
+            Incident::RollingDeploy => rolling_deploy(stage),
+            Incident::Failover => failover(stage),
+            Incident::FrozenBroker => return Some(freeze_broker(stage)),
+        }
+        None
+    }
+}
+
+fn pass(duration: Duration) {
+    pace(Instant::now() + duration);
+}
+
+/// The known rows lie where the first streamed block ends, so that Postgres streams a savepoint that is rolled back.
+fn import(sql: &Sql) {
+    sql.execute("create table products (id int primary key, description text)");
+    sql.execute("insert into products select generate_series(50001, 80000, 2)");
+    sql.execute(
+        "do $$ begin for id in 1..150000 loop
+             begin insert into products values (id, repeat('x', 1000)); exception when unique_violation then null; end;
+         end loop; end $$",
+    );
+}
+
+fn midnight(stage: &Stage<'_>) {
+    let job = stage.sql();
+    let last_day = job
+        .value("select max(inhrelid::regclass::text) from pg_inherits where inhparent = 'outbox_messages'::regclass");
+    let bounds =
+        job.value(&format!("select pg_get_expr(relpartbound, oid) from pg_class where relname = '{last_day}'"));
+    job.execute(&format!("drop table {last_day}; create table report (n int, line text)"));
+    job.execute("begin; insert into report values (0)");
+    if stage.peer.polls() {
+        stage.sql().execute(&format!("create table {last_day} partition of outbox_messages {bounds}"));
+    } else {
+        // This creates the missing day as the relay does, without waiting for the relay's next pass.
+        stage.walpost("prune --older-than 7d --yes").succeeds(seconds(60));
+    }
+    job.execute("insert into report select n, repeat('x', 60) from generate_series(1, 1200000) n; commit");
+}
+
+fn analyze(stage: &Stage<'_>) {
+    let writers: Vec<Sql> = (0..40).map(|_| stage.sql()).collect();
+    writers[0].execute("create table orders (n int)");
+    for writer in &writers {
+        writer.execute("begin; insert into orders values (1)");
+    }
+    stage.sql().execute("analyze outbox_messages");
+    for (writer, number) in writers.iter().zip(0..) {
+        writer.execute(&format!("{}; commit", insert(&stage.aggregate_type, "'other'", number, 1)));
+    }
+}
+
+fn missing_topic(stage: &mut Stage<'_>) {
+    let (sql, refund) = (stage.sql(), format!("{}-refund", stage.aggregate_type));
+    for second in 0..120 {
+        sql.execute(&insert(&refund, "n % 50", second * 10, 10));
+        pass(seconds(1));
+    }
+    stage.create_topic(&refund);
+    pass(seconds(10));
+}
+
+fn rolling_deploy(stage: &mut Stage<'_>) {
+    stage.add_replica();
+    for _ in 0..2 {
+        pass(seconds(3));
+        stage.replicas.remove(0).stop();
+        pass(seconds(3));
+        stage.add_replica();
+    }
+}
+
+/// The standby has no copy of the slot, so walpost must recover from the table.
+fn failover(stage: &mut Stage<'_>) {
+    let job = stage.sql();
+    job.execute("begin; create table report (n int)");
+    for _ in 0..60 {
+        job.execute("insert into report select generate_series(1, 100)");
+        pass(seconds(1));
+    }
+    stage.primary.kill9();
+    let standby = stage.standby.as_ref().expect("a standby");
+    assert!(standby.sql("postgres").is_true("select pg_promote(true, 60)"));
+    pass(seconds(10));
+}
+
+fn freeze_broker(stage: &Stage<'_>) -> f64 {
+    let [healthy, _, frozen] = stage.kafka.brokers() else { panic!("the cluster has three brokers") };
+    let mut config = stage.kafka.client_config();
+    config.set("bootstrap.servers", format!("127.0.0.1:{}", healthy.port));
+    let has_new_leaders = || {
+        // A new client asks its bootstrap broker, whereas an older one might ask the frozen broker.
+        let client: BaseConsumer = config.create().expect("a client");
+        let Ok(metadata) = client.fetch_metadata(Some(&stage.topics[0]), seconds(1)) else { return false };
+        metadata.topics()[0].partitions().iter().all(|partition| partition.leader() != frozen.id as i32)
+    };
+    assert!(!has_new_leaders(), "the broker leads no partition");
+    let began = Instant::now();
+    frozen.pause();
+    wait_for(seconds(120), "new leaders", || {
+        pass(Duration::from_millis(200));
+        has_new_leaders()
+    });
+    let election_s = began.elapsed().as_secs_f64();
+    pass(seconds(25));
+    frozen.resume();
+    wait_for(seconds(120), "the replicas to catch up", || stage.kafka.is_in_sync());
+    election_s
+}
