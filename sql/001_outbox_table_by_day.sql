@@ -1,6 +1,6 @@
 -- The default outbox table with daily partitions. Old days are dropped as a whole, which needs no DELETE and no vacuum.
--- walpost recognizes the table by its comment. `setup`, `prune` and `run` create partitions in advance, and pruning
--- drops them.
+-- walpost recognizes the table by its comment. Create it with `walpost setup --create-table --partition-by day`, or with
+-- that command's --print, which add the first partitions. Without them, every insert fails.
 CREATE TABLE outbox_messages (
     id             bigserial,
     message_id     uuid NOT NULL                                    -- header "id"; no unique index spans partitions

@@ -23,6 +23,7 @@ use crate::relay::shutdown::Shutdown;
 use crate::status::{ProcessStatus, State};
 
 mod jobs;
+mod partitions;
 mod schedule;
 mod tables;
 mod turns;

@@ -31,6 +31,28 @@ pub(crate) fn without_comments(file: &str) -> String {
     file.lines().filter(|line| !line.trim_start().starts_with("--")).collect::<Vec<_>>().join("\n").trim().to_owned()
 }
 
+/// Does the same as [`fill`], and joins the statement's lines, because some migration tools split a script at every
+/// semicolon that ends a line.
+pub(crate) fn fill_line(statement: &str, words: &[(&str, &str)]) -> String {
+    let code = without_comments(statement);
+    let lines: Vec<&str> = code.lines().map(str::trim).collect();
+    fill(&lines.join(" "), words)
+}
+
+/// Quotes the body of a block or a function with a tag that it does not contain.
+pub(crate) fn dollar_quoted(body: &str) -> String {
+    let mut tag = "$walpost$".to_owned();
+    while body.contains(&tag) {
+        tag.insert(tag.len() - 1, '_');
+    }
+    format!("{tag} {body} {tag}")
+}
+
+/// Returns a DO block with the result of [`fill_line`].
+pub(crate) fn block(statement: &str, words: &[(&str, &str)]) -> String {
+    format!("DO {};", dollar_quoted(&fill_line(statement, words)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -42,7 +42,7 @@ mod traces;
 mod warnings;
 
 pub use crate::units::{human_bytes, human_count, human_seconds, utc};
-pub use cleanup_metrics::CleanupMetrics;
+pub use cleanup_metrics::{CleanupMetrics, PartitionReport};
 pub use describe::{facts, or_unknown};
 pub use events::Events;
 pub use failover::{PhantomStatus, RecoveryStatus};

@@ -401,6 +401,21 @@ tests:
         eval_time: 50m
         exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
 
+  - name: the daily partitions fall below three days after ten minutes, and are created later
+    interval: 1m
+    input_series:
+      - *a
+      - *b
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x40"}
+      - {series: 'walpost_partitions_end_timestamp_seconds{job="walpost", instance="a:9464"}', values: "259800x29 691200x10"}
+      - {series: 'walpost_partitions_end_timestamp_seconds{job="walpost", instance="b:9464"}', values: "NaN+0x40"}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="WalpostPartitionsRunOut"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 35m, exp_samples: []}
+
   - name: a polling relay returns, and later a connector
     interval: 1m
     input_series:

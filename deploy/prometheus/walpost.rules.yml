@@ -352,6 +352,22 @@ groups:
           runbook: docs/alerts.md#walpostcleanupfailing
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostcleanupfailing'
 
+      - alert: WalpostPartitionsRunOut
+        expr: >-
+          min by (cluster, namespace, job, database, slot) (
+            (walpost_partitions_end_timestamp_seconds < time() + 3 * 86400)
+            * ignoring (database, slot) group_left (database, slot) walpost_relay_info
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Inserts into the outbox of {{ $labels.slot }} in {{ $labels.database }} will fail from {{ $value | humanizeTimestamp }}"
+          description: >-
+            The relay cannot create the daily partitions of the outbox. When they run out, the application's
+            transactions fail.
+          runbook: docs/alerts.md#walpostpartitionsrunout
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostpartitionsrunout'
+
       - alert: WalpostOldRelayRunning
         expr: >-
           max by (cluster, namespace, job, database, slot) (

@@ -1,21 +1,50 @@
--- name: missing
--- Lists the days from today on, in UTC, that have no partition yet. $1 the table's oid, $2 the number of days. The
--- comparison relies on a session in UTC to print the bounds.
-SELECT to_char(day, 'YYYYMMDD'), day::text || '+00', (day + interval '1 day')::text || '+00'
-FROM generate_series(date_trunc('day', now() AT TIME ZONE 'UTC'),
-                     date_trunc('day', now() AT TIME ZONE 'UTC') + make_interval(days => $2::int4),
-                         interval '1 day') day
-WHERE NOT EXISTS (
-    SELECT FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
+-- name: supply
+-- Returns the Unix time from which no partition accepts a row, the current one, and whether there is a default partition.
+-- A missing day ends the supply, even if later days exist. This locks no table. $1 the table's oid.
+WITH bounds AS (
+    SELECT pg_get_expr(c.relpartbound, 0) AS bound FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
     WHERE i.inhparent = $1::oid
-        AND pg_get_expr(c.relpartbound, c.oid) LIKE 'FOR VALUES FROM (''' || day::text || '+00'') TO %')
-ORDER BY day
+), covered AS (
+    SELECT unnest(range_agg(tstzrange(substring(bound FROM 'FROM \(''([^'']+)''')::timestamptz,
+                                      substring(bound FROM 'TO \(''([^'']+)''')::timestamptz))) AS period
+    FROM bounds WHERE bound <> 'DEFAULT'
+)
+SELECT extract(epoch FROM coalesce((SELECT least(upper(period), '9999-01-01') FROM covered WHERE period @> now()),
+                                   date_trunc('day', now(), 'UTC')))::int8,
+       floor(extract(epoch FROM now()))::int8,
+       EXISTS (SELECT FROM bounds WHERE bound = 'DEFAULT')
 
--- name: make
--- Creates the partition of one day. It is created separately and then attached, so that writers are not blocked. The
--- placeholders are outbox_messages, partition_name, day_begins and day_ends.
-CREATE TABLE partition_name (LIKE outbox_messages INCLUDING DEFAULTS INCLUDING CONSTRAINTS INCLUDING STORAGE);
-ALTER TABLE outbox_messages ATTACH PARTITION partition_name FOR VALUES FROM (day_begins) TO (day_ends);
+-- name: partitions
+-- $1 the table's oid.
+SELECT c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname)
+FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
+WHERE i.inhparent = $1::oid ORDER BY c.relname
+
+-- name: access
+-- Returns whether a role has the privileges of the table's owner, and whether it may execute a function of that owner.
+-- $1 the table's oid, $2 the function's name, $3 the role (null: the session's).
+SELECT pg_has_role(who, c.relowner, 'USAGE'),
+       EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+               WHERE n.nspname = 'walpost' AND p.proname = $2::text::name AND p.proowner = c.relowner AND p.prosecdef
+                 AND has_schema_privilege(who, n.oid, 'USAGE') AND has_function_privilege(who, p.oid, 'EXECUTE'))
+FROM pg_class c, coalesce($3::text::name, current_user) who WHERE c.oid = $1::oid
+
+-- name: relay_roles
+-- Lists the session's role and, if that owns the table, the roles that have a relay's privileges. $1 the table's oid.
+SELECT current_user::text
+UNION
+SELECT pg_get_userbyid(acl.grantee)::text
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, aclexplode(c.relacl) acl,
+     pg_class outbox, aclexplode(outbox.relacl) reader
+WHERE n.nspname = 'walpost' AND c.relname = 'checkpoint' AND acl.privilege_type = 'UPDATE' AND acl.grantee <> 0
+  AND outbox.oid = $1::oid AND pg_has_role(outbox.relowner, 'USAGE')
+  AND reader.grantee = acl.grantee AND reader.privilege_type = 'SELECT'
+ORDER BY 1
+
+-- name: last_day
+-- Returns the last day of a partition, or null unless it ends at midnight. The session is in UTC. $1 its name.
+SELECT (substring(pg_get_expr(relpartbound, 0) FROM 'TO \(''([^ ]+) 00:00:00\+00''')::date - 1)::text
+FROM pg_class WHERE oid = $1::text::regclass
 
 -- name: old
 -- Lists the partitions whose day ended at least $2 seconds ago, with the oldest first. $1 the table's oid.
@@ -36,6 +65,8 @@ SELECT coalesce(string_agg(pg_get_partition_constraintdef(to_regclass(name)), ' 
 -- Lists the partitions, at any level, that contain one of the rows of a FROM clause.
 SELECT DISTINCT pg_partition_ancestors(leaf)::text FROM (SELECT DISTINCT tableoid AS leaf selected_rows) leaves
 
--- name: is_by_day
--- Returns whether walpost manages the partitions of the table. $1 its oid.
-SELECT coalesce(obj_description($1::oid, 'pg_class') LIKE 'walpost: a partition for each day%', false)
+-- name: by_day
+-- Lists those tables whose partitions walpost manages. $1 the oids of some tables.
+SELECT oid FROM pg_class
+WHERE oid = ANY ($1::oid[]) AND relkind = 'p'
+  AND starts_with(obj_description(oid, 'pg_class'), 'walpost: a partition for each day')

@@ -17,17 +17,16 @@ END $$;
 -- name: sequence_rights
 -- INSERT needs USAGE on the sequence of a serial column, unlike that of an identity column. A role without INSERT on
 -- the table can only use this privilege to skip numbers.
-DO $walpost$
 DECLARE sequence regclass;
 BEGIN
     FOR sequence IN
         SELECT s.oid FROM pg_depend d JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S'
         WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.deptype = 'a'
-          AND d.refobjid = 'outbox_messages'::regclass
+          AND d.refobjid = table_text::regclass
     LOOP
-        EXECUTE format('GRANT USAGE ON SEQUENCE %s TO PUBLIC', sequence);
+        EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO PUBLIC';
     END LOOP;
-END $walpost$;
+END
 
 -- name: checkpoint_follow
 -- Updates the checkpoint's fingerprint in the transaction in which setup has changed the publication, provided that it

@@ -5,10 +5,12 @@
 use super::checkpoint::SCHEMA_VERSION;
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
-use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
+use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, RelationKind, TableFacts, columns};
 use crate::config::{Preset, Settings};
 use crate::names::{TableName, quote_ident, quote_literal};
-use crate::sql::{fill, without_comments};
+use crate::sql::{block, fill, without_comments};
+
+pub(crate) mod day_routines;
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
@@ -44,6 +46,8 @@ pub struct DesiredState<'a> {
     pub grant_update: Option<Vec<String>>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
+    /// Whether the role may drop past daily partitions.
+    pub grant_drop: bool,
     /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
     pub without_table: bool,
 }
@@ -66,6 +70,7 @@ impl<'a> DesiredState<'a> {
             add_row_filter: false,
             grant_update: None,
             grant_delete: false,
+            grant_drop: false,
             without_table: false,
         }
     }
@@ -191,7 +196,8 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             Some(_) => SetupStep::done(SetupObjectKind::Table, title),
             // Before Postgres 17, a partitioned table cannot have an identity column.
             None if wanted.by_day => {
-                SetupStep::todo(SetupObjectKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
+                let statements = [create(BY_DAY), sequence_rights(&table), day_routines::creation(&table)];
+                SetupStep::todo(SetupObjectKind::Table, title, statements.join("\n"))
             }
             None => SetupStep::todo(SetupObjectKind::Table, title, create(table_file(preset))),
         });
@@ -238,6 +244,9 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
+        if may_be_by_day(wanted, present) {
+            sql += &format!("\n{}", day_routines::grants(&table, &role, wanted.grant_drop));
+        }
         let on_table = if wanted.without_table { String::new() } else { format!(" on {table}") };
         steps.push(SetupStep::todo(
             SetupObjectKind::Grants,
@@ -252,6 +261,17 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         None => SetupStep::todo(SetupObjectKind::Slot, title, slot::creation(present.version, wanted.slot)),
     });
     SetupPlan { steps, notes }
+}
+
+/// Returns whether the table can have daily partitions when the plan runs.
+fn may_be_by_day(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
+    if wanted.without_table {
+        return false;
+    }
+    match present.table {
+        Some(table) => table.kind == RelationKind::Partitioned,
+        None => wanted.by_day || wanted.create_table.is_none(),
+    }
 }
 
 /// Plans the changes to the publication. It is changed only if rows or mapped columns would otherwise be missing. Any
@@ -405,8 +425,7 @@ pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32)
 
 /// Returns the statement that lets roles with INSERT on the table also use the sequences of its serial columns.
 pub fn sequence_rights(table: &str) -> String {
-    let statement = fill(statement!(setup, sequence_rights), &[("outbox_messages", table)]);
-    statement.replace(&format!("'{table}'"), &quote_literal(table))
+    block(statement!(setup, sequence_rights), &[("table_text", &quote_literal(table))])
 }
 
 const BY_DAY: &str = include_str!("../../sql/001_outbox_table_by_day.sql");

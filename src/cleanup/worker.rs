@@ -8,11 +8,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::PASS_EVERY;
-use super::jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
+use super::jobs::{AfterPublishJob, JobContext, PruneJob};
+use super::partitions::PartitionJob;
 use super::turns::{SharedSession, TableCall, Turn};
 use crate::catalog::RelationKind;
 use crate::config::Table;
-use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
 use crate::postgres::{QueryError, SqlSession, grants_command};
@@ -28,9 +28,6 @@ use crate::table::{days, receipts};
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
 /// A table that needs no cleanup is inspected at this interval, because it may start to get receipts.
 const IDLE_INSPECT_EVERY: Duration = Duration::from_secs(600);
-/// walpost warns if daily partitions exist for fewer days ahead than this.
-const DAYS_NEEDED: i32 = 3;
-const DAYS_RETRY_AFTER: Duration = Duration::from_secs(900);
 pub(super) const RETRY_EVERY: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(600);
 const UNDEFINED_COLUMN: &str = "42703";
@@ -44,8 +41,7 @@ pub(super) struct TableWorker {
     warned: Option<(FailureKind, Instant)>,
     /// Whether the last failure was not reported, and no pass has succeeded since.
     is_retrying_quietly: bool,
-    /// The time of the next check for missing daily partitions.
-    days_at: Instant,
+    partitions: PartitionJob,
     /// The request for one last pass, after which the worker ends.
     last_pass: Shutdown,
     after_publish: AfterPublishJob,
@@ -85,7 +81,7 @@ impl TableWorker {
             modes,
             warned: None,
             is_retrying_quietly: false,
-            days_at: Instant::now(),
+            partitions: PartitionJob::default(),
             last_pass,
             after_publish: AfterPublishJob::default(),
             prune: PruneJob::default(),
@@ -117,6 +113,7 @@ impl TableWorker {
                 Ok(Some(pause)) if !is_last_pass => self.resume_at = Instant::now() + pause,
                 Ok(_) => {
                     self.status.cleanup.forget(&self.table.own.name);
+                    self.status.report_partitions(&self.table.own.name, None);
                     self.running = None;
                 }
                 Err(error) => self.on_failure(&error, is_last_pass),
@@ -128,6 +125,7 @@ impl TableWorker {
     /// Notes that another process is responsible for the table.
     pub(super) fn on_replaced(&self) {
         self.status.cleanup.forget_failure(&self.table.own.name);
+        self.status.report_partitions(&self.table.own.name, None);
     }
 
     /// Reports a failure, and schedules the next attempt.
@@ -179,8 +177,13 @@ impl TableWorker {
             Fallible::<_>::Ok((table.kind, is_by_day, has_work))
         })
         .await?;
+        if !is_by_day {
+            self.status.report_partitions(&self.table.own.name, None);
+        }
         if !has_work {
-            return Ok((kind == RelationKind::Partitioned).then_some(IDLE_INSPECT_EVERY));
+            // A migration can replace the only table with one that has daily partitions. In a list, that gets a new worker.
+            let may_get_work = kind == RelationKind::Partitioned || self.table.outbox.kind().requires_its_table();
+            return Ok(may_get_work.then_some(IDLE_INSPECT_EVERY));
         }
         // The lock is held until this session ends.
         let slot = &self.table.postgres.slot;
@@ -232,8 +235,8 @@ impl TableWorker {
     ) -> Fallible<Box<InspectedTable>> {
         let session = turn.session();
         // Partitions are created first, because inserts depend on them and the remaining steps may fail.
-        if is_by_day && self.days_at <= Instant::now() {
-            self.days_at = Instant::now() + self.create_partitions(session).await?;
+        if is_by_day {
+            Box::pin(self.partitions.run(session, &self.table, &self.status)).await?;
         }
         let table = match inspected.filter(|table| table.at.elapsed() < INSPECT_EVERY) {
             Some(table) => table,
@@ -295,30 +298,6 @@ impl TableWorker {
             *(if mode.is_immediate() { &mut table.after_publish } else { &mut table.prune }) = Some(cleaner);
         }
         Ok(table)
-    }
-
-    /// Creates the partitions for the coming days, and returns the time until the next check.
-    async fn create_partitions(&self, session: &SqlSession) -> Fallible<Duration> {
-        let table = outbox::find_table(session, &self.table).await?;
-        if !days::is_by_day(session, &table).await? {
-            return Ok(PRUNE_EVERY);
-        }
-        match days::create_ahead(session, &table).await.map_err(|error| error.text()) {
-            Ok(created) if created.is_empty() => {}
-            Ok(created) => tracing::info!("created partitions for the coming days: {}", created.join(", ")),
-            Err(error) => {
-                // The owner may create them on a schedule.
-                if !days::missing(session, &table, DAYS_NEEDED).await?.is_empty() {
-                    tracing::warn!(
-                        "a partition for the coming days is missing, and inserts will fail without it: {error}; run \
-                         `walpost prune --yes` daily as the table's owner (with --older-than, unless prune.older_than \
-                         is set), or grant the owner's role to the relay's role"
-                    );
-                }
-                return Ok(DAYS_RETRY_AFTER);
-            }
-        }
-        Ok(PRUNE_EVERY)
     }
 }
 

@@ -28,6 +28,7 @@ mod kafka;
 mod leader;
 mod list;
 mod neighbors;
+mod partitions;
 mod placement;
 mod promotion;
 mod publication;
@@ -308,6 +309,7 @@ async fn inspect(
     checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, table, facts).await);
     if is_whole {
+        checks.extend(partitions::checks(session, &table.outbox, facts).await?);
         checks.extend(list::checks(session, &table.outbox).await?);
         checks.extend(neighbors::checks(session, &table.outbox, &inspection).await?);
     }

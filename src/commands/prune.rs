@@ -99,7 +99,8 @@ impl PruneArgs {
     ) -> Fallible {
         let is_by_age = *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() };
         if is_by_age && days::is_by_day(session, &cleaner.outbox.table).await? {
-            return self.prune_days(session, table, &cleaner, older_than, console).await;
+            let pruned = self.prune_days(session, table, &cleaner, older_than, console).await;
+            return pruned.map_err(|error| error.if_not_permitted(AS_OWNER));
         }
         let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
         let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;

@@ -152,6 +152,7 @@ impl SetupArgs {
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| vec![MARK.to_owned()]),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. }))
                 || table.is_pruned_by_relay(),
+            grant_drop: table.own.prune.older_than.is_some() || table.is_pruned_by_relay(),
             row_filter: Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()),
             ..DesiredState::new(table, table_name)
         }

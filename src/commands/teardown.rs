@@ -10,12 +10,13 @@ use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::names::quote_ident;
+use crate::names::{TableName, quote_ident};
 use crate::operations::shards;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
 use crate::store::{backlog, checkpoint, definition, interval, receipts, shard_layout, steps, take_over};
+use crate::table::days::{self, PartitionSupply};
 use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
@@ -129,6 +130,7 @@ impl TeardownArgs {
         if database.publication.is_some() && keep_reason.is_none() {
             writeln!(out, "  publication {publication_name}")?;
         }
+        warn_about_partitions(client, outbox, &database, out).await?;
         if !self.yes {
             out.confirm(name, "tear it down")?;
         }
@@ -186,6 +188,29 @@ impl TeardownArgs {
         let _ = take_over::forget(client, outbox).await;
         let _ = receipts::forget(client, outbox, self.keep_mapping).await;
     }
+}
+
+/// Without a relay, nothing creates daily partitions.
+async fn warn_about_partitions(
+    client: &Client,
+    outbox: &Outbox,
+    database: &Inspection,
+    out: &mut Console<'_>,
+) -> Fallible {
+    for table in days::tables(client, outbox, database.table()).await? {
+        let supply = PartitionSupply::read(client, &table).await?;
+        if supply.fails_at().is_some() {
+            let default = TableName { name: format!("default_{}", table.name), ..table.table_name() };
+            writeln!(
+                out,
+                "warning: {}. If the application keeps the table without walpost, run this as its owner: CREATE TABLE \
+                 {default} PARTITION OF {} DEFAULT",
+                supply.consequence(&table),
+                table.sql()
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether nothing is left to tear down.

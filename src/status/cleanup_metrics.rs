@@ -7,6 +7,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use prometheus::{Gauge, IntCounter, Registry};
 
 use super::metrics::{add, unknown_gauge};
+use crate::diagnosis::Diagnosis;
+
+/// The state of one table's daily partitions.
+pub struct PartitionReport {
+    /// The Unix time from which inserts fail unless more partitions are created.
+    pub fails_at: Option<i64>,
+    pub shortage: Option<Diagnosis>,
+}
 
 /// The metrics of `after_publish` and of pruning.
 pub struct CleanupMetrics {
@@ -24,6 +32,9 @@ pub struct CleanupMetrics {
     failing: Gauge,
     /// The error of the latest pass over each table that this process cleans up.
     failures: Mutex<BTreeMap<String, Option<String>>>,
+    /// The earliest time in `partitions`.
+    partitions_end: Gauge,
+    partitions: Mutex<BTreeMap<String, PartitionReport>>,
 }
 
 impl Default for CleanupMetrics {
@@ -52,6 +63,12 @@ impl Default for CleanupMetrics {
                  no cleanup.",
             ),
             failures: Mutex::default(),
+            partitions_end: gauge(
+                "walpost_partitions_end_timestamp_seconds",
+                "When inserts will fail unless more daily partitions are created, in Unix time. NaN if this process \
+                 maintains none.",
+            ),
+            partitions: Mutex::default(),
             registry,
         }
     }
@@ -74,6 +91,23 @@ impl CleanupMetrics {
         for each in [&self.each_oldest, &self.each_last_prune] {
             each.lock().unwrap_or_else(PoisonError::into_inner).remove(table);
         }
+    }
+
+    pub(super) fn set_partitions(&self, table: &str, report: Option<PartitionReport>) {
+        let mut each = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        match report {
+            Some(report) => each.insert(table.to_owned(), report),
+            None => each.remove(table),
+        };
+        let earliest = each.values().filter_map(|report| report.fails_at).min();
+        self.partitions_end.set(earliest.map_or(f64::NAN, |time| time as f64));
+    }
+
+    /// Returns the shortage of the table whose inserts fail first.
+    pub(super) fn partition_shortage(&self) -> Option<Diagnosis> {
+        let each = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let short = each.values().filter(|report| report.shortage.is_some());
+        short.min_by_key(|report| report.fails_at.unwrap_or(i64::MAX))?.shortage.clone()
     }
 
     fn update_failures(&self, update: impl FnOnce(&mut BTreeMap<String, Option<String>>)) {

@@ -17,7 +17,7 @@ use super::metrics::add;
 use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::warnings::{self, WarningKind};
-use super::{CleanupMetrics, Metrics, Telemetry};
+use super::{CleanupMetrics, Metrics, PartitionReport, Telemetry};
 use crate::diagnosis::Diagnosis;
 
 /// The status of the whole process, which the admin server and systemd report.
@@ -91,6 +91,19 @@ impl ProcessStatus {
     pub fn warn(&self, kind: WarningKind, diagnosis: &Diagnosis) {
         if let Some(relay) = self.relays().iter().find(|relay| relay.status().reads_rows()) {
             relay.warn(kind, diagnosis);
+        }
+    }
+
+    /// Records the state of a table's daily partitions, or that this process does not maintain any. A shortage is shown in
+    /// every state, because it affects the application.
+    pub fn report_partitions(&self, table: &str, report: Option<PartitionReport>) {
+        self.cleanup.set_partitions(table, report);
+        let shortage = self.cleanup.partition_shortage();
+        for relay in self.relays() {
+            match &shortage {
+                Some(shortage) => relay.warn(WarningKind::PartitionShortage, shortage),
+                None => relay.lock().warnings.clear(WarningKind::PartitionShortage),
+            }
         }
     }
 

@@ -189,6 +189,7 @@ fn every_documented_metric_exists_from_the_start() {
         ("walpost_build_info", "gauge"),
         ("walpost_relay_info", "gauge"),
         ("walpost_last_prune_timestamp_seconds", "gauge"),
+        ("walpost_partitions_end_timestamp_seconds", "gauge"),
         ("process_resident_memory_bytes", "gauge"),
         ("process_cpu_seconds_total", "counter"),
         ("process_open_fds", "gauge"),

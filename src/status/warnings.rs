@@ -1,5 +1,5 @@
 //! Likely mistakes of the operator, which do not stop the relay. Each stays in the status for a while after the relay has
-//! last seen it, because the relay cannot observe that it was corrected.
+//! last seen it, unless the relay can observe that it was corrected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,6 +27,8 @@ label_enum! {
         EarlyRows = "early_rows",
         /// Partitions keep waiting for the connections of librdkafka's producers.
         ConnectionShortage = "connection_shortage",
+        /// The daily partitions of a table last for fewer than three days.
+        PartitionShortage = "partition_shortage",
     }
 }
 
@@ -57,6 +59,10 @@ impl Warnings {
     /// Returns whether the warning is new.
     pub(super) fn raise(&mut self, kind: WarningKind, diagnosis: Diagnosis, now: Instant) -> bool {
         self.0.insert(kind, (diagnosis, now + kind.duration())).is_none_or(|(_, until)| until <= now)
+    }
+
+    pub(super) fn clear(&mut self, kind: WarningKind) {
+        self.0.remove(&kind);
     }
 
     pub(super) fn current(&self, now: Instant) -> Vec<WarningStatus> {

@@ -1,20 +1,25 @@
 //! Maintains an outbox with daily partitions. Partitions are created in advance, and dropped once all their rows are in
-//! Kafka. Both operations require the privileges of the table's owner.
+//! Kafka. The table's owner does both directly, and another role calls the owner's functions.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio_postgres::Client;
 
 use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
-use crate::catalog::TableFacts;
 use crate::catalog::setup_plan::WAIT_FOR_VACUUM;
-use crate::names::{TableName, quote_literal};
+use crate::catalog::setup_plan::day_routines::{self, DAYS_AHEAD, DayFunction};
+use crate::catalog::{self, RowAccessKind, TableFacts};
+use crate::config::Outbox;
+use crate::names::quote_literal;
+use crate::postgres::grants_command;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
+use crate::units::utc;
 
-/// The number of days after today for which partitions exist. It allows the relay to be down for a week.
-const DAYS_AHEAD: i32 = 7;
+const DAY_SECONDS: i64 = 86_400;
+/// walpost warns if the partitions last for fewer days than this.
+const DAYS_NEEDED: i64 = 3;
 
 /// Sets a short lock timeout, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '200ms'";
@@ -31,37 +36,140 @@ pub(crate) struct PrunedPartitions {
     pub kept: Vec<String>,
 }
 
-/// Returns whether walpost manages the partitions of this table.
-pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
-    query::read(client, &table.sql()).one(statement!(days, is_by_day), &[&table.oid]).await
+/// How long the partitions of a table accept new rows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartitionSupply {
+    /// The Unix time at which the first missing day begins.
+    ends_at: i64,
+    /// The server's Unix time.
+    now: i64,
+    has_default: bool,
 }
 
-/// Returns the name suffix, lower bound and upper bound of each missing partition for today and the next `days` days.
-pub(crate) async fn missing(
+impl PartitionSupply {
+    pub(crate) async fn read(client: &Client, table: &TableFacts) -> Result<PartitionSupply, QueryError> {
+        let (ends_at, now, has_default) =
+            query::read(client, &table.sql()).one(statement!(days, supply), &[&table.oid]).await?;
+        Ok(PartitionSupply { ends_at, now, has_default })
+    }
+
+    /// Returns the Unix time from which inserts fail, or `None` if a default partition accepts them.
+    pub(crate) fn fails_at(self) -> Option<i64> {
+        if self.has_default { None } else { Some(self.ends_at) }
+    }
+
+    pub(crate) fn is_short(self) -> bool {
+        self.ends_at - self.now < DAYS_NEEDED * DAY_SECONDS
+    }
+
+    pub(crate) fn rejects_inserts(self) -> bool {
+        !self.has_default && self.ends_at <= self.now
+    }
+
+    fn is_complete(self) -> bool {
+        self.ends_at - self.now > DAYS_AHEAD * DAY_SECONDS
+    }
+
+    pub(crate) fn end(self) -> String {
+        utc(UNIX_EPOCH + Duration::from_secs(self.ends_at.unsigned_abs()))
+    }
+
+    /// Says what happens to the application, and when, unless more partitions are created.
+    pub(crate) fn consequence(self, table: &TableFacts) -> String {
+        let name = table.sql();
+        let end = self.end();
+        if self.has_default {
+            format!("the rows of {name} go to its default partition from {end} on, where they are never pruned")
+        } else if self.rejects_inserts() {
+            format!("inserts into {name} fail now, because it has no partition for the day that began at {end}")
+        } else {
+            format!("inserts into {name} will fail from {end} on, because it has no partition for that day")
+        }
+    }
+}
+
+/// The way in which a role can create or drop partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartitionAccess {
+    /// An owner never calls the functions, which the owner of the schema `walpost` could replace.
+    Owner,
+    Function,
+    Denied,
+}
+
+/// Returns how `role`, or else the session's role, can do what `function` does.
+pub(crate) async fn access(
     client: &Client,
     table: &TableFacts,
-    days: i32,
-) -> Result<Vec<(String, String, String)>, QueryError> {
-    query::read(client, &table.sql()).all(statement!(days, missing), &[&table.oid, &days]).await
+    function: DayFunction,
+    role: Option<&str>,
+) -> Result<PartitionAccess, QueryError> {
+    let params: query::Params<'_> = &[&table.oid, &function.name(&table.sql()), &role];
+    let (is_owner, has_function) =
+        query::read(client, "the table's privileges").one(statement!(days, access), params).await?;
+    if is_owner {
+        Ok(PartitionAccess::Owner)
+    } else if has_function {
+        Ok(PartitionAccess::Function)
+    } else {
+        Ok(PartitionAccess::Denied)
+    }
 }
 
-/// Creates the missing partitions, and returns their names.
-pub(crate) async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
-    let name = table.sql();
-    let mut created = Vec::new();
-    for (day, begins, ends) in missing(client, table, DAYS_AHEAD).await? {
-        let partition = TableName { name: format!("{}_p{day}", table.name), ..table.table_name() }.to_string();
-        let words: [(&str, &str); 4] = [
-            ("outbox_messages", &name),
-            ("partition_name", &partition),
-            ("day_begins", &quote_literal(&begins)),
-            ("day_ends", &quote_literal(&ends)),
-        ];
-        // A batch is one transaction.
-        let create = format!("{LOCK_TIMEOUT}; {}", fill(statement!(days, make), &words));
-        query::to(client, "add a partition to", &name).batch(&create).await?;
-        created.push(partition);
+/// Returns the session's role and, if that owns the table, the roles that have a relay's privileges on it.
+pub(crate) async fn relay_roles(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+    query::read(client, "the table's privileges").all(statement!(days, relay_roles), &[&table.oid]).await
+}
+
+/// Returns the remedy for partitions that this process could not create.
+pub(crate) fn remedy() -> String {
+    format!("run `{}` as the owner of the table, with the relay's settings", grants_command())
+}
+
+/// Returns whether walpost manages the partitions of this table.
+pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
+    Ok(!by_day(client, vec![table.oid]).await?.is_empty())
+}
+
+/// Returns those tables of the outbox whose partitions walpost manages. `first` is `postgres.table`, if it exists.
+pub(crate) async fn tables(
+    client: &Client,
+    outbox: &Outbox,
+    first: Option<&TableFacts>,
+) -> Result<Vec<TableFacts>, QueryError> {
+    let listed = outbox.list.tables().iter().map(|table| table.oid);
+    let oids = by_day(client, listed.chain(first.map(|table| table.oid)).collect()).await?;
+    if oids.is_empty() {
+        return Ok(Vec::new());
     }
+    catalog::tables_with_oids(client, &oids).await
+}
+
+async fn by_day(client: &Client, oids: Vec<u32>) -> Result<Vec<u32>, QueryError> {
+    query::read(client, "the table's comment").all(statement!(days, by_day), &[&oids]).await
+}
+
+/// Returns the qualified names of all partitions.
+pub(crate) async fn partitions(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+    query::read(client, &table.sql()).all(statement!(days, partitions), &[&table.oid]).await
+}
+
+/// Creates the missing partitions, and returns their names. It takes no lock if none is missing.
+pub(crate) async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+    if PartitionSupply::read(client, table).await?.is_complete() {
+        return Ok(Vec::new());
+    }
+    let name = table.sql();
+    let statements = if access(client, table, DayFunction::Create, None).await? == PartitionAccess::Function {
+        format!("SELECT walpost.{}()", DayFunction::Create.name(&name))
+    } else {
+        // A batch is one transaction.
+        format!("{LOCK_TIMEOUT}; {}", day_routines::creation(&name))
+    };
+    let before = partitions(client, table).await?;
+    query::to(client, "add a partition to", &name).batch(&statements).await?;
+    let mut created = partitions(client, table).await?;
+    created.retain(|partition| !before.contains(partition));
     Ok(created)
 }
 
@@ -95,11 +203,19 @@ pub(crate) async fn drop_published(
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
     let mut pruned = PrunedPartitions::default();
+    let table = &cleaner.outbox.table;
     for partition in partitions {
-        let rows = cleaner.rows_without_evidence(client, evidence, &partition).await?;
+        let uses_functions = access(client, table, DayFunction::Drop, None).await? == PartitionAccess::Function;
+        let source = if uses_functions { table.sql() } else { partition.clone() };
+        let rows = cleaner.rows_without_evidence(client, evidence, &source).await?;
         let mut attempt = 1;
         let is_dropped = loop {
-            match drop_unless(client, &partition, &rows).await {
+            let result = if uses_functions {
+                drop_by_function_unless(client, table, &partition, &rows).await
+            } else {
+                drop_unless(client, &partition, &rows).await
+            };
+            match result {
                 Err(error) if error.is_lock_timeout() && attempt < DROP_ATTEMPTS => {
                     tokio::time::sleep(DROP_PAUSE).await;
                     attempt += 1;
@@ -129,5 +245,33 @@ async fn drop_unless(client: &Client, partition: &str, rows: &str) -> Result<boo
         return Ok(false);
     }
     transaction.commit_with(&format!("DROP TABLE {partition}")).await.map_err(|source| query.failed(source))?;
+    Ok(true)
+}
+
+/// Does the same as [`drop_unless`] for a role without privileges on the partition. `rows` selects from `table`.
+async fn drop_by_function_unless(
+    client: &Client,
+    table: &TableFacts,
+    partition: &str,
+    rows: &str,
+) -> Result<bool, QueryError> {
+    let query = query::to(client, "drop partition", partition);
+    let day: Option<String> = query.one(statement!(days, last_day), &[&partition]).await?;
+    // The function refuses a partition that is not aligned with the days.
+    let day = day.as_deref().map_or("NULL".to_owned(), quote_literal);
+    let call = |function: DayFunction| format!("walpost.{}({day}::date)", function.name(&table.sql()));
+    let transaction = query.begin(LOCK_TIMEOUT).await?;
+    // With these bounds, Postgres reads only the locked partition.
+    let lock = format!("SELECT pg_get_partition_constraintdef({})", call(DayFunction::Lock));
+    let bounds: String = query.one(&lock, &[]).await?;
+    if query.one::<i64>(&format!("SELECT count(*) {rows} AND ({bounds})"), &[]).await? > 0 {
+        return Ok(false);
+    }
+    // The count has locked the table, so its policies cannot have changed since.
+    if catalog::hidden_rows(client, table, RowAccessKind::Select).await?.is_some() {
+        return Ok(false);
+    }
+    let dropping = format!("SELECT {}", call(DayFunction::Drop));
+    transaction.commit_with(&dropping).await.map_err(|source| query.failed(source))?;
     Ok(true)
 }

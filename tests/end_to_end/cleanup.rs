@@ -3,6 +3,7 @@
 mod after_publish;
 mod combinations;
 mod costs;
+mod daily_partitions;
 mod evidence;
 mod identity;
 mod interval;

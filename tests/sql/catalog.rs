@@ -41,6 +41,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
             add_row_filter: false,
             grant_update: None,
             grant_delete: false,
+            grant_drop: false,
             by_day: false,
             key: Vec::new(),
             all_columns: false,

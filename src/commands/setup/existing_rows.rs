@@ -21,16 +21,18 @@ impl Setup<'_> {
         let Some(facts) = self.find_table(table).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(table, &facts) else { return Ok(()) };
         let client = self.client;
-        let out = &mut self.out;
         if days::is_by_day(client, &facts).await? {
-            match days::create_ahead(client, &facts).await.as_deref() {
-                Ok([]) => {}
-                Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
-                Err(error) => {
-                    writeln!(out, "warning: the partitions for the coming days are missing: {}", error.text())?
-                }
+            match days::create_ahead(client, &facts).await {
+                Ok(created) => self.print_partitions(&created)?,
+                Err(error) => writeln!(
+                    self.out,
+                    "warning: partitions for the coming days are missing: {}; {}",
+                    error.text(),
+                    days::remedy()
+                )?,
             }
         }
+        let out = &mut self.out;
         if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
             return Ok(());
         }
@@ -42,6 +44,13 @@ impl Setup<'_> {
                 facts.sql(),
                 error.text()
             )?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn print_partitions(&mut self, created: &[String]) -> Fallible {
+        if let Some(last) = created.last() {
+            writeln!(self.out, "partitions: {} created, up to {last}", created.len())?;
         }
         Ok(())
     }

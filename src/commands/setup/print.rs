@@ -87,9 +87,6 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
             comment(out, "`walpost backfill` needs. If you do not backfill, the first `walpost run` also writes it.")?;
         }
         writeln!(out, "{}", step.script())?;
-        if step.kind == SetupObjectKind::Table && step.sql.contains("PARTITION BY") {
-            comment(out, "The table has no partitions yet, so inserts fail until its owner has run `walpost setup`.")?;
-        }
     }
     for note in &plan.notes {
         writeln!(out)?;

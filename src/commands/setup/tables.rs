@@ -17,6 +17,7 @@ use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, interval};
 use crate::table::added_entries::{self, Acceptor};
+use crate::table::days;
 use crate::table::joining::{self, Joined};
 use crate::units::counted;
 
@@ -47,6 +48,9 @@ impl Setup<'_> {
         {
             self.run_step(step, None).await?;
             database.lookup = catalog::table(self.client, &database.table_name).await?;
+            if !step.done && self.args.partition_by.is_some() {
+                self.print_partitions(&days::partitions(self.client, database.usable_table()?).await?)?;
+            }
         }
         Ok(database.usable_table()?.clone())
     }

@@ -166,9 +166,10 @@ fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let script = outbox.run("setup --print --create-table --partition-by day --install record").stdout;
-    assert!(script.contains("FUNCTION walpost.record(") && script.contains("no partitions yet"), "{script}");
+    assert!(script.contains("FUNCTION walpost.record("), "{script}");
     outbox.sql.execute(script.split("\n-- slot ").next().expect("the statements before the slot"));
     outbox.sql.execute(&script[script.find("\n-- function walpost.record").expect("the function")..]);
+    outbox.sql.execute("select walpost.record('order', '1', 'Placed', '{}')");
     outbox.set("COLUMNS_PAYLOAD", "payload->'data'").set("MESSAGES_PREFIX", "events");
     assert!(outbox.run("setup --install emit").stdout.contains("function walpost.emit(): created"));
     assert!(outbox.refuses("setup --install payload-limit", 78).contains("not a plain column"));

@@ -51,6 +51,7 @@ fn odd(
         add_row_filter: false,
         grant_update: None,
         grant_delete: false,
+        grant_drop: false,
         by_day: false,
         key: Vec::new(),
         all_columns: false,

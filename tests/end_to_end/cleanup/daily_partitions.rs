@@ -1,0 +1,105 @@
+//! A relay that owns nothing maintains the daily partitions, gains no other privilege, and announces a shortage.
+
+use kit::*;
+
+const PARTITIONS: &str = "select count(*) from pg_inherits where inhparent = 'outbox_messages'::regclass";
+const FUNCTIONS: &str = "from pg_proc where pronamespace = 'walpost'::regnamespace";
+
+/// Lets an owner without `REPLICATION` create the table, and the role `relay` the slot.
+fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
+    let roles = "create role owner login; create role relay login replication; create role app login; \
+                 alter default privileges for role owner, postgres grant execute on functions to app";
+    let mut outbox = ShortPayloadOutbox::with(postgres, roles);
+    outbox.sql.execute(&format!("alter database {} owner to owner", outbox.name));
+    log_in(&mut outbox, postgres, "owner").refuses("setup --create-table --partition-by day --grants relay", 77);
+    assert_eq!(outbox.sql.number(PARTITIONS), 8);
+    log_in(&mut outbox, postgres, "relay").run("setup");
+    outbox
+}
+
+fn log_in<'a>(outbox: &'a mut ShortPayloadOutbox, postgres: &Postgres, role: &str) -> &'a mut ShortPayloadOutbox {
+    let url = postgres.url_as(role, &outbox.name);
+    outbox.set("DATABASE_URL", &url)
+}
+
+/// Drops the partition of the day after tomorrow, and returns that day.
+fn drop_coming_day(sql: &Sql) -> String {
+    let day = sql.value("select (now() at time zone 'UTC')::date + 2");
+    sql.execute(&format!("drop table outbox_messages_p{}", day.replace('-', "")));
+    day
+}
+
+#[test]
+fn the_relay_creates_days_and_drops_only_published_ones_slow() {
+    let postgres = Postgres::start_major(14);
+    let mut outbox = installed(&postgres);
+    assert_eq!(outbox.sql.number(&format!("select count(*) {FUNCTIONS}")), 1, "dropping needs pruning");
+    log_in(&mut outbox, &postgres, "postgres").set("PRUNE_OLDER_THAN", "7d").run("setup --grants relay");
+    let is_restricted = "proowner = 'owner'::regrole and not has_function_privilege('app', oid, 'execute')";
+    assert_eq!(outbox.sql.number(&format!("select count(*) {FUNCTIONS} and {is_restricted}")), 3);
+
+    let as_relay = Sql::connect(&postgres.url_as("relay", &outbox.name));
+    for action in ["lock", "drop"] {
+        let function = outbox.sql.value(&format!("select oid::regproc {FUNCTIONS} and proname ^@ '{action}'"));
+        for day in ["(now() at time zone 'UTC')::date", "current_date + 3", "null"] {
+            let error = as_relay.try_execute(&format!("select {function}({day})")).unwrap_err();
+            assert_eq!(error.code().map(|code| code.code()), Some("22023"), "{error:?}");
+        }
+    }
+
+    let as_owner = Sql::connect(&postgres.url_as("owner", &outbox.name));
+    // The row without a payload is parked.
+    for (day, payload) in [(1, "null"), (2, "'1'")] {
+        as_owner.execute(&format!(
+            "create table day{day} partition of outbox_messages \
+             for values from ('2020-01-0{day} 00:00Z') to ('2020-01-0{day} 24:00Z')"
+        ));
+        as_owner.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+             values ('order', {day}, 'Placed', {payload}, '2020-01-0{day} 12:00Z')"
+        ));
+    }
+    as_owner.execute(
+        "alter table outbox_messages enable row level security; create policy relay on outbox_messages using (true)",
+    );
+    let day = drop_coming_day(&as_owner);
+    let relay = log_in(&mut outbox, &postgres, "relay").walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    let _relay = outbox.walpost("run").spawn();
+    let exists = |table: &str| outbox.sql.is_true(&format!("select to_regclass('{table}') is not null"));
+    wait_for(seconds(90), "the published day to be dropped", || !exists("day2"));
+    assert!(exists("day1"));
+    assert!(exists(&format!("outbox_messages_p{}", day.replace('-', ""))));
+    assert_eq!(outbox.published(), "1");
+}
+
+#[test]
+fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = installed(&postgres);
+    let check =
+        |outbox: &ShortPayloadOutbox| outbox.walpost("doctor --json").output(seconds(60)).check("table.partitions");
+    // An earlier release has installed no function.
+    outbox.sql.execute(&outbox.sql.value(&format!("select 'drop function ' || oid::regproc {FUNCTIONS}")));
+    let advice = check(log_in(&mut outbox, &postgres, "owner"));
+    assert!(advice.outcome == "warn" && advice.remedy.contains("`walpost setup --grants relay`"), "{advice:?}");
+
+    let time = format!("{}T00:00:00Z", drop_coming_day(&outbox.sql));
+    let shortage = check(log_in(&mut outbox, &postgres, "relay"));
+    assert!(shortage.outcome == "warn" && shortage.saw.contains(&time), "{shortage:?}");
+    let relay = outbox.walpost("run").spawn();
+    let warning = relay.wait_status(seconds(40), "the warning", |status| status["warnings"].get(0).cloned());
+    assert!(warning["name"] == "partition_shortage" && warning["reason"].to_string().contains(&time), "{warning}");
+    let end = outbox.sql.number(&format!("select extract(epoch from timestamptz '{time}')::int8"));
+    assert_eq!(relay.metric("walpost_partitions_end_timestamp_seconds", ""), Some(end as f64));
+
+    log_in(&mut outbox, &postgres, "owner").run("setup --grants relay");
+    assert_eq!(check(log_in(&mut outbox, &postgres, "relay")).outcome, "ok");
+    wait_for(seconds(40), "the warning to end", || relay.metric("walpost_warning", "partition_shortage") == Some(0.0));
+
+    relay.stop();
+    let farewell = outbox.run("teardown --yes").stdout;
+    let remedy = farewell.lines().find_map(|line| line.split_once("as its owner: ")).expect("a warning").1;
+    outbox.sql.execute(remedy);
+}
