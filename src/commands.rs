@@ -48,7 +48,7 @@ use crate::status::{Events, logging};
 /// passes only long waits, progress, and the use of stored settings.
 const QUIET_LOG: &str = "warn,walpost::commands::hand_back=info,walpost::commands::replay=info,\
     walpost::commands::relay_settings=info,walpost::recovery=info,walpost::recovery::execute=warn,\
-    walpost::relay::table_publisher=info";
+    walpost::recovery::progress=warn,walpost::relay::table_publisher=info";
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &ParsedArguments) -> u8 {

@@ -75,6 +75,11 @@ impl<'a> FirstWaitingRow<'a> {
         Ok(!self.meets(client, "true").await?)
     }
 
+    /// Returns whether the row's topic has another producer's records or cannot be read, or `None` if it has no topic.
+    pub(crate) async fn may_have_other_producer(&self, outbox: &Outbox) -> Option<bool> {
+        Some(may_have_other_records(outbox, vec![self.topic()?]).await)
+    }
+
     fn topic(&self) -> Option<Arc<str>> {
         let mapping = Mapping::of_stream(&self.row.relation, &self.source.table).ok()?;
         let mut router = Router::of_table(&self.source.table).ok()?;
@@ -112,7 +117,7 @@ pub(crate) async fn skipped_backfill(
     }
     let search = timeout(SEARCH_TIMEOUT, Box::pin(FirstWaitingRow::read(client, outbox, database, with_deletions)));
     let Ok(Ok(Some(first))) = search.await else { return None };
-    if !first.is_deleted(client).await.ok()? || !may_have_other_records(outbox, vec![first.topic()?]).await {
+    if !first.is_deleted(client).await.ok()? || !first.may_have_other_producer(outbox).await? {
         return None;
     }
     Some(Diagnosis::new(

@@ -58,6 +58,7 @@ fn producers(status: &Status) -> Option<String> {
         text += if is_direct { " (direct)" } else { " (librdkafka)" };
     }
     if let Some(recent) = &status.recent
+        && status.state.is_ready()
         && let Some((median, p99)) = recent.acknowledgement_p50_seconds.zip(recent.acknowledgement_p99_seconds)
     {
         let (median, p99) = (latency_bound(median), latency_bound(p99));
@@ -176,7 +177,7 @@ mod tests {
         let mut status = Status::of(State::Streaming);
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
         assert_eq!(fact(&status, "parked"), "2 messages, blocking 1 key; see `walpost parked list`");
-        assert!(status.reason().starts_with("parked messages are blocking"));
+        assert!(status.reason().starts_with("parked messages are blocked"));
     }
 
     #[test]

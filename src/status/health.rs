@@ -191,7 +191,7 @@ impl Status {
         match &self.reason {
             Some(reason) => reason,
             None if self.state == State::Streaming && self.parked.messages > Some(0) => {
-                "parked messages are blocking the later rows with their keys; all other rows are being published"
+                "parked messages are blocked, with any later rows of their keys; the other rows are being published"
             }
             None => self.state.meaning(),
         }

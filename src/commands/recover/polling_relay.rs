@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{APPLICATION_NAME, RecoveryCommand};
+use crate::catalog::InspectedTable;
 use crate::commands::console::warn;
 use crate::config::Outbox;
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -12,6 +13,7 @@ use crate::operations::{connect, outbox};
 use crate::pgoutput::oid::TIMES;
 use crate::postgres::SqlSession;
 use crate::recovery::{RecoveryPlan, TableRowSelection};
+use crate::relay::polled_rows::FirstWaitingRow;
 use crate::store::backlog;
 use crate::table::last_row::LastRowWatch;
 use crate::table::poller_marks::PollerMarks;
@@ -61,6 +63,7 @@ impl RecoveryCommand {
             return Ok(());
         }
         let (_, session) = connect::postgres(outbox, APPLICATION_NAME).await?;
+        require_sent_slot(&session, outbox, plan, &queues).await?;
         let mut has_deletions = false;
         for queue in &queues {
             require_no_marks(&session, queue).await?;
@@ -100,6 +103,44 @@ async fn require_no_marks(session: &SqlSession, queue: &TableRowSelection) -> Fa
     };
     let reason = format!("the backfill would publish every row of {}, but {doubt}", queue.facts.sql());
     Err(Failure::new(FailureKind::Usage, reason, NAME_THE_MARK))
+}
+
+/// Fails if the slot, which the backfill replaces, seems to have the only copies of events.
+async fn require_sent_slot(
+    session: &SqlSession,
+    outbox: &Outbox,
+    plan: &RecoveryPlan,
+    queues: &[&TableRowSelection],
+) -> Fallible {
+    let slot = &outbox.postgres.slot;
+    if outbox.messages.prefix.is_some() {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("the backfill would lose the logical messages in slot {slot}"),
+            "if the application writes none yet, run this command without messages.prefix",
+        ));
+    }
+    let inspected = |queue: &&TableRowSelection| InspectedTable {
+        table: queue.table.clone(),
+        facts: queue.facts.clone(),
+        publication: plan.database.publication.clone(),
+    };
+    let tables: Vec<InspectedTable> = queues.iter().map(inspected).collect();
+    // A lost slot cannot be read, and must not prevent the backfill.
+    let Ok(Some(first)) = FirstWaitingRow::read(session, outbox, &plan.database, tables.iter().collect()).await else {
+        return Ok(());
+    };
+    if first.is_deleted(session).await? && first.may_have_other_producer(outbox).await == Some(false) {
+        return Err(Failure::new(
+            FailureKind::Decision,
+            format!(
+                "slot {slot} has a deleted row whose topic has no records of a polling relay, so the backfill could lose events"
+            ),
+            "if the application deletes its own rows, start `walpost run` without a backfill. Otherwise, check route.topic. \
+             If the polling relay has published elsewhere, stop it, and run `walpost teardown`, `walpost setup` and this command",
+        ));
+    }
+    Ok(())
 }
 
 async fn require_stopped(session: &SqlSession, queues: &[&TableRowSelection]) -> Fallible {

@@ -144,7 +144,7 @@ impl RecoveryCommand {
 
     fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> Fallible {
         let which = match plan.horizon {
-            Some(_) => "possibly missing from Kafka",
+            Some(_) => "written since the last confirmed transaction",
             None if !self.queues(plan).is_empty() => "left by the polling relay",
             None if self.kind.is_backfill() => "not marked as published",
             None => "all of them",

@@ -27,12 +27,26 @@ fn neither_the_first_run_nor_a_hand_back_repeats_rows_that_the_polling_relay_has
     outbox.set("AFTER_PUBLISH", "delete");
     assert!(outbox.refuses("run --until-caught-up", 78).contains("walpost backfill"));
     outbox.add("2");
-    outbox.run(BACKFILL);
+    let log = outbox.walpost(BACKFILL).env("WALPOST_LOG_LEVEL", "").succeeds(seconds(60)).stderr;
+    assert!(!log.contains("publishing from the table") && !log.contains("was created"), "{log}");
     outbox.catch_up();
     outbox.add("3");
     send_and_delete(&outbox);
     assert!(outbox.refuses("hand-back --yes", 100).contains("`walpost teardown`"));
     assert_eq!(outbox.published(), "1 2 3");
+}
+
+#[test]
+fn a_backfill_does_not_give_up_deleted_rows_that_nothing_has_sent() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("AFTER_PUBLISH", "delete").run("setup");
+    outbox.add("1");
+    outbox.sql.execute("delete from outbox_messages");
+    outbox.wait_for_statistics();
+    outbox.refuses(BACKFILL, 100);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1");
 }
 
 #[test]
