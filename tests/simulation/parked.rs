@@ -84,6 +84,10 @@ impl ParkedTable {
         self.messages.iter().filter_map(ParkedEntry::row).collect()
     }
 
+    pub fn has_deferred(&self, row: RowId) -> bool {
+        self.messages.iter().any(|entry| entry.message.deferred_topic().is_some() && entry.row() == Some(row))
+    }
+
     pub fn size(&self) -> ParkedSize {
         change(self.messages.iter())
     }

@@ -230,10 +230,10 @@ impl WorldState {
             }
             let producer = request.producer as u32;
             let epoch = record.epoch;
-            let streamed = record.streamed;
+            // A deferred record has no header that shows where it comes from.
+            let streamed = record.streamed && !self.parked.has_deferred(record.row);
             let by = StoredRecordOrigin { process, producer, epoch, streamed };
-            if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !record.streamed)
-            {
+            if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !streamed) {
                 self.violated(text);
             }
         }

@@ -347,7 +347,11 @@ impl WorldState {
         batches.iter().zip(&response.topics).any(|(batch, (_, results))| {
             let key = (self.place(batch), batch.batch.base_sequence as u64);
             match results[0].code {
-                Code::NoError | Code::NotLeaderForPartition | Code::NotEnoughReplicasAfterAppend => false,
+                Code::NoError
+                | Code::NotLeaderForPartition
+                | Code::NotEnoughReplicasAfterAppend
+                | Code::NetworkException
+                | Code::ThrottlingQuotaExceeded => false,
                 code => {
                     !(is_isolating && is_rejection(code) && self.direct(exchange.producer).batches[&key].count == 1)
                 }
