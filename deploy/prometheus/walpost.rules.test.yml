@@ -104,7 +104,10 @@ tests:
       - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="a:9464"}', values: "1e8x30 1e9+1e9x3 1e8x65"}
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "5e10x30 4.9e10-1e9x3 5e10x65"}
       - {series: 'walpost_retries_total{job="walpost", instance="a:9464", target="kafka", reason="stalled"}', values: "0x30 1+1x3 4x65"}
-    promql_expr_test: *nothing_ever
+    promql_expr_test:
+      - expr: 'sum by (alertname, severity) (count_over_time(ALERTS{alertstate="firing"}[100m]))'
+        eval_time: 100m
+        exp_samples: [{labels: '{alertname="WalpostEventsLate", severity="warning"}', value: 4}]
 
   - name: brokers stay unavailable until the slot is lost
     interval: 1m
@@ -199,7 +202,9 @@ tests:
       - {series: 'walpost_phantom_records_total{job="walpost", instance="c:9464", shard="0"}', values: "_x15 150x85"}
       - {series: 'process_start_time_seconds{job="walpost", instance="c:9464"}', values: "_x15 890x85"}
     promql_expr_test:
-      - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 14m, exp_samples: []}
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 14m
+        exp_samples: [{labels: '{alertname="WalpostEventsLate", instance="a:9464"}', value: 1}]
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
         eval_time: 20m
         exp_samples:
@@ -266,7 +271,9 @@ tests:
         exp_samples:
           - {labels: '{alertname="WalpostDecisionNeeded", state="gap"}', value: 1}
           - {labels: '{alertname="WalpostDecisionNeeded", state="publication_changed"}', value: 1}
-      - {expr: 'count by (alertname, state) (ALERTS{alertstate="firing"})', eval_time: 80m, exp_samples: []}
+      - expr: 'count by (alertname, state) (ALERTS{alertstate="firing"})'
+        eval_time: 80m
+        exp_samples: [{labels: '{alertname="WalpostEventsLate", state="recovering"}', value: 2}]
       - expr: 'count by (alertname, state) (ALERTS{alertstate="firing"})'
         eval_time: 100m
         exp_samples: [{labels: '{alertname="WalpostRecovering", state="recovering"}', value: 2}]
@@ -363,6 +370,7 @@ tests:
         eval_time: 1h
         exp_samples:
           - {labels: '{alertname="WalpostPositionNotRecorded", instance="a:9464"}', value: 1}
+          - {labels: '{alertname="WalpostEventsLate", instance="b:9464"}', value: 1}
           - {labels: '{alertname="WalpostClockSkew", instance="a:9464"}', value: 1}
 
   - name: pruning is configured, but no replica deletes rows

@@ -186,11 +186,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "An event at {{ $labels.instance }} has been waiting {{ $value | humanizeDuration }} for Kafka"
+          summary: "An event at {{ $labels.instance }} has been waiting {{ $value | humanizeDuration }} to reach Kafka"
           description: >-
-            Kafka has not acknowledged the event because brokers are unavailable, a topic rejects records, or the relay
-            is draining a backlog. The relay's /readyz names the topic and the error. No event is lost as long as
-            Postgres retains the WAL.
+            Brokers are unavailable, a topic rejects records, Postgres is decoding a large transaction, or the relay is
+            draining a backlog. The relay's /readyz names the cause. No event is lost as long as Postgres retains the
+            WAL.
           runbook: docs/alerts.md#walpoststalled
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpoststalled'
 
@@ -207,6 +207,23 @@ groups:
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpostgressilent'
 
       # --- Some events fail or are late.
+
+      # WalpostStalled takes over after five minutes, and WalpostRecovering after an hour.
+      - alert: WalpostEventsLate
+        expr: >-
+          (walpost_oldest_unconfirmed_age_seconds > 60 <= 360 unless ignoring (state) walpost_state{state="stopped"} == 1)
+          or (
+            walpost_state{state="recovering"} == 1 and walpost_state{state="recovering"} offset 1m == 1
+            unless walpost_state{state="recovering"} offset 1h == 1
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "Events at {{ $labels.instance }} have been waiting for more than a minute"
+          description: >-
+            The relay's /readyz names the cause. Such a delay often ends by itself, and another alert follows if it does
+            not.
+          runbook: docs/alerts.md#walposteventslate
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walposteventslate'
 
       - alert: WalpostParked
         expr: walpost_parked_messages > 0 and walpost_leader == 1
