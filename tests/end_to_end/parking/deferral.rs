@@ -116,3 +116,42 @@ fn discarding_the_last_event_of_a_missing_topic_ends_the_wait() {
     relay.wait_streaming();
     assert_eq!(outbox.sql.number(PARKED), 0);
 }
+
+#[test]
+fn a_revoked_acl_and_a_deleted_topic_hold_up_only_their_own_events_slow() {
+    let (kafka, postgres) = (Kafka::shared_with_scram(), Postgres::start_major(MAJOR));
+    let user = kafka.add_user();
+    for (producer, is_deleted) in [("librdkafka", false), ("direct", false), ("librdkafka", true), ("direct", true)] {
+        let outbox = NumberedOutbox::new(&postgres, kafka);
+        let (broken, healthy) = (&outbox.topic, format!("healthy-{}", unique()));
+        kafka.create_topic(&healthy, 1, &[]);
+        for topic in [broken, &healthy] {
+            kafka.grant(&user, "Write Read DescribeConfigs", topic);
+        }
+        let run = outbox.fixture.walpost("run").kafka_user(&user).env("WALPOST_KAFKA_PRODUCER", producer);
+        let relay = run.env("WALPOST_WINDOW_MESSAGES", "100").spawn();
+        outbox.insert([0]);
+        relay.wait_published(1, seconds(40));
+        if is_deleted {
+            kafka.delete_topic(broken);
+        } else {
+            // Kafka still lists the topic, so only a record shows whether it may be written.
+            kafka.revoke(&user, broken);
+            kafka.grant(&user, "Read DescribeConfigs", broken);
+        }
+        let rows = outbox.row("k", 1..=300);
+        outbox.sql.execute(&format!("{rows} {}", rows.replace(broken, &healthy)));
+        relay.wait_published(301, seconds(60));
+        relay.wait_state("waiting_for_topic", seconds(30));
+        if is_deleted {
+            kafka.create_topic(broken, 1, &[]);
+        } else {
+            let attempts = || relay.metric("walpost_retries_total", "reason=\"route\"");
+            let before = attempts();
+            wait_for(seconds(30), "another attempt", || attempts() > before);
+            kafka.grant(&user, "Write", broken);
+        }
+        outbox.wait_arrived(&(u64::from(is_deleted)..=300).collect::<Vec<_>>());
+        relay.wait_streaming();
+    }
+}
