@@ -210,9 +210,9 @@ impl ProducerContext for ReportingContext {
             }
             Err((error, message)) => {
                 let mut report = FailedReport::new(self.generation, ticket, code_of(error), self.record_of(message));
-                // SAFETY: the message is alive for the whole call, and its text is copied.
-                report.detail = unsafe { ffi::string(native::rd_kafka_message_produce_errstr(message.ptr())) };
-                report.detail.take_if(|detail| detail.is_empty());
+                // SAFETY: the message is alive for the whole call. librdkafka 2.16 has already freed a text from the
+                // broker, so only its own text for the valid records of a rejected batch may be read.
+                report.detail = unsafe { ffi::constant_string(native::rd_kafka_message_produce_errstr(message.ptr())) };
                 if self.is_event_hubs && report.code == Code::PolicyViolation {
                     report.code = Code::ThrottlingQuotaExceeded;
                     report.detail = Some(EVENT_HUBS_THROTTLES.to_owned());

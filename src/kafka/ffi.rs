@@ -114,3 +114,18 @@ pub(crate) unsafe fn headers<'m>(
         (!name.is_null()).then(|| (CStr::from_ptr(name).to_bytes(), bytes(value, size)))
     })
 }
+
+/// Copies the text only if it is a constant of the program or of a library.
+///
+/// # Safety
+///
+/// Such a constant must be terminated. Any other pointer may dangle.
+pub(crate) unsafe fn constant_string(text: *const c_char) -> Option<String> {
+    if text.is_null() {
+        return None;
+    }
+    let mut object = std::mem::MaybeUninit::<libc::Dl_info>::uninit();
+    // SAFETY: `dladdr` only compares the address with those of the loaded objects.
+    let is_constant = unsafe { libc::dladdr(text.cast(), object.as_mut_ptr()) } != 0;
+    if is_constant { unsafe { string(text) } } else { None }
+}

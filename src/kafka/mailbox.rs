@@ -150,7 +150,7 @@ impl FailedReport {
     pub fn text(&self) -> String {
         match &self.detail {
             Some(detail) => detail.clone(),
-            // librdkafka does not always pass on the broker's message.
+            // librdkafka does not pass on the broker's message.
             None if self.code == Code::InvalidRecord && self.record.key.is_none() => {
                 format!("{}; the record has no key, and a compacted topic requires one", self.code)
             }

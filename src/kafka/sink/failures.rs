@@ -200,6 +200,7 @@ impl KafkaSink {
         }
         // A producer that gets no id purges its own queue, and its reports mention only the purge.
         let fatal = self.producers.fatal_error().filter(|code| classify(*code, false, None) == FailureCause::Route);
+        let identified = self.identified_as_invalid(&failed);
         let mut problems = BTreeMap::new();
         let mut transient = false;
         let mut poison = 0;
@@ -208,7 +209,8 @@ impl KafkaSink {
                 report.code = fatal;
             }
             let topic = self.topics.id(&report.record.topic);
-            match classify(report.code, self.producers.was_alone_in_batch(&report.record), report.detail.as_deref()) {
+            let is_proven = identified.contains(&report.ticket) || self.producers.was_alone_in_batch(&report.record);
+            match classify(report.code, is_proven, report.detail.as_deref()) {
                 FailureCause::Poison(reason) => {
                     poison += 1;
                     deliveries.push(self.mark_poison(&report, reason));
@@ -243,6 +245,23 @@ impl KafkaSink {
         if !is_kept {
             self.restart_producer(now);
         }
+    }
+
+    /// Returns the tickets that are known to be invalid even without the broker's message. A batch fails as a whole, so this
+    /// applies to the only rejected record of a partition, and wherever the broker has cleared the other records.
+    fn identified_as_invalid(&mut self, failed: &[Box<FailedReport>]) -> BTreeSet<usize> {
+        let mut rejected = BTreeMap::<_, Vec<&FailedReport>>::new();
+        for report in failed {
+            if matches!(report.code, Code::InvalidRecord | Code::InvalidDifferentRecord | Code::InvalidTimestamp)
+                && let Some(entry) = self.pending.get_mut(report.ticket)
+            {
+                rejected.entry((entry.topic, entry.partition)).or_default().push(report);
+            }
+        }
+        let is_cleared =
+            |report: &&FailedReport| classify(report.code, false, report.detail.as_deref()) == FailureCause::NotAtFault;
+        rejected.retain(|_, reports| reports.len() == 1 || reports.iter().any(is_cleared));
+        rejected.into_values().flatten().filter(|report| !is_cleared(report)).map(|report| report.ticket).collect()
     }
 
     /// Replaces a producer that the relay needs, and that has not reached the cluster.

@@ -79,14 +79,18 @@ fn frequent_invalid_records_share_one_producer() {
     outbox.sql.execute("alter table outbox_messages alter aggregate_id drop not null");
     let relay = outbox.fixture.walpost("run").env("WALPOST_ON_NULL_KEY", "allow").spawn();
     for number in 1..=10 {
-        outbox.sql.execute(&outbox.row("keyless", [0]).replace("'keyless'", "null"));
-        outbox.insert([number]);
+        let keyless = outbox.row("keyless", [0]).replace("'keyless'", "null");
+        outbox.sql.execute(&format!("{keyless} {}", outbox.row("k", [number])));
         relay.wait_published(number, seconds(40));
     }
     wait_count(seconds(20), "parked rows", 10, || {
         outbox.sql.number("select count(*) from walpost.parked_messages") as u64
     });
     assert_eq!(outbox.arrived(), Vec::from_iter(1..=10));
+    let parked = outbox.fixture.walpost("parked list --json").succeeds(seconds(20)).json();
+    for message in parked["messages"].as_array().expect("a list") {
+        assert!(message["error"].to_string().to_lowercase().contains("compacted"), "{message}");
+    }
     assert_eq!(relay.metric("walpost_retries_total", "kafka"), Some(3.0), "{}", relay.log_tail());
     relay.stop();
 }
