@@ -321,7 +321,7 @@ impl KafkaSink {
         }
         self.overdue.on_errors(&mut inbox.broker_errors);
         if let Some(connection) = inbox.disconnect.take() {
-            self.brokers.on_disconnect(connection, self.pending.is_idle());
+            self.brokers.on_disconnect(connection, self.pending.is_idle(), now);
         }
         self.throttled += inbox.throttle_sum;
         if let Some(delay) = inbox.throttle.take()

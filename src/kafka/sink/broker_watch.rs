@@ -24,6 +24,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// An idle producer does not reconnect, so it never notices that the brokers are gone. They are asked this often
 /// instead.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(10);
+/// librdkafka reports a connection that is closed again and again at this interval.
+const DISCONNECT_REPORTED_EVERY: Duration = Duration::from_secs(30);
 /// Throttling is logged at most this often.
 const THROTTLE_WARNING_EVERY: Duration = Duration::from_secs(60);
 
@@ -38,6 +40,8 @@ pub(crate) struct BrokerWatch {
     recent_errors: RepeatFilter,
     /// A connection that a broker closed before it had answered, or while records were in flight.
     disconnect: Option<String>,
+    /// When a broker last closed a connection, unless another error has followed.
+    disconnected_at: Option<Instant>,
     /// The end of the latest delay that a broker has imposed.
     throttled_until: Option<Instant>,
     throttle_warned_at: Option<Instant>,
@@ -63,6 +67,7 @@ impl BrokerWatch {
             other_cluster: None,
             recent_errors: RepeatFilter::default(),
             disconnect: None,
+            disconnected_at: None,
             throttled_until: None,
             throttle_warned_at: None,
             under_min_isr: None,
@@ -103,7 +108,13 @@ impl BrokerWatch {
         self.throttled_until.is_some_and(|until| now <= until + SILENT_AFTER)
     }
 
-    pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool) {
+    /// Whether a broker accepts connections and closes them, as it does at its limit.
+    pub(crate) fn closes_connections(&self, now: Instant) -> bool {
+        self.disconnected_at.is_some_and(|at| now < at + DISCONNECT_REPORTED_EVERY)
+    }
+
+    pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool, now: Instant) {
+        self.disconnected_at = Some(now);
         if !idle || !self.has_answered() {
             self.disconnect = Some(connection);
         }
@@ -130,6 +141,9 @@ impl BrokerWatch {
     }
 
     pub(crate) fn on_error(&mut self, error: Option<Diagnosis>, now: Instant) {
+        if error.is_some() {
+            self.disconnected_at = None;
+        }
         if let Some(error) = error
             && (self.recent_errors.admit(&error.reason, now) || self.error.is_none() || !error.remedy.is_empty())
         {

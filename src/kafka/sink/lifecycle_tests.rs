@@ -23,6 +23,8 @@ struct Cluster {
     bootstrap: Option<&'static str>,
     /// Whether only the first producer gets acknowledgements.
     mutes_additional: bool,
+    /// The broker that acknowledges all records.
+    leader: i32,
     producers: u32,
     /// The role of each producer that is not closed, by generation.
     roles: BTreeMap<u32, PoolRole>,
@@ -150,15 +152,20 @@ impl Fixture {
 
     /// Offers records of this size at a rate that makes the pool grow, and returns how many are delivered.
     async fn run(&mut self, seconds: u32, records_per_step: usize, bytes: usize) -> usize {
+        self.run_steps(seconds * 50, records_per_step, bytes).await
+    }
+
+    async fn run_steps(&mut self, steps: u32, records_per_step: usize, bytes: usize) -> usize {
         let before = self.delivered;
-        for _ in 0..seconds * 50 {
+        for _ in 0..steps {
             tokio::time::advance(STEP).await;
             let mut cluster = self.client.cluster();
             let muted = cluster.mutes_additional;
+            let leader = cluster.leader;
             cluster.requests +=
                 BTreeSet::from_iter(cluster.queued.iter().map(|it| it.2.partition_hash % PARTITIONS)).len();
             for (generation, ticket, record) in cluster.queued.extract_if(.., |it| it.0 == 1 || !muted) {
-                self.client.1.acknowledged(generation, ticket, ticket as i64, Some(1), || record);
+                self.client.1.acknowledged(generation, ticket, ticket as i64, Some(leader), || record);
             }
             if std::mem::take(&mut cluster.is_probed) {
                 self.client
@@ -286,4 +293,20 @@ async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_deliv
         assert!(cluster.refreshed.is_superset(&[1, 2].into()));
     }
     assert!(fixture.sink.take_rebuilds().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pool_is_limited_at_once_only_if_the_silent_broker_answers_another_producer() {
+    for (answering, restarts) in [(0, 1), (1, 0)] {
+        let mut fixture = Fixture::new();
+        fixture.client.cluster().mutes_additional = true;
+        let is_one_used = |fixture: &Fixture| fixture.client.cluster().used.len() < 2;
+        while is_one_used(&fixture) {
+            assert!(fixture.sent < 4_000, "the pool does not grow");
+            fixture.run_steps(1, 4, 1).await;
+        }
+        fixture.client.cluster().leader = answering;
+        fixture.run(4, 4, 1).await;
+        assert_eq!(fixture.sink.take_rebuilds().len(), restarts);
+    }
 }

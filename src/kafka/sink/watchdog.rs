@@ -59,7 +59,12 @@ impl KafkaSink {
     pub(super) fn probe_if_overdue(&mut self, now: Instant) {
         let SinkPhase::Producing { .. } = self.mode else { return };
         let Some((_, &oldest)) = self.pending.in_flight().next() else { return };
-        if !self.brokers.is_throttled(now)
+        // A frozen broker does not answer a new producer either, and a drain would make all partitions wait for it.
+        let may_be_refused = self.overdue.own_broker_delivers(now)
+            || self.brokers.closes_connections(now)
+            || now > oldest.sent_at + self.timeouts.stall();
+        if may_be_refused
+            && !self.brokers.is_throttled(now)
             && let Some(limit) = self.producers.limit_if_refused(oldest.sent_at, now)
         {
             let text = format!(
