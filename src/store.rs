@@ -12,6 +12,7 @@ pub(crate) mod failovers;
 pub mod gaps;
 pub(crate) mod interval;
 pub(crate) mod leader;
+pub(crate) mod new_tables;
 pub(crate) mod notes;
 pub(crate) mod owner;
 pub mod parked;

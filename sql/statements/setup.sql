@@ -47,6 +47,13 @@ END $$
 -- name: publication_if_missing
 BEGIN IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = publication_text) THEN creation END IF; END
 
+-- name: table_if_missing
+BEGIN IF to_regclass(table_text) IS NULL THEN creation END IF; END
+
+-- name: payload_limit_if_missing
+BEGIN IF NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = table_text::regclass
+AND conname = 'outbox_messages_payload_limit') THEN creation END IF; END
+
 -- name: entry_if_missing
 -- A framework's reset drops the tables but keeps the publication. The first lock serializes this with a relay's setup.
 BEGIN LOCK TABLE outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;

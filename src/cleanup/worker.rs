@@ -139,7 +139,9 @@ impl TableWorker {
             || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN)
             || self.table.is_pattern_match() && self.warned.is_none()
             || self.table.is_development && self.warned.is_none();
-        self.is_retrying_quietly = !self.is_retrying_quietly && (is_brief || is_outdated);
+        // A first start passes through this state while it publishes the rows that precede the slot.
+        let is_recovering = matches!(error.cause(), Some(HorizonUnavailable::Recovering(_)));
+        self.is_retrying_quietly = !self.is_retrying_quietly && (is_brief || is_outdated || is_recovering);
         if (!self.is_retrying_quietly || is_last_pass) && !self.modes.is_empty() {
             self.report_failure(error);
         }

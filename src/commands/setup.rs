@@ -26,6 +26,7 @@ use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
 mod failover;
+mod first_rows;
 mod gap;
 mod install;
 mod migration;
@@ -212,8 +213,7 @@ pub struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    /// Sets up the outbox, with all its shards.
-    pub async fn run(&mut self, settings: &Settings) -> Fallible {
+    async fn run_steps(&mut self, settings: &Settings) -> Fallible {
         // This comes first, because Aurora's WAL functions fail until logical decoding is enabled.
         if !self.args.print {
             refuse_if(server::server(self.client).await?.without_decoding())?;

@@ -15,7 +15,7 @@ use crate::operations::shards;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
-use crate::store::{backlog, checkpoint, definition, interval, receipts, shard_layout, steps, take_over};
+use crate::store::{backlog, checkpoint, definition, interval, new_tables, receipts, shard_layout, steps, take_over};
 use crate::table::days::{self, PartitionSupply};
 use crate::units::counted;
 
@@ -144,7 +144,10 @@ impl TeardownArgs {
             })?;
             writeln!(out, "slot {name}: dropped")?;
         }
-        if database.checkpoint.is_some() {
+        if let Some(stored) = &database.checkpoint {
+            if !stored.is_unused() {
+                new_tables::forget_outbox(client, outbox).await?;
+            }
             checkpoint::end(client, name).await?;
             self.forget_evidence(client, name).await;
             let _ = backlog::forget(client, name).await;

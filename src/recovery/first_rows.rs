@@ -8,15 +8,14 @@ use crate::catalog::{InspectedTable, columns};
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
-use crate::store::checkpoint;
-use crate::store::table_list;
 use crate::store::table_list::RowRange;
+use crate::store::{checkpoint, new_tables, table_list};
 use crate::table::recovery;
 use crate::units::counted;
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Publishes `rows` of the tables, unless a relay has already streamed from the slot.
+/// Publishes `rows` of the tables and the first rows of the [`new_tables`], unless a relay has already streamed from the slot.
 pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[InspectedTable], rows: RowRange) -> Fallible {
     let checkpoint = match checkpoint::read(client, &outbox.postgres.slot).await {
         Err(error) if error.is_absent() => None,
@@ -25,6 +24,7 @@ pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[Inspecte
     let Some(checkpoint) = checkpoint.filter(|it| it.is_unused()) else { return Ok(()) };
     let mut is_needed = recovery::is_under_way(Some(&checkpoint));
     for InspectedTable { table, facts, .. } in tables {
+        let rows = new_tables::first_rows(new_tables::find(client, facts.oid).await?.as_ref(), rows);
         let (has_wanted, has_left) =
             rows.conditions(table, facts, &columns::mapping(table, facts)?).has_rows(client, facts).await?;
         is_needed |= has_wanted;

@@ -21,7 +21,7 @@ use crate::store::definition::JoinRecord;
 use crate::store::gaps::Gap;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{backlog, checkpoint, interval, shards};
+use crate::store::{backlog, checkpoint, interval, new_tables, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
@@ -164,12 +164,23 @@ impl Recovery<'_> {
         let horizon = if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None };
         let recent = order::of_new_rows(client, table, facts, &mapping, &columns, horizon).await?;
         let is_late_backfill = matches!(occasion, Occasion::Slot { is_late_backfill: true, .. });
+        let new_table = match self.kind {
+            RecoveryKind::FirstRows(_) => new_tables::find(client, facts.oid).await?,
+            _ => None,
+        };
+        let range = new_tables::first_rows(new_table.as_ref(), range);
         let is_left_to_slot = match occasion {
             // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
             _ if is_late_backfill => outbox.scope.condition.clone(),
-            // The slot may also repeat rows outside the interval, but an UPDATE makes xmin unfit to tell which.
+            // The slot may also repeat rows outside the interval, which can be identified only in a new table.
             Occasion::Slot { slot: SlotHandling::Keep, .. } => {
-                interval::read(client, table, facts, &mapping).await?.map(|interval| interval.contains)
+                let is_in_interval =
+                    interval::read(client, table, facts, &mapping).await?.map(|interval| interval.contains);
+                let is_in_slot = match (&new_table, &database.checkpoint) {
+                    (Some(new_table), Some(checkpoint)) => new_table.is_in_slot(facts, checkpoint.confirmed_lsn),
+                    _ => None,
+                };
+                is_in_interval.into_iter().chain(is_in_slot).reduce(|first, second| format!("({first}) OR ({second})"))
             }
             _ => None,
         };

@@ -119,6 +119,12 @@ impl TableReader {
         Ok(!self.connection.simple_query(&format!("SELECT 1 WHERE EXISTS ({select})")).await?.is_empty())
     }
 
+    /// Counts the rows that the transaction sees in a table.
+    pub(crate) async fn count(&mut self, table: &TableFacts) -> Result<Option<u64>, ConnectError> {
+        let rows = self.connection.simple_query(&format!("SELECT count(*) FROM {}", table.sql())).await?;
+        Ok(rows.into_iter().flatten().next().flatten().and_then(|count| count.parse().ok()))
+    }
+
     /// Creates a slot as the first step of a transaction, and returns its consistent point. The transaction sees
     /// everything that was committed before that point, and the slot sends everything after it. The slot persists even
     /// if the transaction is rolled back.

@@ -4,6 +4,7 @@ mod advice;
 mod first_errors;
 mod guide;
 mod installed;
+mod migration;
 mod neighbors;
 mod poolers;
 mod preconditions;

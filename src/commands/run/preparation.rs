@@ -1,5 +1,5 @@
-//! What `walpost run` does before a session: it runs the setup, publishes the first rows of tables that it has seen
-//! appear, and in development mode starts over after a reset.
+//! What `walpost run` does before a session: it runs the setup, publishes the first rows of new tables,
+//! and in development mode starts over after a reset.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
 use crate::catalog::{self, InspectedTable, Inspection, TableLookup, slot};
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
-use crate::config::Settings;
+use crate::config::{Outbox, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
@@ -20,6 +20,7 @@ use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::status::State;
+use crate::store::new_tables::{self, NewTable};
 use crate::store::table_list::{Moment, RowRange, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
 
@@ -31,6 +32,8 @@ pub(super) struct Preparation {
     is_brief: bool,
     /// The moment at which none of the tables existed.
     without_tables: Option<Moment>,
+    /// Whether a relay is known to have streamed from the slot.
+    has_streamed: bool,
 }
 
 impl SetupHook for Preparation {
@@ -69,18 +72,47 @@ impl SetupHook for Preparation {
 
 impl Preparation {
     pub(super) fn new(settings: Settings, args: &RunArgs) -> Preparation {
-        Preparation { settings, sets_up: args.setup || args.dev, is_brief: args.until_caught_up, without_tables: None }
+        Preparation {
+            settings,
+            sets_up: args.setup || args.dev,
+            is_brief: args.until_caught_up,
+            without_tables: None,
+            has_streamed: false,
+        }
     }
 
     async fn prepare_ordinary(&mut self, session: &SqlSession) -> Fallible {
         // The relay's own inspection reports a failure in more detail.
         let _ = self.note_missing_tables(session).await;
+        if !self.has_first_rows(session).await? {
+            return if self.sets_up { self.set_up(session).await } else { Ok(()) };
+        }
+        // A second setup would take a slot that is still being created for one that already receives rows.
+        if !new_tables::try_lock(session, &self.settings).await? {
+            let reason = "another relay is creating the slot or publishing the first rows";
+            return Err(Failure::new(FailureKind::Temporary, reason, ""));
+        }
+        let result = self.publish_first_rows(session).await;
+        let unlocked = new_tables::unlock(session, &self.settings).await;
+        result?;
+        Ok(unlocked?)
+    }
+
+    /// Returns whether rows from before the slot may have to be published.
+    async fn has_first_rows(&self, session: &SqlSession) -> Fallible<bool> {
+        if self.without_tables.is_some() {
+            return Ok(true);
+        }
+        Ok(!self.has_streamed && !new_tables::of_outbox(session, &self.settings).await?.is_empty())
+    }
+
+    async fn publish_first_rows(&mut self, session: &SqlSession) -> Fallible {
         if self.sets_up {
             self.set_up(session).await?;
         }
-        let Some(moment) = self.without_tables else { return Ok(()) };
         let outbox = &definition::apply(session, &self.settings).await?;
-        for shard in &shards::of(session, outbox).await? {
+        // The notes apply to all shards, so one process publishes for all of them.
+        for shard in &shards::of(session, &outbox.with_all_shards()).await? {
             // The relay's own inspection must not find a table or a slot that has appeared since this one.
             let database = inspect(session, shard).await?;
             database.require_table(outbox)?;
@@ -91,9 +123,14 @@ impl Preparation {
                 self.set_up(session).await?;
             }
             let tables = catalog::inspect_tables(session, session.server_version(), shard.tables()).await?;
-            if are_new(session, shard, &tables, moment).await? {
+            let noted = new_tables::of_outbox(session, &self.settings).await?;
+            if let Some(moment) = self.without_tables
+                && are_new(session, shard, &tables, moment).await?
+            {
                 first_rows::publish(session, shard, &tables, RowRange::Since(moment.time)).await?;
-            } else {
+            } else if !noted.is_empty() {
+                publish_noted(session, shard, &tables, &noted).await?;
+            } else if self.without_tables.is_some() {
                 tracing::warn!(
                     "the outbox may be an older table under a new name, so any rows from before the slot are not \
                      published; `walpost replay` can publish them"
@@ -101,14 +138,19 @@ impl Preparation {
             }
         }
         self.without_tables = None;
-        Ok(())
+        Ok(new_tables::forget_outbox(session, &self.settings).await?)
     }
 
     /// Remembers if a relay that has never streamed has no table. With `--setup`, that knowledge outlasts the process.
     async fn note_missing_tables(&mut self, session: &SqlSession) -> Fallible {
-        if self.settings.is_development
-            || matches!(checkpoint::read(session, &self.settings.postgres.slot).await, Ok(Some(it)) if !it.is_unused())
-        {
+        let checkpoint = checkpoint::read(session, &self.settings.postgres.slot).await;
+        let has_streamed = matches!(checkpoint, Ok(Some(checkpoint)) if !checkpoint.is_unused());
+        if has_streamed && !self.has_streamed {
+            // A table that a later migration has created was published from its first row on.
+            new_tables::forget_outbox(session, &self.settings).await?;
+        }
+        self.has_streamed = has_streamed;
+        if self.settings.is_development || has_streamed {
             self.without_tables = None;
             return Ok(());
         }
@@ -191,6 +233,25 @@ impl Preparation {
         let tables = catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
         first_rows::publish(session, outbox, &tables, RowRange::Unmarked).await
     }
+}
+
+/// Publishes the first rows of those tables that walpost's own SQL has created.
+async fn publish_noted(
+    session: &SqlSession,
+    outbox: &Outbox,
+    tables: &[InspectedTable],
+    noted: &[NewTable],
+) -> Fallible {
+    let are_all_noted = tables.iter().all(|table| noted.iter().any(|new| new.oid == table.facts.oid));
+    // Replacing the slot would lose the rows that it has missed of the other tables.
+    if !are_all_noted && !inspect(session, outbox).await?.has_intact_slot() {
+        tracing::warn!(
+            "the slot needs a recovery, which may omit the rows that new tables received before the slot; `walpost \
+             replay` can publish them"
+        );
+        return Ok(());
+    }
+    first_rows::publish(session, outbox, tables, RowRange::None).await
 }
 
 async fn are_new(

@@ -38,8 +38,9 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
     let brokers = broker.brokers();
     if args.setup && !args.dev && has_no_slot(&settings).await == Some(true) {
         tracing::warn!(
-            "this run creates the slot, so it leaves out the rows that are already in the table. To include them, use \
-             --dev in a fresh database, or run `walpost setup` before they are written"
+            "this run creates the slot, so it leaves out the rows that are already in the table, unless \
+             walpost's migration has created it. To include them, use --dev in a fresh database, or run `walpost \
+             setup` before they are written"
         );
     }
     // The slot may have advanced even if the run fails, so the records are printed in any case.

@@ -10,7 +10,7 @@ use crate::operations::slot_admin::refuse_if;
 use crate::relay::continuity;
 use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition::{self, DefinitionWriter};
-use crate::store::{checkpoint, interval};
+use crate::store::{checkpoint, interval, new_tables};
 use crate::table::days;
 use crate::table::polling_relay::unmarked_rows;
 
@@ -88,7 +88,7 @@ impl Setup<'_> {
         backlog: &SlotCreationSnapshot,
         remedy: &str,
     ) -> Fallible {
-        if self.args.publishes_first_rows {
+        if self.args.publishes_first_rows || new_tables::find(self.client, facts.oid).await?.is_some() {
             return Ok(());
         }
         let name = facts.sql();

@@ -12,7 +12,8 @@ use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{TablePattern, quote_ident, quote_literal};
 use crate::operations::connect;
-use crate::sql::fill;
+use crate::sql;
+use crate::store::new_tables;
 
 impl SetupArgs {
     pub(super) async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
@@ -71,6 +72,10 @@ impl SetupArgs {
             let words = [("outbox_messages", &*name), ("table_text", &quote_literal(&name)), ("table_entry", &entry)];
             step.sql = block(statement!(setup, entry_if_missing), table, &words);
         }
+        for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Table) {
+            let creation = format!("{} {}", step.sql, new_tables::note_statement(table, &name));
+            step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
+        }
         for object in self.install.iter().filter(|_| table.listed.entry == 0) {
             let mapping = columns::mapping(table, facts)?;
             let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
@@ -78,20 +83,23 @@ impl SetupArgs {
             if *object == OptionalObject::Record {
                 step.sql += &format!("\n{}", setup_plan::sequence_rights(&name));
             }
+            if *object == OptionalObject::PayloadLimit {
+                step.sql = unless_present(statement!(setup, payload_limit_if_missing), &name, &step.sql);
+            }
             steps.push(step);
         }
         Ok(steps)
     }
 }
 
-/// Returns a DO block on one line, because some migration tools split statements at a semicolon that ends a line.
+/// Returns a DO block that runs `creation` only once for a table. See [`sql::fill_line`] for the line breaks.
+fn unless_present(statement: &str, table: &str, creation: &str) -> String {
+    sql::block(statement, &[("table_text", &quote_literal(table)), ("creation", &creation.replace(";\n", "; "))])
+}
+
+/// Returns a DO block that refers to the publication.
 fn block(statement: &str, settings: &Settings, words: &[(&str, &str)]) -> String {
     let publication = &settings.postgres.publication;
     let own = [("publication_text", &*quote_literal(publication)), ("publication_name", &quote_ident(publication))];
-    let body = fill(&statement.replace('\n', " "), &[&own, words].concat());
-    if body.contains("$walpost$") {
-        format!("DO {};", quote_literal(&body))
-    } else {
-        format!("DO $walpost$ {body} $walpost$;")
-    }
+    sql::block(statement, &[&own, words].concat())
 }

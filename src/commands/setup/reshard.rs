@@ -142,6 +142,7 @@ impl Setup<'_> {
         if old.is_empty() {
             require_known_keys(client, outbox_name).await?;
         }
+        self.require_first_rows_published(outbox, &old).await?;
         let new = new_shards(outbox, &layout, count)?;
         // This list holds the row filter that each publication has after the switch.
         let mut filters = Vec::new();

@@ -1,13 +1,13 @@
 //! Creates the replication slot.
 
-use super::{APPLICATION_NAME, Setup};
+use super::{APPLICATION_NAME, Setup, first_rows};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::{Inspection, slot};
+use crate::catalog::{Inspection, TableFacts, slot};
 use crate::config::Outbox;
 use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
-use crate::postgres::Connector;
+use crate::postgres::{Client, Connector};
 use crate::store::backlog::SlotCreationSnapshot;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
@@ -21,6 +21,7 @@ impl Setup<'_> {
         database: &Inspection,
         recreate: bool,
     ) -> Fallible<Option<SlotCreationSnapshot>> {
+        let new_tables = self.tables_with_first_rows(outbox, database).await?;
         let client = self.client;
         let out = &mut self.out;
         let name = &outbox.postgres.slot;
@@ -38,7 +39,7 @@ impl Setup<'_> {
         }
         let connector = Connector::new(&outbox.postgres)?;
         let creation = async {
-            match create_with_snapshot(&connector, name).await {
+            match create_with_snapshot(client, &connector, name, &new_tables).await {
                 Some(created) => Ok(created),
                 // If this also fails, its error reports the reason.
                 None => slot::create(client, server.version, name, CREATION_TIMEOUT).await.map(|lsn| (lsn, None)),
@@ -61,7 +62,7 @@ impl Setup<'_> {
             created => created?,
         };
         write!(out, "slot {name}: created; it streams the rows that commit after {lsn}")?;
-        if !self.args.publishes_first_rows {
+        if !self.args.publishes_first_rows && new_tables.is_empty() {
             write!(out, ". Existing rows of {table} are not published")?;
         }
         writeln!(out)?;
@@ -98,11 +99,19 @@ fn sharding_remedy(role: &str) -> String {
 }
 
 /// Creates the slot over a replication connection, which is the only way to learn which rows committed before the slot.
-async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<SlotCreationSnapshot>)> {
+async fn create_with_snapshot(
+    client: &Client,
+    connector: &Connector,
+    name: &str,
+    new_tables: &[TableFacts],
+) -> Option<(Lsn, Option<SlotCreationSnapshot>)> {
     let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;
     let lsn = reader.create_slot(name).await.ok()?;
     let snapshot = reader.snapshot().await.ok();
+    if let Some(snapshot) = &snapshot {
+        first_rows::count(client, &mut reader, new_tables, lsn, snapshot).await;
+    }
     let _ = reader.end().await;
     Some((lsn, snapshot.map(SlotCreationSnapshot::of)))
 }

@@ -1,0 +1,65 @@
+//! A printed migration can run repeatedly, and the rows that its new table receives before the slot are published once.
+
+use kit::*;
+
+const PRINT: &str = "setup --print --without-slot --create-table --install payload-limit";
+
+fn add(outbox: &ShortPayloadOutbox, payload: u32) {
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', 'k', 'e', '{payload}')"
+    ));
+}
+
+#[test]
+fn the_rows_between_a_repeated_migration_and_the_first_start_are_published_once_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for table in ["", "--partition-by day"] {
+        let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+        let (role, url) = outbox.role(&postgres);
+        let migration =
+            outbox.walpost(&format!("{PRINT} --grants {role} {table}")).env("WALPOST_AFTER_PUBLISH", "mark");
+        let migration = migration.succeeds(seconds(30)).stdout;
+        let relations = "select count(*) from pg_class";
+        outbox.sql.execute(&migration);
+        let created = outbox.sql.number(relations);
+        add(&outbox, 1);
+        outbox.sql.execute(&migration);
+        assert_eq!(outbox.sql.number(relations), created);
+        outbox.set("DATABASE_URL", &url).run("run --setup --until-caught-up");
+        outbox.run("teardown --yes");
+        outbox.sql.execute(&migration);
+        outbox.run("setup");
+        add(&outbox, 2);
+        outbox.catch_up();
+        assert_eq!(outbox.published(), "1 2");
+    }
+}
+
+#[test]
+fn a_row_of_the_slot_is_not_published_from_the_table_unless_an_earlier_row_was_updated_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (is_updated, expected) in [(false, "1 2"), (true, "2 1 2")] {
+        let outbox = ShortPayloadOutbox::with(&postgres, "");
+        outbox.sql.execute(&outbox.run(PRINT).stdout);
+        outbox.sql.execute("alter table outbox_messages alter id restart 10");
+        add(&outbox, 1);
+        outbox.run("setup");
+        outbox.refuses("setup --shards 2", 78);
+        // A transaction that is open while the slot is created also commits a low id after it.
+        outbox.sql.execute("alter table outbox_messages alter id restart 1");
+        add(&outbox, 2);
+        outbox.sql.execute(&format!("update outbox_messages set topic = null where id = 10 and {is_updated}"));
+        outbox.catch_up();
+        assert_eq!(outbox.published(), expected);
+    }
+}
+
+#[test]
+fn the_rows_of_a_table_that_the_migration_did_not_create_are_not_published() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, include_str!("../../../sql/001_outbox_table.sql"));
+    add(&outbox, 1);
+    outbox.sql.execute(&outbox.run(PRINT).stdout);
+    outbox.run("run --setup --until-caught-up");
+    assert_eq!(outbox.published(), "");
+}
