@@ -111,7 +111,14 @@ class Reader:
 
     def _localize(self, commands: str) -> str:
         commands = re.sub(r"[\w.]+:9092\b", self.brokers, commands.replace(self.omitted, ""))
-        commands = re.sub(r"postgres://\S+", lambda _: f"'{self.create_database()}'", commands)
+        relay = f"{self.name}_relay"
+        if "postgres://relay:" in commands:
+            psql(self.server, f"CREATE ROLE {relay} LOGIN REPLICATION")
+            self.cleanup.callback(psql, self.server, f"DROP ROLE {relay}")
+            commands = commands.replace("--grants relay", f"--grants {relay}")
+        if "postgres://" in commands:
+            url = self.create_database()
+            commands = re.sub(r"postgres://(relay:)?\S+", lambda found: f"'{as_role(url, relay) if found[1] else url}'", commands)
         return commands.replace("WALPOST_SLOT=", f"WALPOST_SLOT={self.name}_").replace("outbox.event.order", self.topic)
 
     def _save(self, text: str) -> None:
@@ -149,6 +156,11 @@ class Reader:
                     os.killpg(shell.pid, signal.SIGKILL)
                 shell.wait()
                 print(Path(log.name).read_text(), flush=True)
+
+
+def as_role(database: str, role: str) -> str:
+    url = urlsplit(database)
+    return url._replace(netloc=f"{role}@{url.netloc.rpartition('@')[2]}").geturl()
 
 
 def expect(text: str, output: str) -> None:

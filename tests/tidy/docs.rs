@@ -7,6 +7,7 @@ use crate::{RepositoryFile, assert_no_violations, files, root};
 
 /// The programs that a shell block may run in addition to walpost, make and the repository's scripts.
 const KNOWN: &[&str] = &[
+    "alembic",
     "apt-get",
     "cargo",
     "cd",
@@ -35,6 +36,7 @@ const KNOWN: &[&str] = &[
     "mv",
     "mvn",
     "node",
+    "npx",
     "php",
     "phpunit",
     "pip",

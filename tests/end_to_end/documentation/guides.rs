@@ -36,6 +36,12 @@ fn the_django_guide_works_as_written() {
     follow(&["django"]);
 }
 
+#[test]
+#[ignore = "installs Alembic, Drizzle and Flyway; run with `make examples`"]
+fn the_migration_tools_create_the_outbox_and_keep_it() {
+    follow(&["alembic", "drizzle", "flyway"]);
+}
+
 fn follow(scenarios: &[&str]) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let binary = binary();

@@ -27,13 +27,16 @@ fn the_manual_shows_the_current_output() {
         "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('order', 4711, 'Placed', '{}')",
     );
     outbox.wait_horizon();
-    for (page, command) in
-        [("find.md", "find --key 4711 --since 2h"), ("monitoring.md", "status"), ("production.md", "doctor --all")]
-    {
+    for (page, command) in [("find.md", "find --key 4711 --since 2h"), ("monitoring.md", "status")] {
         let output = outbox.walpost(command).env("WALPOST_HTTP", &address).output(seconds(60)).stdout;
-        let printed = masked(&output.replace(&outbox.name, "orders"));
-        let (mut lines, shown) = (printed.lines(), shown(page, command));
-        let lacking = shown.iter().find(|line| !lines.any(|printed| printed == **line));
-        assert!(shown.len() > 1 && lacking.is_none(), "{page} shows {lacking:?}, but walpost prints:\n{output}");
+        assert_shown(page, command, &output.replace(&outbox.name, "orders"));
     }
+}
+
+/// Asserts that the lines which a page shows for a command occur in its output, in the same order.
+pub(super) fn assert_shown(page: &str, command: &str, output: &str) {
+    let printed = masked(output);
+    let (mut lines, shown) = (printed.lines(), shown(page, command));
+    let lacking = shown.iter().find(|line| !lines.any(|printed| printed == **line));
+    assert!(shown.len() > 1 && lacking.is_none(), "{page} shows {lacking:?}, but walpost prints:\n{output}");
 }

@@ -5,6 +5,8 @@ use std::fs;
 
 use kit::*;
 
+use super::output::assert_shown;
+
 /// The prefixes of the checks whose subjects the page covers.
 const COVERED: [&str; 9] = [
     "connection.",
@@ -25,7 +27,8 @@ fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor() {
     let kafka = Kafka::builder().brokers(3).secure(certificate(), &authority).property(AUTHORIZER).start();
     let postgres = Postgres::builder(MAJOR).tls(certificate()).start();
     let admin = postgres.sql("postgres");
-    admin.execute("create role owner login; create role billing login; create role backup login");
+    admin
+        .execute("create role owner login; create role app login; create role billing login; create role backup login");
     admin.execute("create database app owner owner");
     admin.execute("create database billing owner billing");
     // Without the page's grant, this role could dump everything but the schema walpost.
@@ -40,6 +43,7 @@ fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor() {
         .replace("db.example:5432", &format!("localhost:{}", postgres.port))
         .replace("kafka.example:9092", &kafka.secure_bootstrap())
         .replace("/etc/walpost", folder.to_str().expect("a plain path"))
+        .replace("walpost.sql", folder.join("walpost.sql").to_str().expect("a plain path"))
         .replace("\\\n", " ");
     let write = |name: &str, text: &str| fs::write(folder.join(name), text).expect("a writable folder");
     write("ca.pem", &authority.pem());
@@ -48,21 +52,22 @@ fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor() {
     // Until a relay has a port of its own, no command may use the page's port.
     let variables = BTreeMap::from([("WALPOST_HTTP".to_owned(), "off".to_owned())]);
     let mut shell = Shell { kafka: &kafka, variables, relays: Vec::new() };
-    let mut settings = String::new();
     for block in page.split("```").skip(1).step_by(2) {
         match block.split_once('\n').expect("a language") {
             ("sh", lines) => lines.lines().for_each(|line| shell.run(line)),
-            ("toml", section) => {
-                settings += section;
-                write("walpost.toml", &settings);
-            }
-            // These are the configuration of Prometheus, and output that `super::output` checks.
+            ("toml", settings) => write("walpost.toml", settings),
+            // These are the configuration of Prometheus, and output that is checked with its command.
             (language, _) => assert!(matches!(language, "yaml" | "text"), "{language}"),
         }
     }
 
     assert_eq!(shell.relays.len(), 2);
     assert_eq!(kafka.count(&["outbox.event.test"]), 1);
+    let too_large = "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+                     values ('test', '2', 'Tested', to_jsonb(repeat('x', 900000)))";
+    let refusal = Sql::connect(&postgres.url_as("app", "app")).try_execute(too_large).unwrap_err();
+    assert_eq!(refusal.code().map(|code| code.code()), Some("23514"));
+    shell.walpost(&["status", "--check"]).succeeds(seconds(60));
     let doctor = shell.walpost(&["doctor", "--json"]).succeeds(seconds(60));
     for name in ["server.wal_cap", "slot.recovery", "kafka.topic"] {
         assert_eq!(doctor.check(name).outcome, "ok", "{:?}", doctor.check(name));
@@ -87,39 +92,44 @@ struct Shell<'a> {
 
 impl Shell<'_> {
     fn run(&mut self, line: &str) {
-        let line =
-            self.variables.iter().fold(line.to_owned(), |line, (name, value)| line.replace(&format!("${name}"), value));
-        let words = shlex::split(&line).expect("balanced quotes");
+        let words = shlex::split(line).expect("balanced quotes");
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
             ["export", assignment] => {
                 let (name, value) = assignment.split_once('=').expect("an assignment");
                 self.variables.insert(name.to_owned(), value.to_owned());
             }
-            ["psql", url, "-c", statement] => Sql::connect(url).execute(statement),
-            ["psql", url, "-f", file] => {
+            ["psql", url, "-c", statements @ ..] => {
+                let sql = Sql::connect(url);
+                statements.iter().step_by(2).for_each(|statement| sql.execute(statement));
+            }
+            ["psql", url, .., "-f", file] => {
                 Sql::connect(url).execute(&fs::read_to_string(repository().join(file)).expect("a readable script"));
             }
             ["kafka-acls.sh", "--bootstrap-server", _, arguments @ ..] => self.kafka.acl(&arguments.join(" ")),
-            ["walpost", "run"] => self.start_relay(),
-            ["walpost", "find", ..] => {
-                self.relays[0].wait_published(1, seconds(60));
-                let found = self.walpost(&words[1..]).succeeds(seconds(60));
-                assert!(found.stdout.contains("published: "), "{found:?}");
+            ["echo", text, ">>", file] => {
+                let before = fs::read_to_string(file).expect("a readable file");
+                fs::write(file, format!("{before}{text}\n")).expect("a writable file");
+            }
+            ["walpost", arguments @ .., ">", file] => {
+                fs::write(file, self.walpost(arguments).succeeds(seconds(60)).stdout).expect("a writable file");
+            }
+            // The page runs this command on two hosts.
+            ["walpost", "run", ..] => {
+                self.start_relay(&words[1..]);
+                self.start_relay(&words[1..]);
             }
             ["walpost", arguments @ ..] => {
-                self.walpost(arguments).succeeds(seconds(60));
-            }
-            [assignment, "walpost", arguments @ ..] => {
-                let (name, value) = assignment.split_once('=').expect("an assignment");
-                self.walpost(arguments).env(name, value).succeeds(seconds(60));
+                self.relays[0].wait_published(1, seconds(60));
+                let output = self.walpost(arguments).succeeds(seconds(60)).stdout;
+                assert_shown("production.md", &arguments.join(" "), &output);
             }
             _ => panic!("the test cannot run {line}"),
         }
     }
 
-    fn start_relay(&mut self) {
-        let relay = self.walpost(&["run"]).spawn();
+    fn start_relay(&mut self, arguments: &[&str]) {
+        let relay = self.walpost(arguments).spawn();
         if self.relays.is_empty() {
             relay.wait_streaming();
             self.variables.insert("WALPOST_HTTP".to_owned(), format!("127.0.0.1:{}", relay.port));

@@ -1,0 +1,83 @@
+"""Follows the page on migration tools with separate roles, for the plain table and for daily partitions."""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from reader import Block, Reader, as_role, expect, psql, sections
+
+HERE = Path(__file__).resolve().parent
+PAGE = sections(HERE.parent.parent / "docs/guides/migrations.md")
+INSERT = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'Placed', '{}')"
+DRIZZLE_SCHEMA = """import { integer, pgTable } from "drizzle-orm/pg-core";
+export const orders = pgTable("orders", { id: integer().primaryKey() });
+"""
+
+
+def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
+    """The application writes one event before the relay's first start, and one after it."""
+    owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
+    psql(reader.server, f"CREATE ROLE {owner} LOGIN; CREATE ROLE {app} LOGIN; CREATE ROLE {relay} LOGIN REPLICATION")
+    reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
+    printing = PAGE["Migration tools"][0].text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
+    project, written = reader.directory, []
+    for kind, commands in [("plain", printing.replace("--partition-by day", "")), ("daily", printing)]:
+        reader.directory = project / kind
+        reader.directory.mkdir()
+        database = reader.create_database()
+        psql(database, f"ALTER DATABASE {urlsplit(database).path[1:]} OWNER TO {owner}")
+        reader.environment |= {
+            "OWNER_URL": as_role(database, owner),
+            "WALPOST_DATABASE_URL": as_role(database, relay),
+            "WALPOST_BROKERS": reader.brokers,
+            "WALPOST_SLOT": f"{reader.name}_{kind}",
+            "WALPOST_PRUNE_OLDER_THAN": "7d",
+        }
+        shell(reader, commands)
+        migrate(reader)
+        for _ in range(2):
+            psql(as_role(database, app), INSERT)
+            shell(reader, "walpost run --setup --until-caught-up")
+        written += psql(database, "SELECT message_id FROM outbox_messages ORDER BY id").split()
+    for message_id, record in zip(written, reader.records().splitlines(), strict=True):
+        expect(message_id, record)
+
+
+def with_alembic(reader: Reader) -> None:
+    revision, exclusion, commands = PAGE["Alembic"]
+    shell(reader, "alembic init migrations\nmv walpost.sql migrations/versions")
+    url = urlsplit(reader.environment["OWNER_URL"])._replace(scheme="postgresql+psycopg").geturl()
+    replace(reader.directory / "alembic.ini", "driver://user:pass@localhost/dbname", url)
+    script = reader.directory / "migrations/env.py"
+    replace(script, "target_metadata = None", f"import sqlalchemy\ntarget_metadata = sqlalchemy.MetaData()\n{exclusion.text}")
+    replace(script, "connection=connection,", "connection=connection, include_schemas=True, include_name=include_name,")
+    expect("No new upgrade operations", reader.follow([revision, commands]))
+
+
+def with_drizzle(reader: Reader) -> None:
+    configuration, sequence, commands = PAGE["Drizzle"]
+    (reader.directory / "schema.ts").write_text(DRIZZLE_SCHEMA)
+    reader.follow([configuration, Block("sh", "npx drizzle-kit generate\n"), sequence, commands])
+    expect("No schema changes", shell(reader, "npx drizzle-kit generate"))
+    expect("No changes detected", shell(reader, "npx drizzle-kit push --verbose"))
+
+
+def with_flyway(reader: Reader) -> None:
+    shutil.copy(HERE / "flyway/pom.xml", reader.directory)
+    (reader.directory / "src/main/resources/db/migration").mkdir(parents=True)
+    url = urlsplit(reader.environment["OWNER_URL"])
+    reader.environment["FLYWAY_URL"] = f"jdbc:postgresql://{url.netloc.rpartition('@')[2]}{url.path}"
+    reader.environment["FLYWAY_USER"] = str(url.username)
+    reader.environment.setdefault("MAVEN_OPTS", "-XX:TieredStopAtLevel=1")
+    expect("Successfully applied 1 migration", reader.follow(PAGE["Flyway"]))
+
+
+def shell(reader: Reader, commands: str) -> str:
+    return reader.follow([Block("sh", f"{commands}\n")])
+
+
+def replace(file: Path, old: str, new: str) -> None:
+    text = file.read_text()
+    expect(old, text)
+    file.write_text(text.replace(old, new))
