@@ -129,7 +129,9 @@ tests:
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="b:9464"}', values: "5e10x10 4.95e10-5e8x103"}
       - {series: 'walpost_slot_wal_status{job="walpost", instance="b:9464", status="unreserved"}', values: "0x110 1x3"}
     promql_expr_test:
-      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="WalpostEventsLate"}', value: 1}]
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 18m
         exp_samples: [{labels: '{alertname="WalpostStalled"}', value: 1}]
