@@ -108,6 +108,11 @@ impl WalpostCommand {
         self
     }
 
+    pub fn with_default_log_level(mut self) -> Self {
+        self.environment.retain(|(name, _)| name != "WALPOST_LOG_LEVEL");
+        self
+    }
+
     /// Sets an environment variable to a path.
     pub fn env_path(self, name: &str, path: &Path) -> Self {
         self.env(name, path.to_str().expect("a plain path"))

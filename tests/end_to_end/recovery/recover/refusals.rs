@@ -233,3 +233,19 @@ fn a_large_recovery_stays_within_the_memory_bound() {
     // The rows total 300 MB. The window is 32 MiB, and librdkafka holds another copy of the records in flight.
     assert!(peak > 0 && peak < 200 << 20, "{} MiB", peak >> 20);
 }
+
+#[test]
+fn the_manual_shows_the_preview_and_the_result() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.catch_up();
+    outbox.lose_slots();
+    outbox.add("1 2");
+    let without_numbers = |text: &str| text.replace(|digit: char| matches!(digit, '0'..='9' | 'A'..='F' | '.'), "");
+    let page = std::fs::read_to_string(repository().join("docs/recovery.md")).expect("the page");
+    for command in ["recover --dry-run", "recover --yes"] {
+        let printed = outbox.run(command).stdout.replace(&outbox.name, "orders");
+        assert!(without_numbers(&page).contains(&without_numbers(&printed)), "{printed}");
+    }
+}
