@@ -282,7 +282,9 @@ async fn the_users_linger_replaces_the_producers_of_a_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_delivers() {
-    let mut fixture = Fixture::new();
+    let mut settings = Settings::default();
+    settings.kafka.max_producers = 2;
+    let mut fixture = Fixture::with(settings);
     fixture.run(5, 4, 1).await;
     assert!(fixture.client.cluster().refreshed.is_empty());
     for (is_muted, limits) in [(true, [15, 60]), (false, [15, 15])] {
