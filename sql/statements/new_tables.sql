@@ -10,6 +10,13 @@ VALUES ('.new table ' || table_text::regclass::oid, jsonb_build_object(
 SELECT watches::text FROM walpost.table_lists
 WHERE starts_with(outbox, '.new table ') AND EXISTS (SELECT FROM pg_class WHERE oid = (watches ->> 'oid')::oid)
 
+-- name: count
+-- A table that was rewritten after the snapshot looks empty in it. pg_relation_filenode() ignores the snapshot.
+SELECT count(*) FROM outbox_messages HAVING NOT EXISTS (
+    SELECT FROM pg_class c
+    WHERE c.oid IN (SELECT outbox_oid::oid UNION SELECT relid::oid FROM pg_partition_tree(outbox_oid::oid))
+      AND c.relfilenode <> pg_relation_filenode(c.oid))
+
 -- name: add_slot
 -- $1 the table's oid, $2 the position at which a slot begins, $3 the rows that precede it.
 UPDATE walpost.table_lists SET watches = jsonb_set(watches, ARRAY['slots', $2::text], $3::text::jsonb)

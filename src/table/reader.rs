@@ -21,6 +21,7 @@ use crate::postgres::connect_error::ConnectError;
 use crate::postgres::error::ConnectionFailure;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, ProtocolError};
+use crate::sql::fill;
 use crate::units::Lsn;
 
 const FETCH_ROWS: usize = 1_000;
@@ -119,9 +120,10 @@ impl TableReader {
         Ok(!self.connection.simple_query(&format!("SELECT 1 WHERE EXISTS ({select})")).await?.is_empty())
     }
 
-    /// Counts the rows that the transaction sees in a table.
+    /// Counts the rows that the transaction sees in a table. Returns `None` if the table was rewritten after the snapshot.
     pub(crate) async fn count(&mut self, table: &TableFacts) -> Result<Option<u64>, ConnectError> {
-        let rows = self.connection.simple_query(&format!("SELECT count(*) FROM {}", table.sql())).await?;
+        let words = [("outbox_messages", &*table.sql()), ("outbox_oid", &table.oid.to_string())];
+        let rows = self.connection.simple_query(&fill(statement!(new_tables, count), &words)).await?;
         Ok(rows.into_iter().flatten().next().flatten().and_then(|count| count.parse().ok()))
     }
 

@@ -94,8 +94,7 @@ impl Setup<'_> {
 /// failure, some rows may be published twice, but none is lost.
 pub(super) async fn count(client: &Client, reader: &mut TableReader, tables: &[TableFacts], lsn: Lsn, snapshot: &str) {
     for table in tables {
-        // A table that was rewritten since the snapshot also looks empty.
-        if let Ok(Some(count @ 1..)) = reader.count(table).await {
+        if let Ok(Some(count)) = reader.count(table).await {
             let rows = RowsBeforeSlot { snapshot: snapshot.to_owned(), count };
             let _ = new_tables::add_slot(client, table.oid, lsn, &rows).await;
         }
