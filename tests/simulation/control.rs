@@ -3,6 +3,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -22,6 +23,7 @@ use walpost::relay::control::database::{
 use walpost::relay::control::{
     ControlConnection, ControlConnectionEvent, ControlConnectionRequest, ControlWorker, TableNews,
 };
+use walpost::status::State;
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::{ActionableMessage, ParkedSize, RetryBatchResults};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage};
@@ -29,6 +31,7 @@ use walpost::store::receipts::ReceiptQueue;
 use walpost::units::Lsn;
 
 use crate::log::RowId;
+use crate::plan::{Fault, SeedPlan};
 use crate::sql::SqlConnection;
 use crate::visibility;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
@@ -37,6 +40,7 @@ use crate::world::{PostgresStatus, SharedWorld, WorldState};
 #[derive(Clone)]
 pub struct SimulatedControl {
     pub world: SharedWorld,
+    pub relay: u32,
     pub holder: String,
     /// The server and the fingerprint with which the session began.
     pub streamed: DatabaseIdentity,
@@ -131,6 +135,28 @@ impl SimulatedControl {
     /// Runs a statement that takes no lock and no time.
     fn read<T>(&self, sql: &SqlConnection, work: impl FnOnce(&WorldState) -> T) -> Answer<T> {
         if sql.is_open() { Ok(work(&self.world.lock())) } else { Err(self.failure()) }
+    }
+
+    /// Checks that the relay counts every parked message, because it could otherwise exceed `parked.max_rows`. No request
+    /// may be pending. The slow statement of an abandoned connection can add messages at any time.
+    async fn check_parked_count(&self, sql: &SqlConnection) {
+        let has_slow_statements = |plan: &SeedPlan| plan.has(Fault::BlockStatements) || *plan.sql_delay.end() > 100;
+        if self.read(sql, |state| state.parked.is_empty() || has_slow_statements(&state.plan)).unwrap_or(true) {
+            return;
+        }
+        // The session first handles the events that it has been sent.
+        self.world.pass(Duration::from_millis(1)).await;
+        let is_open = sql.is_open();
+        let mut state = self.world.lock();
+        let relay = &state.relays[self.relay as usize];
+        let is_leader =
+            state.postgres.checkpoint.as_ref().is_some_and(|row| row.holder == Some(self.holder.clone().into()));
+        let status = relay.telemetry.status();
+        let is_listening = status.state == State::Streaming && !relay.was_frozen && !state.plan.has(Fault::HangStream);
+        let (counted, stored) = (status.parked.messages.unwrap_or(0), state.parked.size().messages);
+        if is_open && is_leader && is_listening && counted < stored {
+            state.violated(format!("relay {} counts only {counted} of {stored} parked messages", self.relay));
+        }
     }
 
     fn failure(&self) -> ConnectionFailure {
@@ -254,6 +280,11 @@ impl ControlDatabase for SimulatedControl {
     }
 
     async fn compare(&self, sql: &SqlConnection) -> Answer<(CheckpointOutcome, String)> {
+        let is_changed = self.world.lock().postgres.fingerprint() != self.fingerprint;
+        if is_changed && self.world.lock().rng.percent(50) {
+            // The migration that changes the publication also makes the statement fail.
+            return Err(self.failure());
+        }
         let epoch = self.epoch;
         self.commit(sql, move |state| (state.compare(epoch), state.postgres.fingerprint())).await
     }
@@ -291,6 +322,7 @@ impl ControlDatabase for SimulatedControl {
     }
 
     async fn observe(&mut self, sql: &SqlConnection) -> Answer<Observation> {
+        self.check_parked_count(sql).await;
         self.read(sql, |state| {
             // With so little space, an overdue checkpoint is soon bypassed.
             let safe_wal_size = state.streaming.is_some().then_some(2_000);

@@ -415,6 +415,7 @@ impl RelayProcess {
         drop(state);
         let control = SimulatedControl {
             world: self.world.clone(),
+            relay: self.number,
             holder,
             streamed: again.identity.clone(),
             fingerprint: again.fingerprint,

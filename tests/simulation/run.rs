@@ -290,6 +290,10 @@ impl WorldState {
         if status.state != expected || self.postgres.slot != SlotCondition::Usable {
             return false;
         }
+        if self.postgres.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.timeline != self.postgres.timeline) {
+            // The relay has yet to notice a failover.
+            return false;
+        }
         if stands {
             return relay.window.is_empty() || status.in_flight.messages.is_some();
         }

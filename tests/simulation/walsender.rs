@@ -102,12 +102,18 @@ impl Walsender {
         let world = self.world.clone();
         let relay = self.relay;
         let mut server = world.server.subscribe();
+        let timeline = world.lock().postgres.timeline;
         let reply = std::mem::take(&mut self.reply);
         let over = tokio::select! {
             biased;
             () = handle.cut.notified() => WalsenderExit::Gone,
             () = handle.hang.notified() => WalsenderExit::Hung,
-            _ = server.wait_for(|server| *server == PostgresStatus::Down) => WalsenderExit::Gone,
+            _ = server.wait_for(|server| *server == PostgresStatus::Down) => {
+                // A primary whose host has failed closes no connection.
+                let mut state = world.lock();
+                let is_silent = state.postgres.timeline != timeline && state.rng.percent(30);
+                if is_silent { WalsenderExit::Hung } else { WalsenderExit::Gone }
+            }
             over = take_status(&world, relay, &mut reading, &reply) => over,
             () = self.send(&mut writing, begin, &reply) => WalsenderExit::Gone,
         };
@@ -136,12 +142,17 @@ impl Walsender {
         let world = self.world.clone();
         let mut next = world.lock().log.from(begin);
         let mut relation_sent = false;
+        let mut fingerprint = world.lock().postgres.fingerprint;
         let mut asks_at = Instant::now() + ASKS_AFTER;
         let mut server = world.server.subscribe();
         loop {
             let grown = world.log_grown.notified();
             let out = {
                 let mut state = world.lock();
+                if fingerprint != state.postgres.fingerprint {
+                    fingerprint = state.postgres.fingerprint;
+                    relation_sent = false;
+                }
                 if state.relays[self.relay as usize].sent_copy_done {
                     self.bytes_until_cut = u64::MAX;
                     Some(([message(b'c', b""), message(b'C', b"COPY 0\0"), message(b'Z', b"I")].concat(), CLOSE_WAIT))
