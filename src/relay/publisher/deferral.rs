@@ -24,6 +24,7 @@ use crate::store::parked_queues::{StreamPosition, kept_bytes};
 const RECOUNT_AFTER: Duration = Duration::from_secs(1);
 /// A poll skips nothing at this interval, and so notices messages that were deleted by hand.
 const SKIP_FOR_AT_MOST: Duration = Duration::from_secs(300);
+const COPIED_BYTES_MAX: usize = 128 * 1024;
 
 /// The topics for which parked messages are waiting.
 #[derive(Default)]
@@ -196,6 +197,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let accepts = |topic: &Arc<str>| !self.deferral.skips(topic) && self.sink.blocked_topic(topic).is_none();
         self.deferral.is_draining = self.parking.queues.deferred_topics().any(accepts);
     }
+}
+
+/// Copies a row that may wait for hours. A small frame is a slice of the socket's buffer, all of which it keeps in memory.
+pub(super) fn detached(row: &Row) -> Row {
+    let mut row = row.clone();
+    if row.frame.len() <= COPIED_BYTES_MAX {
+        row.frame = Bytes::copy_from_slice(&row.frame);
+    }
+    row
 }
 
 /// Such a value would be parked as a reference to its row, which the application may delete. It waits in the WAL instead.
