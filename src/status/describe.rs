@@ -106,12 +106,15 @@ fn headroom(status: &Status) -> Option<String> {
 }
 
 fn oldest(status: &Status) -> Option<String> {
-    let age = human_seconds(status.oldest_unconfirmed_seconds.filter(|_| status.reads_rows())?);
-    Some(if status.in_flight.messages == Some(0) {
-        "no row is in flight".to_owned()
-    } else {
-        format!("waiting for {age}")
-    })
+    if !status.reads_rows() {
+        return None;
+    }
+    let seconds = status.oldest_unconfirmed_seconds?;
+    // An event can also wait in the WAL, or for its topic.
+    if status.in_flight.messages == Some(0) && seconds < 2.0 {
+        return Some("no row is in flight".to_owned());
+    }
+    Some(format!("waiting for {}", human_seconds(seconds)))
 }
 
 fn in_flight(status: &Status) -> Option<String> {

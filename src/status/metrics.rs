@@ -289,7 +289,7 @@ impl Metrics {
             in_flight_bytes: gauge("walpost_in_flight_bytes", "Bytes of the rows read and not yet acknowledged."),
             oldest_unconfirmed_age: unknown(
                 "walpost_oldest_unconfirmed_age_seconds",
-                "Age of the oldest row that was read and is not yet acknowledged. 0 if there is none.",
+                "Age of the oldest row that is known to be waiting for Postgres or Kafka. 0 if there is none.",
             ),
             confirmed_flush_age: unknown(
                 "walpost_confirmed_flush_age_seconds",
