@@ -119,7 +119,7 @@ postgres: ## the replication protocol and the tests of SQL statements, on Postgr
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
 # These tests run the built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
-# .config/nextest.toml decides which of them are quick. The second target runs all others.
+# The second target runs the torture, the packages, and the tests whose names end with _slow.
 on_servers = $(nextest) --test end_to_end --test library --test torture --test packaging
 quick-on-servers:
 	$(on_servers) --profile quick

@@ -10,7 +10,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use kit::*;
 
 #[test]
-fn every_major_version_of_postgres_starts_stops_and_comes_back() {
+fn every_major_version_of_postgres_starts_stops_and_comes_back_slow() {
     for major in MAJORS {
         let mut postgres = Postgres::start_major(major);
         let sql = postgres.create_database("app");
@@ -32,7 +32,7 @@ fn every_major_version_of_postgres_starts_stops_and_comes_back() {
 }
 
 #[test]
-fn both_clients_see_what_was_produced() {
+fn both_clients_see_what_was_produced_slow() {
     let kafka = Kafka::shared();
     kafka.create_topic("kit.both", 2, &[]);
     let producer: BaseProducer = kafka.client_config().create().expect("a producer");
@@ -60,7 +60,7 @@ fn both_clients_see_what_was_produced() {
 }
 
 #[test]
-fn a_private_broker_survives_kills_freezes_and_restarts() {
+fn a_private_broker_survives_kills_freezes_and_restarts_slow() {
     let mut kafka = Kafka::start_own();
     kafka.create_topic("kit.own", 3, &[("max.message.bytes", "20000")]);
     kafka.alter_topic("kit.own", &[("max.message.bytes", "30000")]);
@@ -76,7 +76,7 @@ fn a_private_broker_survives_kills_freezes_and_restarts() {
 
 /// A test that fails or is killed ends its turn in the same way, without resuming the broker.
 #[test]
-fn a_turn_begins_with_a_working_broker_without_topics() {
+fn a_turn_begins_with_a_working_broker_without_topics_slow() {
     let first = Kafka::turn_on_one_broker();
     first.create_topic("kit.turn", 1, &[]);
     let address = first.bootstrap();
@@ -96,7 +96,7 @@ fn a_turn_begins_with_a_working_broker_without_topics() {
 /// A client that bootstraps from the proxies reaches every broker through them, even if one of the three brokers is
 /// down.
 #[test]
-fn three_brokers_behind_proxies_survive_the_loss_of_one() {
+fn three_brokers_behind_proxies_survive_the_loss_of_one_slow() {
     let mut kafka =
         Kafka::builder().brokers(3).heap("256m").proxied().property("broker.session.timeout.ms=6000").start();
     kafka.create_topic("kit.three", 3, &[("min.insync.replicas", "2")]);
@@ -123,7 +123,7 @@ fn three_brokers_behind_proxies_survive_the_loss_of_one() {
 }
 
 #[test]
-fn a_proxy_cuts_freezes_and_delays() {
+fn a_proxy_cuts_freezes_and_delays_slow() {
     let echo = TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy = Proxy::before(echo.local_addr().expect("an address").port());
     std::thread::spawn(move || {
@@ -170,7 +170,7 @@ fn a_proxy_cuts_freezes_and_delays() {
 }
 
 #[test]
-fn test_servers_require_tls_and_scram_when_configured() {
+fn test_servers_require_tls_and_scram_when_configured_slow() {
     let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
     let mut config = rdkafka::ClientConfig::new();
     config.set("bootstrap.servers", kafka.secure_bootstrap()).set("security.protocol", "SASL_SSL");
@@ -196,7 +196,7 @@ fn test_servers_require_tls_and_scram_when_configured() {
 }
 
 #[test]
-fn the_workload_reports_exactly_the_committed_rows() {
+fn the_workload_reports_exactly_the_committed_rows_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for table in TABLES {
         let database = format!("db_{}", unique());
@@ -215,7 +215,7 @@ fn the_workload_reports_exactly_the_committed_rows() {
 }
 
 #[test]
-fn the_verifier_sees_each_fault() {
+fn the_verifier_sees_each_fault_slow() {
     let row = |id: &str, sequence| ExpectedRecord {
         id: id.into(),
         topic: "t".into(),
@@ -253,7 +253,7 @@ fn the_verifier_sees_each_fault() {
 }
 
 #[test]
-fn a_wait_outlasts_its_patience_while_a_child_works_and_fails_once_nothing_does() {
+fn a_wait_outlasts_its_patience_while_a_child_works_and_fails_once_nothing_does_slow() {
     let began = Instant::now();
     let worker = Process::spawn("a busy loop", std::process::Command::new("sh").args(["-c", "while :; do :; done"]));
     wait_for(seconds(1), "three times the patience", || began.elapsed() > seconds(3));
@@ -294,7 +294,7 @@ fn audit_after(major: u32, statement: &str, waiver: &str) -> Option<String> {
 }
 
 #[test]
-fn the_audit_finds_each_cleaned_row_without_a_record_of_its_own() {
+fn the_audit_finds_each_cleaned_row_without_a_record_of_its_own_slow() {
     let published = "update events set sent = true where channel = 'kafka'; delete from events where sent";
     assert_eq!(audit_after(MAJOR, published, "nothing"), None);
     assert_eq!(audit_after(MAJOR, "delete from events where id = 4", "unsent"), None);

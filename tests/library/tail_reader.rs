@@ -134,7 +134,7 @@ impl RecordWriter {
 }
 
 #[test]
-fn records_that_a_relay_wrote_are_found() {
+fn records_that_a_relay_wrote_are_found_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -170,7 +170,7 @@ fn records_that_a_relay_wrote_are_found() {
 }
 
 #[test]
-fn a_long_tail_is_found_among_foreign_records() {
+fn a_long_tail_is_found_among_foreign_records_slow() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.long.{}", unique()));
     kafka.create_topic(&topic, 1, &[]);
     let writer = RecordWriter::new(kafka);
@@ -195,7 +195,7 @@ fn a_long_tail_is_found_among_foreign_records() {
 }
 
 #[test]
-fn a_truncated_or_compacted_partition_is_read_across_its_gaps() {
+fn a_truncated_or_compacted_partition_is_read_across_its_gaps_slow() {
     let cleaner = "log.cleaner.enable=true\nlog.cleaner.backoff.ms=100\nlog.cleaner.min.compaction.lag.ms=0";
     let kafka = Kafka::builder().property(cleaner).start();
     let (writer, client) = (RecordWriter::new(&kafka), ReadBackClient::plain(&kafka));
@@ -233,7 +233,7 @@ fn a_truncated_or_compacted_partition_is_read_across_its_gaps() {
 /// A transaction marker occupies an offset but is not a record, so a consumer never receives a record at the last
 /// offset.
 #[test]
-fn transaction_markers_do_not_block_the_reader() {
+fn transaction_markers_do_not_block_the_reader_slow() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.transactions.{}", unique()));
     kafka.create_topic(&topic, 3, &[]);
     let writer = RecordWriter::new(kafka);
@@ -270,7 +270,7 @@ fn transaction_markers_do_not_block_the_reader() {
 }
 
 #[test]
-fn records_larger_than_a_fetch_are_read() {
+fn records_larger_than_a_fetch_are_read_slow() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.large.{}", unique()));
     kafka.create_topic(&topic, 1, &[]);
     let writer = RecordWriter { value: "x".repeat(900_000), ..RecordWriter::new(kafka) };
@@ -353,7 +353,7 @@ fn measured<T>(work: impl FnOnce() -> T) -> (T, Duration, i64) {
 }
 
 #[test]
-fn reading_needs_the_read_acl_and_no_consumer_group() {
+fn reading_needs_the_read_acl_and_no_consumer_group_slow() {
     let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
     let user = kafka.add_user();
     let names = ["orders", "empty", "hidden"].map(|name| format!("{name}-{}", unique()));
@@ -391,7 +391,7 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
 }
 
 #[test]
-fn a_frozen_broker_blocks_the_reader_for_a_bounded_time() {
+fn a_frozen_broker_blocks_the_reader_for_a_bounded_time_slow() {
     let kafka = Kafka::turn_on_one_broker();
     kafka.create_topic("orders", 1, &[]);
     RecordWriter::new(&kafka).own("orders", 0, 0..50_000);

@@ -244,7 +244,7 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
 }
 
 #[test]
-fn a_relay_that_ends_when_caught_up_has_marked_its_rows() {
+fn a_relay_that_ends_when_caught_up_has_marked_its_rows_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.set("AFTER_PUBLISH", "mark").run("setup");
@@ -254,7 +254,7 @@ fn a_relay_that_ends_when_caught_up_has_marked_its_rows() {
 }
 
 #[test]
-fn a_dead_connection_of_clean_up_is_replaced() {
+fn a_dead_connection_of_clean_up_is_replaced_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     let proxy = Proxy::before(postgres.port);

@@ -41,7 +41,7 @@ fn run_first(has_property: impl Fn(&Plan) -> bool) {
 }
 
 #[test]
-fn only_rows_in_kafka_are_cleaned_up_with_a_backfill_and_shards() {
+fn only_rows_in_kafka_are_cleaned_up_with_a_backfill_and_shards_slow() {
     run_first(|plan| plan.features.shards > 1 && plan.features.has_earlier_rows && plan.steps[0] == Step::Backfill);
 }
 
@@ -51,7 +51,7 @@ fn only_rows_in_kafka_are_cleaned_up_with_reused_ids() {
 }
 
 #[test]
-fn only_rows_in_kafka_are_cleaned_up_with_commands_beside_a_relay() {
+fn only_rows_in_kafka_are_cleaned_up_with_commands_beside_a_relay_slow() {
     run_first(|plan| {
         plan.steps.iter().any(|step| matches!(step, Step::AcceptGap(Moment::Starting, _)))
             && plan.steps.iter().any(|step| matches!(step, Step::TakeOver(..)))

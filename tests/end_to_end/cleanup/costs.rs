@@ -12,7 +12,7 @@ fn rows_read(outbox: &ShortPayloadOutbox, tables: &str) -> i64 {
 }
 
 #[test]
-fn receipts_are_kept_or_removed_without_reading_all_of_their_rows() {
+fn receipts_are_kept_or_removed_without_reading_all_of_their_rows_slow() {
     let postgres = Postgres::start_major(17);
     let table =
         format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
@@ -34,7 +34,7 @@ fn receipts_are_kept_or_removed_without_reading_all_of_their_rows() {
 }
 
 #[test]
-fn marking_by_a_composite_key_reads_only_the_marked_rows() {
+fn marking_by_a_composite_key_reads_only_the_marked_rows_slow() {
     let postgres = Postgres::start_major(17);
     let mut statements = format!(
         "create table outbox_messages (id uuid default gen_random_uuid(), {EVENT_COLUMNS}, published_at timestamptz,
@@ -62,7 +62,7 @@ fn marking_by_a_composite_key_reads_only_the_marked_rows() {
 }
 
 #[test]
-fn doctor_names_the_index_that_cleanup_lacks() {
+fn doctor_names_the_index_that_cleanup_lacks_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox =
         ShortPayloadOutbox::with(&postgres, &format!("create table outbox_messages (id serial, {EVENT_COLUMNS})"));
@@ -72,7 +72,7 @@ fn doctor_names_the_index_that_cleanup_lacks() {
 }
 
 #[test]
-fn a_request_reads_only_its_own_parked_queue() {
+fn a_request_reads_only_its_own_parked_queue_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
@@ -98,7 +98,7 @@ fn a_request_reads_only_its_own_parked_queue() {
 }
 
 #[test]
-fn a_start_reads_each_parked_message_at_most_three_times() {
+fn a_start_reads_each_parked_message_at_most_three_times_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
@@ -114,7 +114,7 @@ fn a_start_reads_each_parked_message_at_most_three_times() {
 }
 
 #[test]
-fn a_parked_message_does_not_make_a_start_or_its_retry_read_the_marked_rows() {
+fn a_parked_message_does_not_make_a_start_or_its_retry_read_the_marked_rows_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let table =
         format!("create table outbox_messages (id serial primary key, {EVENT_COLUMNS}, published_at timestamptz)");
@@ -145,7 +145,7 @@ fn a_parked_message_does_not_make_a_start_or_its_retry_read_the_marked_rows() {
 
 /// There are more tables than can be in a pass or keep their inspections.
 #[test]
-fn cleanup_reaches_each_of_many_tables() {
+fn cleanup_reaches_each_of_many_tables_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let each = |statement: &str, between| {
         Vec::from_iter((0..210).map(|n| statement.replace('#', &n.to_string()))).join(between)
@@ -166,7 +166,7 @@ fn cleanup_reaches_each_of_many_tables() {
 }
 
 #[test]
-fn the_batches_of_a_large_retry_do_not_read_the_remaining_messages() {
+fn the_batches_of_a_large_retry_do_not_read_the_remaining_messages_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");

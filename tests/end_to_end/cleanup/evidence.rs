@@ -90,7 +90,7 @@ fn a_receipt_does_not_match_another_row_with_the_same_id() {
 }
 
 #[test]
-fn receipts_match_their_rows_for_every_type_and_version() {
+fn receipts_match_their_rows_for_every_type_and_version_slow() {
     for major in [MAJORS[0], MAJORS[MAJORS.len() - 1]] {
         let postgres = Postgres::start_major(major);
         let mut outbox = ShortPayloadOutbox::with(
@@ -109,7 +109,7 @@ fn receipts_match_their_rows_for_every_type_and_version() {
 }
 
 #[test]
-fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent() {
+fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for policy in ["skip", "dead_letter"] {
         let mut outbox = ShortPayloadOutbox::new(

@@ -113,7 +113,7 @@ fn a_parked_message_does_not_stand_for_the_same_event_in_another_topic() {
 }
 
 #[test]
-fn json_that_sql_cannot_read_stops_neither_pruning_nor_a_replay() {
+fn json_that_sql_cannot_read_stops_neither_pruning_nor_a_replay_slow() {
     let broken = "{broken}";
     for major in [MAJORS[0], MAJOR] {
         let postgres = Postgres::start_major(major);

@@ -94,7 +94,7 @@ fn rows_without_receipts_are_swept_once_for_each_setting() {
 }
 
 #[test]
-fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery() {
+fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, table) in
         [("setup", "outbox_messages"), ("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")]
@@ -125,7 +125,7 @@ fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery()
 }
 
 #[test]
-fn the_rows_that_a_removed_filter_has_excluded_are_kept() {
+fn the_rows_that_a_removed_filter_has_excluded_are_kept_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let columns =
         format!("id bigserial primary key, message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS}");

@@ -6,7 +6,7 @@ const MARK: &str = "published_at timestamptz";
 const UNMARKED: &str = "published_at is null";
 
 #[test]
-fn an_owner_without_replication_and_a_relay_role_together_can_mark() {
+fn an_owner_without_replication_and_a_relay_role_together_can_mark_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, MARK);
     let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));

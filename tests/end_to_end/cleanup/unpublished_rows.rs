@@ -76,7 +76,7 @@ fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
 }
 
 #[test]
-fn an_outbox_keeps_its_row_filter_when_it_is_divided_and_merged() {
+fn an_outbox_keeps_its_row_filter_when_it_is_divided_and_merged_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let rows = OutboxWithOldRows::new(&postgres);
     let filter = "event_type = 'event' OR event_type LIKE 'wanted%'";
@@ -204,7 +204,7 @@ fn earlier_rows_are_deleted_only_if_their_shard_was_backfilled() {
 }
 
 #[test]
-fn a_recovery_after_a_change_of_the_publication_keeps_the_evidence_unless_a_filter_was_removed() {
+fn a_recovery_after_a_change_of_the_publication_keeps_the_evidence_unless_a_filter_was_removed_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (filter, cause, repair, left) in [
         ("", "set (publish = '')", "set (publish = 'insert')", ""),

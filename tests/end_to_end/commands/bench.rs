@@ -15,7 +15,7 @@ fn left_behind(sql: &Sql) -> String {
 }
 
 #[test]
-fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up() {
+fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let command = |arguments: &str| walpost(arguments).postgres(&postgres, "postgres").kafka(kafka);
     let sql = Sql::connect(&postgres.url("postgres"));
@@ -49,7 +49,7 @@ fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up() {
 }
 
 #[test]
-fn bench_compares_both_producers() {
+fn bench_compares_both_producers_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let bench =
         || walpost("bench --compare-producers --rows 500 --rate 0").postgres(&postgres, "postgres").kafka(kafka);
@@ -71,7 +71,7 @@ fn bench_compares_both_producers() {
 
 /// A setting for the user's own table must not prevent the scratch table from being read.
 #[test]
-fn bench_ignores_the_column_settings_of_the_users_table() {
+fn bench_ignores_the_column_settings_of_the_users_table_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let command = walpost("bench --rows 10 --rate 0 --json").postgres(&postgres, "postgres").kafka(kafka);
     let command = command.env("WALPOST_HEADERS_COLUMNS", "tenant=tenant_id").env("WALPOST_COLUMNS_PAYLOAD", "body");
@@ -80,7 +80,7 @@ fn bench_ignores_the_column_settings_of_the_users_table() {
 }
 
 #[test]
-fn an_interrupted_bench_removes_only_what_it_created() {
+fn an_interrupted_bench_removes_only_what_it_created_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let before = left_behind(&fixture.sql());

@@ -103,7 +103,7 @@ fn the_rows_of_many_keys_are_found_in_one_pass() {
 }
 
 #[test]
-fn a_large_scan_is_announced_and_text_never_controls_the_terminal() {
+fn a_large_scan_is_announced_and_text_never_controls_the_terminal_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox

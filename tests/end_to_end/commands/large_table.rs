@@ -29,7 +29,7 @@ fn assert_reads_little(outbox: &ShortPayloadOutbox, commands: &[(&str, &str)]) {
 }
 
 #[test]
-fn daily_partitions_are_not_read_whole() {
+fn daily_partitions_are_not_read_whole_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").conf("timezone = 'UTC'").start();
     let table = std::fs::read_to_string(repository().join("sql/001_outbox_table_by_day.sql")).unwrap();
     let outbox = ShortPayloadOutbox::with(&postgres, &table);
@@ -56,7 +56,7 @@ fn daily_partitions_are_not_read_whole() {
 }
 
 #[test]
-fn a_table_with_a_uuid_key_is_not_read_whole() {
+fn a_table_with_a_uuid_key_is_not_read_whole_slow() {
     const ROWS: i64 = 40_000;
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let table = "create table outbox_messages (id uuid primary key default gen_random_uuid(), aggregate_id text, \
@@ -97,7 +97,7 @@ fn a_table_with_a_uuid_key_is_not_read_whole() {
 }
 
 #[test]
-fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows() {
+fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").start();
     let table = std::fs::read_to_string(repository().join("sql/001_outbox_table.sql")).unwrap();
     let outbox = ShortPayloadOutbox::with(&postgres, &table);

@@ -19,7 +19,7 @@ fn publish(outbox: &ShortPayloadOutbox) {
 }
 
 #[test]
-fn the_three_commands_have_the_same_options() {
+fn the_three_commands_have_the_same_options_slow() {
     let postgres = Postgres::start_major(MAJOR);
     // With a row filter, the evidence consists of receipts instead of the horizon.
     for filter in [None, Some("aggregate_id <> 'none'")] {

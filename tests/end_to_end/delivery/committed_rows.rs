@@ -5,32 +5,32 @@
 use kit::*;
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_14() {
+fn exactly_the_committed_rows_arrive_from_postgres_14_slow() {
     all_four_tables(14);
 }
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_15() {
+fn exactly_the_committed_rows_arrive_from_postgres_15_slow() {
     all_four_tables(15);
 }
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_16() {
+fn exactly_the_committed_rows_arrive_from_postgres_16_slow() {
     all_four_tables(16);
 }
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_17() {
+fn exactly_the_committed_rows_arrive_from_postgres_17_slow() {
     all_four_tables(17);
 }
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_18() {
+fn exactly_the_committed_rows_arrive_from_postgres_18_slow() {
     all_four_tables(18);
 }
 
 #[test]
-fn exactly_the_committed_rows_arrive_from_postgres_19() {
+fn exactly_the_committed_rows_arrive_from_postgres_19_slow() {
     all_four_tables(19);
 }
 

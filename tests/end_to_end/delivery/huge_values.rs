@@ -17,7 +17,7 @@ fn listed(outbox: &NumberedOutbox) -> Vec<Value> {
 /// A message with a large value is parked by reference. It blocks its key, but no copy is kept in memory or in the
 /// database. A retry reads the identical bytes from the outbox, or reports that the row has been deleted.
 #[test]
-fn a_huge_value_is_parked_by_reference_and_retried_from_the_outbox() {
+fn a_huge_value_is_parked_by_reference_and_retried_from_the_outbox_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for payload in ["jsonb", "bytea"] {
         let outbox = NumberedOutbox::without_setup(&postgres, kafka);
@@ -90,7 +90,7 @@ fn a_huge_value_is_parked_by_reference_and_retried_from_the_outbox() {
 /// always fails at the same position. The relay detects this, reports a remedy, and does not retry in a tight loop.
 /// After the remedy, all other rows arrive.
 #[test]
-fn a_row_that_the_server_cannot_send_is_named_and_its_remedy_works() {
+fn a_row_that_the_server_cannot_send_is_named_and_its_remedy_works_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::without_setup(&postgres, kafka);
     outbox.sql.execute("alter table outbox_messages drop payload, add payload bytea");

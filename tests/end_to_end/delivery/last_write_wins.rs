@@ -10,7 +10,7 @@ mod soak;
 const KEYS: u64 = 12;
 
 #[test]
-fn the_last_write_wins_despite_kills_and_parked_retries() {
+fn the_last_write_wins_despite_kills_and_parked_retries_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let topic = format!("compacted-{}", unique());

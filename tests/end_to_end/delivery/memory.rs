@@ -9,7 +9,7 @@ const KEYS: usize = 100;
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn a_transaction_of_a_million_rows_stays_within_the_memory_bound() {
+fn a_transaction_of_a_million_rows_stays_within_the_memory_bound_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let topic = format!("huge.{}", fixture.name);
@@ -54,7 +54,7 @@ fn a_transaction_of_a_million_rows_stays_within_the_memory_bound() {
 /// One row in a hundred exceeds its topic's size limit, and each of these rows has its own key.
 /// `WALPOST_TEST_ROWS=1010000` runs the test with a million rows.
 #[test]
-fn many_oversize_messages_are_parked_within_the_memory_bound() {
+fn many_oversize_messages_are_parked_within_the_memory_bound_slow() {
     let rows: usize = std::env::var("WALPOST_TEST_ROWS").ok().and_then(|rows| rows.parse().ok()).unwrap_or(50_500);
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
@@ -102,7 +102,7 @@ fn many_oversize_messages_are_parked_within_the_memory_bound() {
 }
 
 #[test]
-fn the_relay_uses_no_transparent_huge_pages() {
+fn the_relay_uses_no_transparent_huge_pages_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let relay = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost).walpost("run").spawn();
     relay.wait_streaming();

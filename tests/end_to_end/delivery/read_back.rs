@@ -38,7 +38,7 @@ fn killed_before_it_could_confirm(
 }
 
 #[test]
-fn read_back_prevents_duplicates_of_unconfirmed_rows() {
+fn read_back_prevents_duplicates_of_unconfirmed_rows_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for (read_back, repeats) in [("true", false), ("false", true)] {
         let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
@@ -52,7 +52,7 @@ fn read_back_prevents_duplicates_of_unconfirmed_rows() {
 }
 
 #[test]
-fn kafka_3_receives_each_row_once_across_a_crash() {
+fn kafka_3_receives_each_row_once_across_a_crash_slow() {
     let (kafka, postgres) = (Kafka::builder().version("3.6.2").start(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -159,7 +159,7 @@ fn a_route_changed_after_a_kill_loses_no_row() {
 /// Two relays with separate slots publish one table to one topic, so each may find the other's records. Whichever
 /// relay is killed, every row arrives, and the first copies are in order.
 #[test]
-fn two_slots_publishing_to_one_topic_lose_and_reorder_nothing() {
+fn two_slots_publishing_to_one_topic_lose_and_reorder_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let second = format!("{}_second", fixture.name);
@@ -237,7 +237,7 @@ fn restart(postgres: &mut Postgres, outbox: &mut ShortPayloadOutbox, disk: Optio
 /// A test database is reset from a copy of its data directory, and the same test runs again. The new row has the id, the
 /// LSN and the content of the old one.
 #[test]
-fn a_record_from_before_a_restore_does_not_stand_for_an_equal_new_row() {
+fn a_record_from_before_a_restore_does_not_stand_for_an_equal_new_row_slow() {
     let mut postgres = Postgres::builder(MAJOR).conf("autovacuum = off").start();
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");

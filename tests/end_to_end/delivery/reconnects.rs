@@ -4,7 +4,7 @@ use kit::*;
 
 /// Up to Postgres 16, a clean restart also moves the slot's confirmed position back.
 #[test]
-fn a_clean_restart_or_a_terminated_walsender_causes_no_duplicates() {
+fn a_clean_restart_or_a_terminated_walsender_causes_no_duplicates_slow() {
     for major in [15, 17] {
         let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(major));
         let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);

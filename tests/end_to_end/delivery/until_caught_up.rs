@@ -26,7 +26,7 @@ fn the_run_ends_once_everything_is_confirmed() {
 
 /// Rows that commit after the start are left to the next run, so continuous writes do not prevent the run from ending.
 #[test]
-fn the_run_ends_although_applications_keep_writing() {
+fn the_run_ends_although_applications_keep_writing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(100);
@@ -89,7 +89,7 @@ fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
 }
 
 #[test]
-fn a_run_gives_up_if_kafka_goes_away_and_the_next_one_publishes_its_rows() {
+fn a_run_gives_up_if_kafka_goes_away_and_the_next_one_publishes_its_rows_slow() {
     let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("TOPICS_CREATE", "never").run("setup");

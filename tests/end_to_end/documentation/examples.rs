@@ -52,7 +52,7 @@ fn text(output: &Output) -> String {
 
 /// Every third order is rolled back.
 #[test]
-fn producers_record_what_they_commit_and_nothing_else() {
+fn producers_record_what_they_commit_and_nothing_else_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for language in installed_languages("producers") {
         let tables: &[(TablePreset, &str)] = match language.as_str() {
@@ -90,7 +90,7 @@ fn producers_record_what_they_commit_and_nothing_else() {
 /// The consumer reads thirty payments. It is killed after its tenth database commit and before it commits the offset.
 /// It is then restarted, and finally reads the same topic again.
 #[test]
-fn consumers_process_each_message_once_despite_a_kill() {
+fn consumers_process_each_message_once_despite_a_kill_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let (topic, sql) = (format!("outbox.event.{}", fixture.name), fixture.sql());
@@ -122,7 +122,7 @@ fn consumers_process_each_message_once_despite_a_kill() {
 
 /// The application checks its events inside the test's transaction, without Kafka.
 #[test]
-fn an_application_asserts_in_its_tests_what_it_recorded() {
+fn an_application_asserts_in_its_tests_what_it_recorded_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let sql = postgres.create_database("asserted");
     TablePreset::Walpost.create(&sql, "outbox_messages");
@@ -139,7 +139,7 @@ fn an_application_asserts_in_its_tests_what_it_recorded() {
 }
 
 #[test]
-fn cloudevents_arrive_in_their_binary_mode() {
+fn cloudevents_arrive_in_their_binary_mode_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.sql().execute(&format!(
@@ -165,7 +165,7 @@ fn cloudevents_arrive_in_their_binary_mode() {
 
 /// The prefix that walpost adds to a payload is the one that Schema Registry clients expect.
 #[test]
-fn a_schema_registry_client_decodes_the_framed_payload() {
+fn a_schema_registry_client_decodes_the_framed_payload_slow() {
     if installed_languages("consumers").iter().all(|language| language != "python") {
         return skip("the example in Python is not among those that are tested");
     }

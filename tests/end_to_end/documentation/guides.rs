@@ -9,18 +9,18 @@ use kit::*;
 const MISSING_TOOL: i32 = 75;
 
 #[test]
-fn the_assertion_recipes_work_as_written() {
+fn the_assertion_recipes_work_as_written_slow() {
     follow(&["python", "node", "go", "java"]);
 }
 
 /// These scenarios include the assertion recipe for Laravel.
 #[test]
-fn the_delivery_recipes_work_as_written() {
+fn the_delivery_recipes_work_as_written_slow() {
     follow(&["delivery", "stdout"]);
 }
 
 #[test]
-fn the_switch_from_a_polling_relay_and_back_works_as_written() {
+fn the_switch_from_a_polling_relay_and_back_works_as_written_slow() {
     follow(&["polling"]);
 }
 

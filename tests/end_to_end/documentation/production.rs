@@ -21,7 +21,7 @@ const COVERED: [&str; 9] = [
 ];
 
 #[test]
-fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor() {
+fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     let certificate = || authority.issue(&["localhost"]);
     let kafka = Kafka::builder().brokers(3).secure(certificate(), &authority).property(AUTHORIZER).start();

@@ -59,7 +59,7 @@ fn a_rolling_restart_and_a_hung_broker_lose_nothing() {
 }
 
 #[test]
-fn a_slow_broker_causes_no_restart_and_no_duplicate() {
+fn a_slow_broker_causes_no_restart_and_no_duplicate_slow() {
     let kafka = Kafka::builder().proxied().start();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -93,7 +93,7 @@ fn a_slow_broker_causes_no_restart_and_no_duplicate() {
 }
 
 #[test]
-fn an_idle_relay_reports_that_kafka_is_unreachable() {
+fn an_idle_relay_reports_that_kafka_is_unreachable_slow() {
     let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").spawn();
@@ -108,7 +108,7 @@ fn an_idle_relay_reports_that_kafka_is_unreachable() {
 
 /// The alerts about WAL need these metrics most when a relay is restarted during an outage of Kafka.
 #[test]
-fn a_relay_that_starts_without_kafka_reports_the_retained_wal() {
+fn a_relay_that_starts_without_kafka_reports_the_retained_wal_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for setup in ["setup", "setup --shards 2"] {
         let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
@@ -129,7 +129,7 @@ fn a_relay_that_starts_without_kafka_reports_the_retained_wal() {
 
 /// The bootstrap brokers respond, but they advertise an address at which nothing listens.
 #[test]
-fn a_wrong_advertised_listener_is_named() {
+fn a_wrong_advertised_listener_is_named_slow() {
     let nobody = free_port();
     let mut kafka = Kafka::builder().property(&format!("advertised.listeners=PLAINTEXT://127.0.0.1:{nobody}")).start();
     let postgres = Postgres::start_major(MAJOR);
@@ -166,7 +166,7 @@ fn a_wrong_advertised_listener_is_named() {
 
 /// A broker exits when its only disk is full.
 #[test]
-fn a_full_broker_disk_is_reported_and_loses_nothing() {
+fn a_full_broker_disk_is_reported_and_loses_nothing_slow() {
     let Some(disk) = SmallDisk::new("24m") else { return };
     let mut kafka = Kafka::builder().property(&format!("log.dirs={}/log", disk.path().display())).start();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
@@ -195,7 +195,7 @@ fn a_full_broker_disk_is_reported_and_loses_nothing() {
 /// The brokers and the DNS resolver become unavailable together. Neither librdkafka's blocked threads nor the creation
 /// of a producer may block the relay's main loop.
 #[test]
-fn a_hung_resolver_does_not_block_the_relay() {
+fn a_hung_resolver_does_not_block_the_relay_slow() {
     let mut kafka = Kafka::builder().advertised_host("kafka.test").start();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -235,7 +235,7 @@ fn a_hung_resolver_does_not_block_the_relay() {
 /// A record's timestamp is the time at which it is sent. If the broker rejects it, the clock is at fault and not the
 /// row.
 #[test]
-fn a_refused_timestamp_parks_no_row() {
+fn a_refused_timestamp_parks_no_row_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(20);
@@ -257,7 +257,7 @@ fn a_refused_timestamp_parks_no_row() {
 
 /// Kafka treats `.` and `_` in topic names as colliding, so no client can create the second topic.
 #[test]
-fn a_topic_name_collision_names_both_topics() {
+fn a_topic_name_collision_names_both_topics_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let other = format!("{}.user.profile", fixture.name);

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use kit::*;
 
 #[test]
-fn a_relay_moves_to_another_cluster_and_no_row_is_left_between_them() {
+fn a_relay_moves_to_another_cluster_and_no_row_is_left_between_them_slow() {
     let (old, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let new = Kafka::builder().cluster_id("d2FscG9zdC10ZXN0LTAwMg").start();
     let fixture = OutboxFixture::new(&postgres, old, TablePreset::Walpost);
@@ -63,7 +63,7 @@ fn ids(records: &[ConsumedRecord]) -> HashSet<String> {
 
 /// A reconnection to Postgres replaces the producer and reads the topics back, so every kind of client bootstraps again.
 #[test]
-fn new_clients_stay_with_the_cluster_when_the_bootstrap_address_fails_or_leads_elsewhere() {
+fn new_clients_stay_with_the_cluster_when_the_bootstrap_address_fails_or_leads_elsewhere_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let other = Kafka::builder().cluster_id("d2FscG9zdC10ZXN0LTAwMg").heap("256m").start();
     let port =

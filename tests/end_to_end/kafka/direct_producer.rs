@@ -54,7 +54,7 @@ fn publish_in_every_codec(kafka: &Kafka, postgres: &Postgres) -> (Vec<String>, V
 }
 
 #[test]
-fn other_clients_read_the_same_records_in_every_codec() {
+fn other_clients_read_the_same_records_in_every_codec_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let (topics, expected) = publish_in_every_codec(kafka, &postgres);
     let topics = Vec::from_iter(topics.iter().map(String::as_str));
@@ -82,7 +82,7 @@ fn other_clients_read_the_same_records_in_every_codec() {
 
 /// Kafka 2.8 assigns producer ids only if it runs with ZooKeeper.
 #[test]
-fn the_oldest_supported_broker_accepts_a_login_and_every_codec() {
+fn the_oldest_supported_broker_accepts_a_login_and_every_codec_slow() {
     let builder = Kafka::builder().version("2.8.2");
     let port = free_port();
     let mut zookeeper = builder.java();
@@ -153,7 +153,7 @@ fn a_misspelled_or_misplaced_choice_of_the_producer_names_the_variable() {
 }
 
 #[test]
-fn it_logs_in_with_each_mechanism_and_each_form_of_certificate() {
+fn it_logs_in_with_each_mechanism_and_each_form_of_certificate_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     // The certificate does not name 127.0.0.1, which the listener without SASL advertises.
     let kafka = Kafka::builder()

@@ -21,7 +21,7 @@ fn large_row(outbox: &NumberedOutbox<'_>, key: &str, number: u64, bytes: usize) 
 }
 
 #[test]
-fn a_quota_is_named_and_causes_no_restart_of_the_producer() {
+fn a_quota_is_named_and_causes_no_restart_of_the_producer_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     kafka.configure("clients", &outbox.topic, "producer_byte_rate=10000");
@@ -55,7 +55,7 @@ fn a_refused_topic_creation_quotes_the_broker() {
 }
 
 #[test]
-fn a_large_row_and_heavy_throttling_do_not_block_event_hubs() {
+fn a_large_row_and_heavy_throttling_do_not_block_event_hubs_slow() {
     let (kafka, postgres) = (Kafka::builder().proxied().start(), Postgres::start_major(MAJOR));
     let (proxy, refusals) = (kafka.brokers()[0].proxy.as_ref().expect("a proxy"), Arc::new(AtomicU32::new(0)));
     proxy.lead_to(event_hubs_gateway(proxy.upstream, refusals.clone()));

@@ -3,7 +3,7 @@
 use kit::*;
 
 #[test]
-fn doctor_warns_of_unclean_leader_election_and_created_topics_turn_it_off() {
+fn doctor_warns_of_unclean_leader_election_and_created_topics_turn_it_off_slow() {
     let kafka = Kafka::builder().heap("256m").property("unclean.leader.election.enable=true").start();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

@@ -9,7 +9,7 @@ const ROWS: u64 = 9_000;
 const ROUNDS: u64 = 3;
 
 #[test]
-fn missing_topics_are_created_together_as_configured() {
+fn missing_topics_are_created_together_as_configured_slow() {
     let kafka = Kafka::builder().property("auto.create.topics.enable=false").start();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

@@ -60,7 +60,7 @@ fn outage_under_load(duration: Duration) {
 }
 
 #[test]
-fn a_deleted_and_recreated_topic_receives_later_rows() {
+fn a_deleted_and_recreated_topic_receives_later_rows_slow() {
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(200);
@@ -105,7 +105,7 @@ fn a_deleted_and_recreated_topic_receives_later_rows() {
 /// `on_route_error = "stop"` applies to topics that accept no records. It does not apply to unavailable brokers, even
 /// if a row for a new topic commits during the outage.
 #[test]
-fn an_outage_does_not_trigger_on_route_error() {
+fn an_outage_does_not_trigger_on_route_error_slow() {
     let mut kafka = Kafka::start_own();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

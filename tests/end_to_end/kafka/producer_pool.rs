@@ -19,7 +19,7 @@ fn producers(relay: &Walpost) -> u64 {
 }
 
 #[test]
-fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
+fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
     let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -60,7 +60,7 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering() {
 }
 
 #[test]
-fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
+fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows_slow() {
     let kafka = Kafka::turn_on_two_brokers();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -80,7 +80,7 @@ fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows() {
 }
 
 #[test]
-fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message() {
+fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message_slow() {
     let kafka = Kafka::turn_on_two_brokers();
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -106,7 +106,7 @@ fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message() {
 }
 
 #[test]
-fn unreplicated_topics_get_one_producer() {
+fn unreplicated_topics_get_one_producer_slow() {
     let kafka = delayed(Kafka::builder().heap("256m").proxied().start());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -121,7 +121,7 @@ fn unreplicated_topics_get_one_producer() {
 }
 
 #[test]
-fn shards_recovery_and_replay_deliver_every_row_to_replicated_topics() {
+fn shards_recovery_and_replay_deliver_every_row_to_replicated_topics_slow() {
     let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::without_setup(&postgres, &kafka, TablePreset::Walpost);

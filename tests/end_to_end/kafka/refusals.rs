@@ -5,7 +5,7 @@ use kit::*;
 /// This is the central guarantee: the relay confirms no LSN while nothing is delivered, despite keepalives, timers and
 /// a kill.
 #[test]
-fn nothing_is_confirmed_while_the_broker_is_frozen() {
+fn nothing_is_confirmed_while_the_broker_is_frozen_slow() {
     let kafka = Kafka::turn_on_one_broker();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let outbox = NumberedOutbox::new(&postgres, &kafka);
@@ -45,7 +45,7 @@ fn nothing_is_confirmed_while_the_broker_is_frozen() {
 
 /// Kafka starts after the relay while rows are waiting. Each row arrives exactly once, and the relay needs no restart.
 #[test]
-fn every_row_arrives_if_kafka_starts_after_the_relay() {
+fn every_row_arrives_if_kafka_starts_after_the_relay_slow() {
     let mut kafka = Kafka::start_own();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
@@ -74,7 +74,7 @@ fn every_row_arrives_if_kafka_starts_after_the_relay() {
 /// If an ACL is revoked under load, the relay names it and waits. Once it is granted again, each row arrives once and
 /// in order.
 #[test]
-fn a_revoked_acl_is_named_and_waited_for() {
+fn a_revoked_acl_is_named_and_waited_for_slow() {
     let (kafka, postgres) = (Kafka::shared_with_scram(), Postgres::start_major(MAJOR));
     let (outbox, user) = (NumberedOutbox::new(&postgres, kafka), kafka.add_user());
     kafka.grant(&user, "Read DescribeConfigs", &format!("{}*", outbox.topic));
@@ -100,7 +100,7 @@ fn a_revoked_acl_is_named_and_waited_for() {
 
 /// Before Kafka 3.7 such a topic rejects every record, and the producer retries silently.
 #[test]
-fn min_insync_replicas_above_the_replication_is_named_on_an_old_broker() {
+fn min_insync_replicas_above_the_replication_is_named_on_an_old_broker_slow() {
     let kafka = Kafka::builder().version("3.6.2").start();
     let postgres = Postgres::start_major(MAJOR);
     let outbox = NumberedOutbox::new(&postgres, &kafka);

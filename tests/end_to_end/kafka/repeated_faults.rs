@@ -97,7 +97,7 @@ fn frequent_invalid_records_share_one_producer() {
 
 /// The limit is lowered while the relay runs, so the limit that the relay fetched earlier is stale.
 #[test]
-fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss() {
+fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(200).filler_bytes(300);
@@ -120,7 +120,7 @@ fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss() {
 /// Keys move to other partitions, so their order holds only before and after the change. No row is lost or duplicated,
 /// and the relay does not stop.
 #[test]
-fn partitions_added_under_load_lose_and_duplicate_nothing() {
+fn partitions_added_under_load_lose_and_duplicate_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(20);
@@ -164,7 +164,7 @@ fn new_topics_with_many_partitions_receive_each_row_once() {
 }
 
 #[test]
-fn a_topic_recreated_with_fewer_partitions_loses_no_later_row() {
+fn a_topic_recreated_with_fewer_partitions_loses_no_later_row_slow() {
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -189,7 +189,7 @@ fn a_topic_recreated_with_fewer_partitions_loses_no_later_row() {
 }
 
 #[test]
-fn a_topic_that_comes_late_is_waited_for() {
+fn a_topic_that_comes_late_is_waited_for_slow() {
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -217,7 +217,7 @@ fn a_topic_that_comes_late_is_waited_for() {
 /// After a freeze, the metadata client may hang just as a producer may. The relay must still find a topic that it has
 /// not used before.
 #[test]
-fn repeated_freezes_of_the_broker_lose_nothing() {
+fn repeated_freezes_of_the_broker_lose_nothing_slow() {
     let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(20);
@@ -281,7 +281,7 @@ fn freezes_while_records_are_sent_singly_lose_nothing() {
 }
 
 #[test]
-fn kills_within_a_large_transaction_lose_and_reorder_nothing() {
+fn kills_within_a_large_transaction_lose_and_reorder_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let prefix = format!("big{}", unique());
@@ -315,7 +315,7 @@ fn kills_within_a_large_transaction_lose_and_reorder_nothing() {
 }
 
 #[test]
-fn twenty_terminated_sessions_lose_nothing() {
+fn twenty_terminated_sessions_lose_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(100);

@@ -48,7 +48,7 @@ fn assert_names(relay: &Walpost, topic: &str) {
 }
 
 #[test]
-fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
+fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown_slow() {
     let kafka = &two_of_three();
     let mut postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
@@ -114,7 +114,7 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
 }
 
 #[test]
-fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after_a_restart() {
+fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after_a_restart_slow() {
     let mut kafka = Kafka::builder().brokers(3).start();
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

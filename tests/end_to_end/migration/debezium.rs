@@ -37,7 +37,7 @@ const PAYLOADS: [(&str, &str, &str, &str); 4] = [
 ];
 
 #[test]
-fn the_same_row_through_debezium_and_walpost_is_the_same_record() {
+fn the_same_row_through_debezium_and_walpost_is_the_same_record_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let walpost = |fixture: &OutboxFixture, arguments: &str| {
         let command = fixture.walpost(arguments).env("WALPOST_HEADERS_COLUMNS", "attempt=attempt,tenant=tenant");

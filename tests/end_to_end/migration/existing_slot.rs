@@ -40,7 +40,7 @@ fn prepare(outbox: &NumberedOutbox<'_>, steps: &[&str]) {
 /// Up to Postgres 17, the server reports an error, and from 18 on it skips the rows silently. In both cases, walpost
 /// reports the problem first.
 #[test]
-fn a_slot_older_than_its_publication_waits_for_an_operator() {
+fn a_slot_older_than_its_publication_waits_for_an_operator_slow() {
     let kafka = Kafka::shared();
     for major in [17, 18] {
         let postgres = Postgres::start_major(major);
@@ -108,7 +108,7 @@ fn a_gap_is_accepted_while_a_standby_is_down() {
 /// If a migration script omits `backfill`, walpost reports the unpublished rows, and a later backfill publishes only
 /// those rows.
 #[test]
-fn rows_that_a_polling_relay_has_left_are_named_and_published_also_after_a_first_run() {
+fn rows_that_a_polling_relay_has_left_are_named_and_published_also_after_a_first_run_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Laravel);
     let workload = fixture.workload().transactions_per_second(30);

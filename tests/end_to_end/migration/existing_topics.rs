@@ -66,7 +66,7 @@ fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
 
 /// The table is empty at the start, as with an application that deletes its rows at once.
 #[test]
-fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_stopped() {
+fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_stopped_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = outbox(&postgres, "published_at timestamptz");
     write_records(Kafka::shared(), &outbox.name, "murmur2_random", "\"KEY\"");
@@ -167,7 +167,7 @@ fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
 }
 
 #[test]
-fn a_topic_on_a_slow_broker_is_not_taken_for_an_empty_one() {
+fn a_topic_on_a_slow_broker_is_not_taken_for_an_empty_one_slow() {
     let (kafka, postgres) = (Kafka::builder().proxied().start(), Postgres::start_major(MAJOR));
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     kafka.create_topic(&outbox.name, 6, &[]);

@@ -125,7 +125,7 @@ fn comparable(record: &ConsumedRecord, has_timestamp: bool) -> String {
 }
 
 #[test]
-fn imported_settings_give_the_records_of_debezium() {
+fn imported_settings_give_the_records_of_debezium_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let slot = |fixture: &OutboxFixture| format!("{}_debezium", fixture.name);
     let prepare = |(payload, options): (&str, String)| {

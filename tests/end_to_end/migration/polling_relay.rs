@@ -119,7 +119,7 @@ fn round(sql: &Sql, table: TablePreset, progress: Progress, producer: &BaseProdu
 }
 
 #[test]
-fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
+fn switching_from_a_polling_relay_and_back_publishes_each_row_once_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for table in [TablePreset::Laravel, TablePreset::LaravelTopic] {
         let fixture = OutboxFixture::without_setup(&postgres, kafka, table);
@@ -259,7 +259,7 @@ fn a_relay_that_sets_a_status_and_a_time_is_replaced_and_returns_without_a_dupli
 /// No relay streams until the backfill is complete. `recover` cannot complete it, because it uses the checkpoint and
 /// would omit rows that are older than the slot.
 #[test]
-fn an_interrupted_backfill_is_completed_only_by_another_backfill() {
+fn an_interrupted_backfill_is_completed_only_by_another_backfill_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Laravel);
     let workload = fixture.workload().rows(2_000);

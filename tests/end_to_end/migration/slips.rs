@@ -47,7 +47,7 @@ fn a_relay_without_the_file_of_the_backfill_says_so() {
 }
 
 #[test]
-fn a_polling_relay_that_returns_is_reported_whether_or_not_walpost_marks_rows() {
+fn a_polling_relay_that_returns_is_reported_whether_or_not_walpost_marks_rows_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (after_publish, id) in
         [("keep", "bigserial"), ("keep", "uuid default gen_random_uuid()"), ("mark", "bigserial")]

@@ -43,7 +43,7 @@ fn take_over_running(outbox: &ShortPayloadOutbox, arguments: &str, work: impl Fn
 }
 
 #[test]
-fn each_table_continues_where_its_own_connector_stopped() {
+fn each_table_continues_where_its_own_connector_stopped_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (index, in_one_command) in [true, false].into_iter().enumerate() {
         let mut outbox = two_tables(&postgres, ALL_TABLES);
@@ -111,7 +111,7 @@ fn a_slot_whose_publication_has_no_inserts_of_the_outbox_is_refused() {
 }
 
 #[test]
-fn the_events_of_a_crashed_connector_are_published_from_its_slot() {
+fn the_events_of_a_crashed_connector_are_published_from_its_slot_slow() {
     for major in [15, 18] {
         let postgres = Postgres::start_major(major);
         let mut outbox = ShortPayloadOutbox::with(
@@ -163,7 +163,7 @@ fn the_events_of_a_crashed_connector_are_published_from_its_slot() {
 }
 
 #[test]
-fn a_take_over_that_is_killed_while_it_publishes_can_be_repeated() {
+fn a_take_over_that_is_killed_while_it_publishes_can_be_repeated_slow() {
     const ROWS: usize = 20_000;
     let postgres = Postgres::start_major(14);
     let mut outbox = ShortPayloadOutbox::with(&postgres, &format!("{DEBEZIUM_TABLE}; {ALL_TABLES}"));
@@ -188,7 +188,7 @@ fn a_take_over_that_is_killed_while_it_publishes_can_be_repeated() {
 }
 
 #[test]
-fn the_events_of_two_crashed_connectors_keep_their_order() {
+fn the_events_of_two_crashed_connectors_keep_their_order_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = two_tables(&postgres, ONE_EACH);
     create_slot(&outbox, "older");
@@ -205,7 +205,7 @@ fn the_events_of_two_crashed_connectors_keep_their_order() {
 }
 
 #[test]
-fn connectors_that_divide_a_table_with_row_filters_lose_nothing() {
+fn connectors_that_divide_a_table_with_row_filters_lose_nothing_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for commands in [&["one0 two0"][..], &["one1", "two1"]] {
         let outbox = ShortPayloadOutbox::new(&postgres, "");

@@ -13,7 +13,7 @@ fn wait_leader_state(standby: &Walpost, state: &str) {
 }
 
 #[test]
-fn a_standby_and_doctor_report_what_blocks_the_leader() {
+fn a_standby_and_doctor_report_what_blocks_the_leader_slow() {
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let start = || fixture.walpost("run").env("WALPOST_TOPICS_CREATE", "never").spawn();

@@ -44,7 +44,7 @@ fn retry_and_expect(outbox: &ShortPayloadOutbox, labels: &[&str]) {
 }
 
 #[test]
-fn a_message_that_is_parked_while_the_old_slot_drains_blocks_only_its_key() {
+fn a_message_that_is_parked_while_the_old_slot_drains_blocks_only_its_key_slow() {
     let postgres = Postgres::start_major(MAJOR);
     // The rows of a transaction have the same message id, and in different shards also the same ordinals. Without an
     // integer id, cleanup depends on the receipts of the parked messages.
@@ -114,7 +114,7 @@ fn a_gap_in_the_old_slot_can_be_accepted_and_its_rows_are_kept() {
 }
 
 #[test]
-fn parked_messages_survive_a_teardown_and_any_later_setup() {
+fn parked_messages_survive_a_teardown_and_any_later_setup_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");

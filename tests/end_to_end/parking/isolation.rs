@@ -3,7 +3,7 @@
 use kit::*;
 
 #[test]
-fn a_missing_topic_does_not_stop_other_topics() {
+fn a_missing_topic_does_not_stop_other_topics_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text");
     let missing = format!("{}.missing", outbox.name);
@@ -33,7 +33,7 @@ fn a_missing_topic_does_not_stop_other_topics() {
 }
 
 #[test]
-fn other_keys_continue_while_a_long_queue_drains() {
+fn other_keys_continue_while_a_long_queue_drains_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     Kafka::shared().alter_topic(&outbox.name, &[]);

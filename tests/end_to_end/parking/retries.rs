@@ -83,7 +83,7 @@ fn a_record_that_a_compacted_topic_rejects_is_parked_with_a_reason() {
 }
 
 #[test]
-fn new_rows_are_not_parked_once_a_missing_topic_exists() {
+fn new_rows_are_not_parked_once_a_missing_topic_exists_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
     fixture.sql().execute("alter table outbox_messages add part int");

@@ -26,7 +26,7 @@ fn a_retry_uses_the_corrected_topic_and_later_rows_wait_for_it() {
 }
 
 #[test]
-fn a_start_that_moves_parked_rows_for_longer_than_its_time_limit_completes() {
+fn a_start_that_moves_parked_rows_for_longer_than_its_time_limit_completes_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");

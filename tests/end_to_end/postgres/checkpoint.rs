@@ -4,7 +4,7 @@
 use kit::*;
 
 #[test]
-fn the_slot_is_never_ahead_of_the_checkpoint() {
+fn the_slot_is_never_ahead_of_the_checkpoint_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let load = fixture.workload().transactions_per_second(100).start();
@@ -97,7 +97,7 @@ fn a_dropped_slot_is_lost_and_never_recreated_silently() {
 }
 
 #[test]
-fn a_slot_that_outgrew_its_limit_is_lost() {
+fn a_slot_that_outgrew_its_limit_is_lost_slow() {
     let kafka = Kafka::shared();
     let postgres = Postgres::builder(MAJOR).conf("max_slot_wal_keep_size = 32MB").conf("max_wal_size = 64MB").start();
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
@@ -194,7 +194,7 @@ fn an_idle_relay_notices_a_publication_change_and_releases_the_slot() {
 /// If the table is added back immediately, no periodic check sees the change. Later rows must wait until the relay
 /// knows what happened.
 #[test]
-fn no_row_overtakes_rows_that_a_publication_change_omitted() {
+fn no_row_overtakes_rows_that_a_publication_change_omitted_slow() {
     for major in [14, 18] {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let outbox = NumberedOutbox::new(&postgres, kafka);
@@ -236,7 +236,7 @@ fn a_restored_database_is_not_mistaken_for_the_original() {
 
 /// A relay that waits for a lock on the checkpoint at its start reports that wait.
 #[test]
-fn a_start_that_waits_for_a_lock_on_the_checkpoint_says_so() {
+fn a_start_that_waits_for_a_lock_on_the_checkpoint_says_so_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.catch_up(seconds(40));

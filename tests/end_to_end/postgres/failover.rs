@@ -127,7 +127,7 @@ fn a_failover_under_load_loses_no_row_that_the_new_primary_has() {
 
 /// The primary shuts down cleanly and its standby is promoted. No row is lost or duplicated.
 #[test]
-fn a_planned_switchover_loses_and_duplicates_nothing() {
+fn a_planned_switchover_loses_and_duplicates_nothing_slow() {
     let kafka = Kafka::shared();
     let mut pair = FailoverPair::new(17, kafka);
     let workload = pair.fixture.workload().transactions_per_second(60);

@@ -190,7 +190,7 @@ fn failover<'a>(major: u32, how: RelayDuringFork, slot_too: bool) -> (ForkedHist
 }
 
 #[test]
-fn a_promoted_standby_with_the_slot_continues_without_loss() {
+fn a_promoted_standby_with_the_slot_continues_without_loss_slow() {
     for &(major, how) in
         forms(&[(17, RelayDuringFork::Late), (18, RelayDuringFork::Watching), (18, RelayDuringFork::Restarted)])
     {
@@ -203,7 +203,7 @@ fn a_promoted_standby_with_the_slot_continues_without_loss() {
 }
 
 #[test]
-fn a_promoted_standby_without_the_slot_is_recovered() {
+fn a_promoted_standby_without_the_slot_is_recovered_slow() {
     for &(major, how) in forms(&[(14, RelayDuringFork::Watching), (16, RelayDuringFork::Restarted)]) {
         let (mut fork, new) = failover(major, how, false);
         let last = fork.outgrow(&new, 21);
@@ -236,7 +236,7 @@ fn point_in_time<'a>(major: u32, how: RelayDuringFork, slots_too: bool) -> (Fork
 }
 
 #[test]
-fn a_point_in_time_restore_without_the_slot_is_recovered() {
+fn a_point_in_time_restore_without_the_slot_is_recovered_slow() {
     for &(major, how) in forms(&[(15, RelayDuringFork::Restarted), (17, RelayDuringFork::Watching)]) {
         let (mut fork, new) = point_in_time(major, how, false);
         let last = fork.outgrow(&new, 21);
@@ -249,7 +249,7 @@ fn a_point_in_time_restore_without_the_slot_is_recovered() {
 
 /// As with a volume snapshot, the slot is restored in the state that it had at the backup.
 #[test]
-fn a_point_in_time_restore_with_the_slot_continues_without_loss() {
+fn a_point_in_time_restore_with_the_slot_continues_without_loss_slow() {
     for &(major, how) in
         forms(&[(14, RelayDuringFork::Late), (16, RelayDuringFork::Watching), (18, RelayDuringFork::Restarted)])
     {
@@ -284,7 +284,7 @@ fn assert_survives_restored_snapshot(major: u32, how: RelayDuringFork) {
 }
 
 #[test]
-fn a_running_relay_survives_a_restored_disk_snapshot() {
+fn a_running_relay_survives_a_restored_disk_snapshot_slow() {
     for &(major, how) in forms(&[(17, RelayDuringFork::Late), (15, RelayDuringFork::Watching)]) {
         assert_survives_restored_snapshot(major, how);
     }
@@ -293,7 +293,7 @@ fn a_running_relay_survives_a_restored_disk_snapshot() {
 /// The snapshot has the relay's latest checkpoint, and the WAL has grown again before the relay connects. Only the
 /// transactions in the stream show that the history has forked.
 #[test]
-fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint() {
+fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint_slow() {
     let mut postgres = Postgres::start_major(MAJOR);
     let mut fork = ForkedHistory::new(&postgres, RelayDuringFork::Late);
     fork.start(&postgres);
@@ -318,13 +318,13 @@ fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint() {
 
 /// No new row shows that the history has forked.
 #[test]
-fn a_message_that_was_parked_after_a_snapshot_is_parked_again() {
+fn a_message_that_was_parked_after_a_snapshot_is_parked_again_slow() {
     assert_survives_parking_after_a_snapshot(false);
 }
 
 /// The relay forgets the delivered rows because of the parked message, but it must still notice the fork.
 #[test]
-fn tokens_ascend_if_a_message_was_parked_after_a_snapshot() {
+fn tokens_ascend_if_a_message_was_parked_after_a_snapshot_slow() {
     assert_survives_parking_after_a_snapshot(true);
 }
 
@@ -373,7 +373,7 @@ fn assert_survives_parking_after_a_snapshot(has_new_rows: bool) {
 }
 
 #[test]
-fn a_new_relay_continues_on_a_restored_disk_snapshot() {
+fn a_new_relay_continues_on_a_restored_disk_snapshot_slow() {
     for &major in forms(&[18, 14]) {
         assert_survives_restored_snapshot(major, RelayDuringFork::Restarted);
     }

@@ -7,7 +7,7 @@ use kit::*;
 const SIXTEEN_MB: i64 = 16 << 20;
 
 #[test]
-fn an_idle_slot_advances_while_other_tables_and_databases_are_written() {
+fn an_idle_slot_advances_while_other_tables_and_databases_are_written_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").spawn();
@@ -46,7 +46,7 @@ fn an_idle_slot_advances_while_other_tables_and_databases_are_written() {
 
 /// Writing the checkpoint generates WAL too, which must not keep an idle server busy.
 #[test]
-fn an_idle_relay_writes_almost_no_wal() {
+fn an_idle_relay_writes_almost_no_wal_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").spawn();

@@ -129,12 +129,12 @@ fn survives(changes: &[Change]) {
 }
 
 #[test]
-fn administration_needs_no_command() {
+fn administration_needs_no_command_slow() {
     survives(&ADMINISTRATION);
 }
 
 #[test]
-fn migrations_need_no_command() {
+fn migrations_need_no_command_slow() {
     survives(&MIGRATIONS);
 }
 
@@ -167,7 +167,7 @@ fn pruning_continues_when_another_column_has_become_the_id() {
 }
 
 #[test]
-fn a_renamed_table_needs_its_new_name_but_no_recovery() {
+fn a_renamed_table_needs_its_new_name_but_no_recovery_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("AFTER_PUBLISH", "delete").run("setup");

@@ -322,7 +322,7 @@ fn run_cases(cases: impl Fn(usize, usize, usize) -> bool) {
 
 /// Each change is tested in each phase, on one of the versions.
 #[test]
-fn no_change_omits_rows_silently() {
+fn no_change_omits_rows_silently_slow() {
     run_cases(|change, phase, major| (change + phase + major).is_multiple_of(MAJORS.len()));
 }
 

@@ -81,7 +81,7 @@ fn wait_phantoms(relay: &Walpost) -> Value {
 }
 
 #[test]
-fn phantoms_are_counted_once_although_the_relay_died_with_the_primary() {
+fn phantoms_are_counted_once_although_the_relay_died_with_the_primary_slow() {
     let kafka = Kafka::shared();
     let mut pair = LaggingPair::new(kafka, "setup", "[tables.'public.second']\nroute.topic = 'second.NAME'");
     let name = pair.fixture.name.clone();
@@ -129,7 +129,7 @@ fn phantoms_are_counted_once_although_the_relay_died_with_the_primary() {
 }
 
 #[test]
-fn the_phantoms_of_all_shards_are_counted_once_after_an_automatic_recovery() {
+fn the_phantoms_of_all_shards_are_counted_once_after_an_automatic_recovery_slow() {
     let mut pair = LaggingPair::new(Kafka::shared(), "setup --shards 2", "");
     let relay = pair.walpost("run").spawn();
     pair.insert("outbox_messages", "Kept", 40);
@@ -147,7 +147,7 @@ fn the_phantoms_of_all_shards_are_counted_once_after_an_automatic_recovery() {
 }
 
 #[test]
-fn without_tokens_the_number_of_phantoms_is_reported_as_unknown() {
+fn without_tokens_the_number_of_phantoms_is_reported_as_unknown_slow() {
     let mut pair = LaggingPair::new(Kafka::shared(), "setup", "headers.token = ''\nread_back = false");
     pair.walpost("run --until-caught-up").succeeds(seconds(60));
     pair.cut_off_standby();
@@ -188,7 +188,7 @@ fn a_missing_acl_is_reported_and_a_final_count_is_listed() {
 }
 
 #[test]
-fn records_of_another_outbox_with_the_same_epoch_are_not_counted() {
+fn records_of_another_outbox_with_the_same_epoch_are_not_counted_slow() {
     let mut pair = LaggingPair::new(Kafka::shared(), "setup", "");
     pair.walpost("run --until-caught-up").succeeds(seconds(60));
     pair.cut_off_standby();
@@ -214,7 +214,7 @@ fn records_of_another_outbox_with_the_same_epoch_are_not_counted() {
 }
 
 #[test]
-fn rows_are_no_phantoms_if_only_the_joining_of_their_table_is_lost() {
+fn rows_are_no_phantoms_if_only_the_joining_of_their_table_is_lost_slow() {
     let mut pair = LaggingPair::new(Kafka::shared(), "setup", "[tables.'public.late_*']");
     pair.walpost("run --until-caught-up").succeeds(seconds(60));
     TablePreset::Laravel.create(&pair.fixture.sql(), "late_outbox");

@@ -71,7 +71,7 @@ fn statement(check: &DoctorCheck) -> &str {
 }
 
 #[test]
-fn doctor_tells_a_synchronized_slot_from_a_missing_and_a_stale_one() {
+fn doctor_tells_a_synchronized_slot_from_a_missing_and_a_stale_one_slow() {
     let mut cluster = Cluster::new(17);
     set(&cluster.first, "max_slot_wal_keep_size", "1GB");
     set(&cluster.second, "max_slot_wal_keep_size", "-1");
@@ -108,7 +108,7 @@ fn doctor_tells_a_synchronized_slot_from_a_missing_and_a_stale_one() {
 }
 
 #[test]
-fn doctor_predicts_the_recovery_that_follows_a_switchover() {
+fn doctor_predicts_the_recovery_that_follows_a_switchover_slow() {
     let mut cluster = Cluster::new(16);
     cluster.fixture.catch_up(seconds(40));
     let report = cluster.doctor();
@@ -134,7 +134,7 @@ fn doctor_predicts_the_recovery_that_follows_a_switchover() {
 }
 
 #[test]
-fn doctor_names_what_it_cannot_see_and_reports_a_second_primary() {
+fn doctor_names_what_it_cannot_see_and_reports_a_second_primary_slow() {
     let mut cluster = Cluster::new(14);
     let only_primary = cluster.first.url_as("relay", &cluster.fixture.name);
     let report = cluster.doctor_with("WALPOST_DATABASE_URL", &only_primary);

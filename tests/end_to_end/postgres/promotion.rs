@@ -21,7 +21,7 @@ fn promote(outbox: &mut ShortPayloadOutbox, standby: &Postgres) {
 }
 
 #[test]
-fn relays_leave_a_writable_old_primary_with_their_shards_parked_messages_and_cleanup() {
+fn relays_leave_a_writable_old_primary_with_their_shards_parked_messages_and_cleanup_slow() {
     let mut old = Postgres::start_major(15);
     let new = old.copy(true, &[]);
     let mut outbox = ShortPayloadOutbox::new(&old, "published_at timestamptz");
@@ -50,7 +50,7 @@ fn relays_leave_a_writable_old_primary_with_their_shards_parked_messages_and_cle
 }
 
 #[test]
-fn a_relay_leaves_a_frozen_primary_and_resumes_a_stale_slot_at_the_checkpoint() {
+fn a_relay_leaves_a_frozen_primary_and_resumes_a_stale_slot_at_the_checkpoint_slow() {
     let mut old = Postgres::start_major(17);
     let mut outbox = ShortPayloadOutbox::new(&old, "");
     outbox.set("READ_BACK", "false").run("setup");

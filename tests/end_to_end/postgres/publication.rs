@@ -27,7 +27,7 @@ fn omit(outbox: &NumberedOutbox, insert: impl FnOnce()) {
 }
 
 #[test]
-fn a_publication_change_without_the_control_connection_is_recovered() {
+fn a_publication_change_without_the_control_connection_is_recovered_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
@@ -51,7 +51,7 @@ fn a_publication_change_without_the_control_connection_is_recovered() {
 }
 
 #[test]
-fn without_sql_connections_rows_flow_until_the_publication_changes() {
+fn without_sql_connections_rows_flow_until_the_publication_changes_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
@@ -87,7 +87,7 @@ fn without_sql_connections_a_large_transaction_is_still_streamed() {
 }
 
 #[test]
-fn without_sql_connections_rows_flow_in_order_with_shards_and_with_several_tables() {
+fn without_sql_connections_rows_flow_in_order_with_shards_and_with_several_tables_slow() {
     for (setup, tables) in [("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")] {
         let postgres = Postgres::start_major(MAJOR);
         let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
@@ -135,7 +135,7 @@ fn a_recovery_that_meets_a_lock_keeps_the_order_of_omitted_rows() {
 }
 
 #[test]
-fn a_publication_recreated_while_no_relay_ran_is_noticed() {
+fn a_publication_recreated_while_no_relay_ran_is_noticed_slow() {
     for major in [15, MAJOR] {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let outbox = NumberedOutbox::new(&postgres, kafka);

@@ -62,7 +62,7 @@ fn a_database_created_from_a_template_leaves_the_slot_to_the_original() {
 }
 
 #[test]
-fn a_base_backup_is_recovered_from_its_horizon() {
+fn a_base_backup_is_recovered_from_its_horizon_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = original(&postgres);
     let backup = postgres.base_backup();
@@ -78,7 +78,7 @@ fn a_base_backup_is_recovered_from_its_horizon() {
 }
 
 #[test]
-fn a_dump_restored_on_another_server_needs_all_rows() {
+fn a_dump_restored_on_another_server_needs_all_rows_slow() {
     // Any `pg_dump` can read the oldest version.
     let postgres = Postgres::start_major(MAJORS[0]);
     let mut outbox = original(&postgres);

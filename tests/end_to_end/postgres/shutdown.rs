@@ -7,7 +7,7 @@ use kit::*;
 const STOPS_WITHIN_S: u64 = 5;
 
 #[test]
-fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
+fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version_slow() {
     let mut kafka = Kafka::start_own();
     let mut relays: Vec<_> = MAJORS.map(|major| BlockedRelay::new(major, &kafka)).into();
     kafka.kill9();
@@ -37,7 +37,7 @@ fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
 }
 
 #[test]
-fn a_smart_shutdown_waits_for_the_application_but_not_for_a_relay_beside_a_background_worker() {
+fn a_smart_shutdown_waits_for_the_application_but_not_for_a_relay_beside_a_background_worker_slow() {
     let start = |major| {
         let postgres = Postgres::start_major(major);
         let mut outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -93,7 +93,7 @@ impl BlockedRelay {
 }
 
 #[test]
-fn a_shutdown_does_not_wait_for_an_idle_or_busy_relay() {
+fn a_shutdown_does_not_wait_for_an_idle_or_busy_relay_slow() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").spawn();

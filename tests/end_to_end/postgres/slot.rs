@@ -9,7 +9,7 @@ fn slots(postgres: &Postgres) -> i64 {
 /// If a streaming relay loses its slot, it reports that immediately and stays up. It neither creates a new slot nor
 /// retries forever.
 #[test]
-fn a_slot_that_is_dropped_under_a_running_relay_is_lost() {
+fn a_slot_that_is_dropped_under_a_running_relay_is_lost_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
@@ -159,7 +159,7 @@ fn a_first_start_names_the_open_transaction_that_it_waits_for() {
 /// WAL that an open transaction retains is not attributed to the relay. The status reports retained WAL and lag
 /// separately.
 #[test]
-fn wal_retained_by_an_open_transaction_is_not_counted_as_lag() {
+fn wal_retained_by_an_open_transaction_is_not_counted_as_lag_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();

@@ -22,7 +22,7 @@ fn wait_not_ready(relay: &Walpost, word: &str) {
 /// After an asynchronous failover without the slot, the new primary lacks the last published rows, and a slot created
 /// on it lacks earlier commits. The relay ignores neither gap.
 #[test]
-fn a_promoted_server_without_the_slot_stops_the_relay() {
+fn a_promoted_server_without_the_slot_stops_the_relay_slow() {
     let kafka = Kafka::shared();
     let mut old = Postgres::start_major(MAJOR);
     let mut outbox = NumberedOutbox::new(&old, kafka);
@@ -68,7 +68,7 @@ fn a_promoted_server_without_the_slot_stops_the_relay() {
 /// From Postgres 17 on, the standby has a slightly older copy of the slot. No row is lost or reordered, and rows that
 /// are streamed again are skipped.
 #[test]
-fn a_slot_that_was_copied_to_the_standby_loses_nothing() {
+fn a_slot_that_was_copied_to_the_standby_loses_nothing_slow() {
     let kafka = Kafka::shared();
     let mut old = Postgres::start_major(17);
     let mut outbox = NumberedOutbox::new(&old, kafka);
@@ -117,7 +117,7 @@ fn a_slot_that_was_copied_to_the_standby_loses_nothing() {
 /// A copy of a production database has the checkpoint but no slot. A relay with the production settings does not
 /// publish from it.
 #[test]
-fn a_copy_of_the_server_publishes_nothing_by_itself() {
+fn a_copy_of_the_server_publishes_nothing_by_itself_slow() {
     let (kafka, mut original) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let mut outbox = NumberedOutbox::new(&original, kafka);
     outbox.insert([1]);

@@ -39,7 +39,7 @@ fn wait_stalled(relay: &Walpost, text: &str) {
 }
 
 #[test]
-fn later_rows_wait_behind_an_invisible_one_on_every_version() {
+fn later_rows_wait_behind_an_invisible_one_on_every_version_slow() {
     let start = |major| {
         let postgres = with_local_commits(major);
         let outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -72,7 +72,7 @@ fn later_rows_wait_behind_an_invisible_one_on_every_version() {
 }
 
 #[test]
-fn a_stop_during_the_wait_loses_nothing_and_false_does_not_wait() {
+fn a_stop_during_the_wait_loses_nothing_and_false_does_not_wait_slow() {
     let postgres = with_local_commits(17);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("READ_BACK", "false").run("setup");

@@ -84,7 +84,7 @@ impl Drop for MemoryCgroup {
 }
 
 #[test]
-fn a_memory_limit_of_256_mb_is_enough_for_a_backlog_with_rows_of_ten_megabytes() {
+fn a_memory_limit_of_256_mb_is_enough_for_a_backlog_with_rows_of_ten_megabytes_slow() {
     const ROWS: u64 = 200_000;
     const LARGE: u64 = 10;
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
@@ -127,7 +127,7 @@ fn a_memory_limit_of_256_mb_is_enough_for_a_backlog_with_rows_of_ten_megabytes()
 }
 
 #[test]
-fn a_clock_that_jumps_an_hour_either_way_stops_nothing_and_changes_no_state() {
+fn a_clock_that_jumps_an_hour_either_way_stops_nothing_and_changes_no_state_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start());
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let path = new_dir("clock").join("shift");
@@ -171,7 +171,7 @@ fn a_clock_that_jumps_an_hour_either_way_stops_nothing_and_changes_no_state() {
 
 /// Rows are in flight when the relay is frozen, and Kafka has been silent for all that time when it resumes.
 #[test]
-fn a_relay_that_was_frozen_says_so_and_does_not_blame_kafka() {
+fn a_relay_that_was_frozen_says_so_and_does_not_blame_kafka_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run -X linger.ms=3000").spawn();
@@ -192,7 +192,7 @@ fn a_relay_that_was_frozen_says_so_and_does_not_blame_kafka() {
 }
 
 #[test]
-fn a_relay_frozen_beyond_wal_sender_timeout_reconnects() {
+fn a_relay_frozen_beyond_wal_sender_timeout_reconnects_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start());
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(50);
@@ -216,7 +216,7 @@ fn a_relay_frozen_beyond_wal_sender_timeout_reconnects() {
 
 /// The standby has taken the slot by the time the frozen relay resumes, so the resumed relay becomes the standby.
 #[test]
-fn a_relay_that_is_frozen_while_a_standby_takes_over_comes_back_as_the_standby() {
+fn a_relay_that_is_frozen_while_a_standby_takes_over_comes_back_as_the_standby_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start());
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let workload = fixture.workload().transactions_per_second(50);

@@ -52,7 +52,7 @@ fn partitions_may_come_and_go_under_either_kind_of_publication() {
 /// A walsender that hangs with its connection open is not mistaken for an idle database. The relay reports the silence
 /// and reconnects.
 #[test]
-fn a_walsender_that_hangs_is_noticed() {
+fn a_walsender_that_hangs_is_noticed_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
@@ -72,7 +72,7 @@ fn a_walsender_that_hangs_is_noticed() {
 /// While the database is unavailable, the relay leaks no memory or file descriptors and logs little. It recovers
 /// without a restart.
 #[test]
-fn an_unavailable_database_leaks_no_memory_or_descriptors() {
+fn an_unavailable_database_leaks_no_memory_or_descriptors_slow() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
@@ -165,7 +165,7 @@ fn a_first_start_under_load_publishes_every_row_after_the_slot() {
 }
 
 #[test]
-fn a_stream_that_a_proxy_drops_silently_is_replaced() {
+fn a_stream_that_a_proxy_drops_silently_is_replaced_slow() {
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let (outbox, proxy) = (NumberedOutbox::new(&postgres, Kafka::shared()), Proxy::before(postgres.port));
     let url = postgres.url_by(&proxy, &outbox.fixture.name);

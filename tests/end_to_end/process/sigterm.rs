@@ -20,7 +20,7 @@ fn ten_restarts_under_load_cause_no_duplicates() {
 }
 
 #[test]
-fn a_second_signal_ends_the_relay_at_once() {
+fn a_second_signal_ends_the_relay_at_once_slow() {
     let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -44,7 +44,7 @@ fn a_second_signal_ends_the_relay_at_once() {
 
 /// Frozen servers keep their connections open, but do not respond. The rows that were in flight are sent again.
 #[test]
-fn the_shutdown_timeout_holds_while_the_servers_are_frozen() {
+fn the_shutdown_timeout_holds_while_the_servers_are_frozen_slow() {
     let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let workload = fixture.workload().rows(500);
@@ -77,7 +77,7 @@ fn the_shutdown_timeout_holds_while_the_servers_are_frozen() {
 /// If the checkpoint cannot be written within the time limit, delivered rows will be sent again. The last log line says
 /// so.
 #[test]
-fn a_stop_that_cannot_confirm_announces_duplicates() {
+fn a_stop_that_cannot_confirm_announces_duplicates_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").env("WALPOST_SHUTDOWN_TIMEOUT", "2s").spawn();

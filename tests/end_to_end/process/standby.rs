@@ -47,7 +47,7 @@ fn a_standby_takes_over_from_a_killed_relay_and_from_a_stopped_one() {
 /// synchronous standby. The relay connects first here, so commits would wait for Kafka and count as replicated without
 /// a real standby.
 #[test]
-fn a_relay_does_not_act_as_a_synchronous_standby() {
+fn a_relay_does_not_act_as_a_synchronous_standby_slow() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let mut standby = postgres.copy(true, &["cluster_name = 'second'"]);

@@ -29,7 +29,7 @@ fn wait_reason(relay: &Walpost, state: &str, text: &str) {
 }
 
 #[test]
-fn an_invalidated_slot_is_replaced_with_the_privileges_of_a_relay_that_deletes_its_rows() {
+fn an_invalidated_slot_is_replaced_with_the_privileges_of_a_relay_that_deletes_its_rows_slow() {
     let postgres = Postgres::builder(14).conf("max_slot_wal_keep_size = 32MB").start();
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     let (role, url) = outbox.role(&postgres);
@@ -60,7 +60,7 @@ fn an_invalidated_slot_is_replaced_with_the_privileges_of_a_relay_that_deletes_i
 }
 
 #[test]
-fn a_relay_waits_if_the_table_may_lack_rows_or_the_outbox_is_another() {
+fn a_relay_waits_if_the_table_may_lack_rows_or_the_outbox_is_another_slow() {
     let postgres = Postgres::start_major(17);
     let deleted = "deleted the last published row";
     let refill = "truncate outbox_messages restart identity; insert into outbox_messages (payload) values (5), (6)";
@@ -105,7 +105,7 @@ fn a_dropped_slot_is_replaced_only_with_always_and_only_at_the_same_address() {
 }
 
 #[test]
-fn a_point_in_time_restore_at_the_same_address_is_no_failover() {
+fn a_point_in_time_restore_at_the_same_address_is_no_failover_slow() {
     let postgres = Postgres::builder(16).conf(ARCHIVING[0]).conf(ARCHIVING[1]).start();
     let proxy = Proxy::before(postgres.port);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -124,7 +124,7 @@ fn a_point_in_time_restore_at_the_same_address_is_no_failover() {
 }
 
 #[test]
-fn a_standby_completes_the_recovery_of_a_killed_relay_and_the_command_waits_for_it() {
+fn a_standby_completes_the_recovery_of_a_killed_relay_and_the_command_waits_for_it_slow() {
     let postgres = Postgres::start_major(17);
     let outbox = with_dropped_slot(&postgres, &[]);
     // A slot cannot be created while this transaction is open.
@@ -146,7 +146,7 @@ fn a_standby_completes_the_recovery_of_a_killed_relay_and_the_command_waits_for_
 }
 
 #[test]
-fn a_recovery_yields_to_any_number_of_migrations_but_a_crash_loop_ends() {
+fn a_recovery_yields_to_any_number_of_migrations_but_a_crash_loop_ends_slow() {
     let postgres = Postgres::start_major(17);
     let mut outbox = with_dropped_slot(&postgres, &[]);
     let topic = outbox.name.clone();
@@ -180,7 +180,7 @@ fn a_recovery_yields_to_any_number_of_migrations_but_a_crash_loop_ends() {
 }
 
 #[test]
-fn no_slot_is_created_while_kafka_is_unreachable() {
+fn no_slot_is_created_while_kafka_is_unreachable_slow() {
     let kafka = Kafka::turn_on_one_broker();
     let postgres = Postgres::start_major(17);
     let outbox = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

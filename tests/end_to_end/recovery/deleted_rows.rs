@@ -81,7 +81,7 @@ fn omitted_rows_keep_their_place_after_another_program_has_deleted_the_published
 }
 
 #[test]
-fn the_slot_sends_a_row_whose_deletion_the_server_has_not_counted() {
+fn the_slot_sends_a_row_whose_deletion_the_server_has_not_counted_slow() {
     let postgres = Postgres::builder(MAJOR).conf("track_counts = off").start();
     let pause =
         "alter publication walpost set (publish = ''); insert into outbox_messages (payload) values ('omitted');

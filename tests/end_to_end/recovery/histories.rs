@@ -33,7 +33,7 @@ fn check(seed: u64) {
 
 /// `WALPOST_TEST_SEEDS=5,20..30` selects other histories.
 #[test]
-fn a_history_gives_the_same_records_with_and_without_a_lost_slot() {
+fn a_history_gives_the_same_records_with_and_without_a_lost_slot_slow() {
     let range = std::env::var("WALPOST_TEST_SEEDS").unwrap_or_else(|_| "1..3".to_owned());
     let seeds = Vec::from_iter(range.split(',').flat_map(|range| {
         let (first, last) = range.split_once("..").unwrap_or((range, range));

@@ -91,7 +91,7 @@ fn a_column_that_the_application_sets_is_not_trusted() {
 }
 
 #[test]
-fn a_false_value_in_the_stream_ends_the_shortcut() {
+fn a_false_value_in_the_stream_ends_the_shortcut_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = large_outbox(&postgres);
     let relay = outbox.walpost("run").spawn();
@@ -125,7 +125,7 @@ fn prune(outbox: &ShortPayloadOutbox) {
 }
 
 #[test]
-fn a_shortcut_leaves_neither_a_row_of_a_savepoint_nor_a_rewritten_row_behind() {
+fn a_shortcut_leaves_neither_a_row_of_a_savepoint_nor_a_rewritten_row_behind_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = large_outbox(&postgres);
     follow_doctor(&outbox);
@@ -159,7 +159,7 @@ fn a_shortcut_leaves_neither_a_row_of_a_savepoint_nor_a_rewritten_row_behind() {
 }
 
 #[test]
-fn a_small_table_needs_no_trust_and_no_operator() {
+fn a_small_table_needs_no_trust_and_no_operator_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let copy = "insert into outbox_messages (id, aggregate_id, payload, inserted_by) values (0, 'other', 'copied', 5)";
     let update = "update outbox_messages set payload = payload";

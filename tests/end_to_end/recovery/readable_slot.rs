@@ -19,7 +19,7 @@ fn emit(outbox: &ShortPayloadOutbox, number: &str) {
 }
 
 #[test]
-fn recover_publishes_the_events_that_no_table_has() {
+fn recover_publishes_the_events_that_no_table_has_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, has_messages) in [("setup", false), ("setup --shards 2", false), ("setup", true)] {
         let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
@@ -145,7 +145,7 @@ fn development_mode_adopts_a_slot_without_a_checkpoint() {
 }
 
 #[test]
-fn a_new_owner_of_the_publication_needs_no_operator_unless_its_options_differ() {
+fn a_new_owner_of_the_publication_needs_no_operator_unless_its_options_differ_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (setup, table) in
         [("setup", "outbox_messages"), ("setup --shards 2", "outbox_messages"), ("setup", "public.outbox_*")]

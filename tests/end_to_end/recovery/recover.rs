@@ -153,7 +153,7 @@ fn no_overlap(kafka: &Kafka, workload: &WorkloadSettings) {
 
 /// For every preset, a recovered record has the same key, value, topic, partition and headers as a streamed one.
 #[test]
-fn recovered_records_equal_streamed_ones() {
+fn recovered_records_equal_streamed_ones_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for table in TABLES {
         let fixture = OutboxFixture::new(&postgres, kafka, table);
@@ -203,7 +203,7 @@ fn same_as_streamed(kafka: &Kafka, topics: &[String]) {
 
 /// The table has a domain column, and columns whose text form depends on settings, casts or padding.
 #[test]
-fn recovered_values_do_not_depend_on_the_roles_settings() {
+fn recovered_values_do_not_depend_on_the_roles_settings_slow() {
     for major in [14, 18] {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
@@ -242,7 +242,7 @@ fn recovered_values_do_not_depend_on_the_roles_settings() {
 }
 
 #[test]
-fn an_invalidated_slot_is_recovered() {
+fn an_invalidated_slot_is_recovered_slow() {
     for major in [14, 18] {
         let kafka = Kafka::shared();
         let postgres =
@@ -345,7 +345,7 @@ fn recover_skips_filtered_rows_and_optionally_marked_ones() {
 
 /// All partitions of a partitioned table are read in a single order.
 #[test]
-fn a_partitioned_outbox_is_recovered_with_the_printed_grants() {
+fn a_partitioned_outbox_is_recovered_with_the_printed_grants_slow() {
     for major in [14, 18] {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);

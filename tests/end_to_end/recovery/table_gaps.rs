@@ -49,7 +49,7 @@ fn wait_for_gap(relay: &Walpost) -> String {
 }
 
 #[test]
-fn an_unreadable_table_keeps_its_rows_through_a_second_loss_and_continues_by_itself() {
+fn an_unreadable_table_keeps_its_rows_through_a_second_loss_and_continues_by_itself_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let (outbox, role) = tenants_without_a_slot(&postgres);
     outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
@@ -75,7 +75,7 @@ fn an_unreadable_table_keeps_its_rows_through_a_second_loss_and_continues_by_its
 }
 
 #[test]
-fn a_mismatched_table_is_recovered_when_it_matches_and_reported_when_it_is_dropped() {
+fn a_mismatched_table_is_recovered_when_it_matches_and_reported_when_it_is_dropped_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (repair, expected) in [("alter table # rename old_format to payload", "a1 z2 a2"), ("drop table #", "a1 z2")] {
         let (mut outbox, _) = tenants_without_a_slot(&postgres);
@@ -91,7 +91,7 @@ fn a_mismatched_table_is_recovered_when_it_matches_and_reported_when_it_is_dropp
 }
 
 #[test]
-fn a_table_that_needs_a_decision_waits_alone_until_its_remedy_is_run() {
+fn a_table_that_needs_a_decision_waits_alone_until_its_remedy_is_run_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for damage in ["delete from # where payload = 'a1'", "update # set payload = payload where payload = 'history'"] {
         let (outbox, _) = tenants_without_a_slot(&postgres);
@@ -109,7 +109,7 @@ fn a_table_that_needs_a_decision_waits_alone_until_its_remedy_is_run() {
 }
 
 #[test]
-fn a_discarded_gap_releases_the_later_rows_and_is_never_pruned() {
+fn a_discarded_gap_releases_the_later_rows_and_is_never_pruned_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let (outbox, _) = tenants_without_a_slot(&postgres);
     outbox.sql.execute("delete from tenant_a.outbox where payload = 'a1'");
@@ -141,7 +141,7 @@ fn a_missing_topic_holds_up_only_its_own_rows() {
 }
 
 #[test]
-fn a_table_that_a_migration_locks_during_the_recovery_follows_later() {
+fn a_table_that_a_migration_locks_during_the_recovery_follows_later_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let (mut outbox, _) = tenants_without_a_slot(&postgres);
     // The row without a payload interrupts the recovery after it has created its slot.
@@ -195,7 +195,7 @@ fn a_table_can_be_added_to_the_publication_during_a_recovery() {
 }
 
 #[test]
-fn a_recovery_that_fills_parking_continues_after_a_retry_or_a_discard() {
+fn a_recovery_that_fills_parking_continues_after_a_retry_or_a_discard_slow() {
     let postgres = Postgres::start_major(MAJOR);
     postgres.waive_audit("large", "its message is discarded");
     for (decision, expected) in [("retry --all", "large 1 2 3 4"), ("discard --all --yes", "1 2 3 4")] {

@@ -12,7 +12,7 @@ mod services;
 use services::{AcceptedLogins, IDENTITY, REGION, SECRET, SESSION};
 
 #[test]
-fn iam_tokens_are_signed_with_each_source_of_credentials_and_renewed_under_load() {
+fn iam_tokens_are_signed_with_each_source_of_credentials_and_renewed_under_load_slow() {
     let (authority, logins) = (CertificateAuthority::new("walpost tests"), AcceptedLogins::default());
     let certificate = authority.issue(&["localhost"]);
     let kafka = Kafka::builder()

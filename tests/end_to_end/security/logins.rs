@@ -3,7 +3,7 @@
 use kit::*;
 
 #[test]
-fn doctor_and_the_relay_name_the_refused_credential() {
+fn doctor_and_the_relay_name_the_refused_credential_slow() {
     let (kafka, authority) = (Kafka::shared_with_scram(), CertificateAuthority::shared());
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);

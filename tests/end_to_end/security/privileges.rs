@@ -15,7 +15,7 @@ fn documented(start: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery() {
+fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery_slow() {
     let kafka = Kafka::shared_with_scram();
     let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);
@@ -115,7 +115,7 @@ fn grant(remedy: &str) -> &str {
 }
 
 #[test]
-fn each_missing_acl_is_named_with_the_command_that_grants_it() {
+fn each_missing_acl_is_named_with_the_command_that_grants_it_slow() {
     let kafka = Kafka::shared_with_scram();
     let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);
@@ -204,7 +204,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
 }
 
 #[test]
-fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
+fn batches_shrink_for_a_topic_whose_limit_may_not_be_read_slow() {
     let kafka = Kafka::shared_with_scram();
     let user = kafka.add_user();
     let postgres = Postgres::start_major(MAJOR);

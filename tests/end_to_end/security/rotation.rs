@@ -34,7 +34,7 @@ fn wait_refused_certificate(relay: &Walpost) {
 }
 
 #[test]
-fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
+fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     let kafka = Kafka::builder()
         .secure(authority.issue(&["localhost"]), &authority)

@@ -147,7 +147,7 @@ fn placements(servers: &SecuredServers) -> [SecretPlacement<'_>; 4] {
 }
 
 #[test]
-fn no_command_page_or_log_shows_a_secret() {
+fn no_command_page_or_log_shows_a_secret_slow() {
     let servers = SecuredServers::new();
     for (index, (placement, command)) in placements(&servers).iter().enumerate() {
         servers.insert();

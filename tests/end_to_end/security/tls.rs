@@ -117,7 +117,7 @@ fn channel_binding_can_be_demanded() {
 /// No password is used. The servers authenticate the relay by its client certificate, and by a token from a token
 /// endpoint.
 #[test]
-fn client_certificates_and_oauth_tokens_replace_passwords() {
+fn client_certificates_and_oauth_tokens_replace_passwords_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     let relay = authority.issue(&["relay"]);
     let [chain, key, root] =
@@ -178,7 +178,7 @@ fn token_response() -> String {
 }
 
 #[test]
-fn a_token_endpoint_is_verified_against_the_system_or_configured_ca_certificates() {
+fn a_token_endpoint_is_verified_against_the_system_or_configured_ca_certificates_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     let root = authority.path.to_str().expect("a path");
     let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(OAUTHBEARER).start();

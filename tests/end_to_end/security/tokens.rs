@@ -15,7 +15,7 @@ echo "$(part '{"alg":"none"}').$(part "{\"sub\":\"relay\",\"iat\":$now,\"exp\":$
 "#;
 
 #[test]
-fn tokens_are_renewed_under_load_without_a_stall_and_an_outage_of_their_source_is_named() {
+fn tokens_are_renewed_under_load_without_a_stall_and_an_outage_of_their_source_is_named_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     // The broker then ends each connection when its token expires, unless the client logs in again.
     let kafka = Kafka::builder()
@@ -91,7 +91,7 @@ fn tokens_are_renewed_under_load_without_a_stall_and_an_outage_of_their_source_i
 
 /// The broker never asks a client to log in again, so a connection keeps the principal of its first token.
 #[test]
-fn a_denial_on_a_connection_with_an_old_token_is_not_believed() {
+fn a_denial_on_a_connection_with_an_old_token_is_not_believed_slow() {
     let authority = CertificateAuthority::new("walpost tests");
     let builder = Kafka::builder().secure(authority.issue(&["localhost"]), &authority);
     let kafka = builder.property(OAUTHBEARER).property(AUTHORIZER).start();

@@ -39,7 +39,7 @@ fn remedy_of(relay: &Walpost, state: &str) -> String {
 }
 
 #[test]
-fn the_remedy_of_each_state_restores_every_event() {
+fn the_remedy_of_each_state_restores_every_event_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let cases = CASES.map(|(script, state)| {
         let outbox = ShortPayloadOutbox::new(&postgres, "");
@@ -67,7 +67,7 @@ fn description_of(alert: &str) -> String {
 
 /// `kafka::outage` and `postgres::phantoms` run the commands of the other alerts.
 #[test]
-fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event() {
+fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("PARKED_MAX_ROWS", "1");
@@ -96,7 +96,7 @@ fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event() {
 }
 
 #[test]
-fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
+fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for cleanup in ["keep", "mark"] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, scheduled_at timestamptz");
@@ -124,7 +124,7 @@ fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named() {
 }
 
 #[test]
-fn a_standby_reports_failing_cleanup_and_a_parked_message_until_they_are_resolved() {
+fn a_standby_reports_failing_cleanup_and_a_parked_message_until_they_are_resolved_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     let (role, url) = outbox.role(&postgres);

@@ -136,7 +136,7 @@ fn topics_are_created_as_configured() {
 }
 
 #[test]
-fn an_unreachable_broker_is_named() {
+fn an_unreachable_broker_is_named_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.workload().rows(5).run();

@@ -10,7 +10,7 @@ use yaml_rust2::YamlLoader;
 use kit::*;
 
 #[test]
-fn the_unpacked_archive_publishes_the_first_row() {
+fn the_unpacked_archive_publishes_the_first_row_slow() {
     let folder = tempfile::tempdir().expect("a folder");
     let archive = package("release", folder.path());
     run(Command::new("tar").args(["-xzf", &archive, "--strip-components=1", "-C"]).arg(folder.path()));
@@ -19,7 +19,7 @@ fn the_unpacked_archive_publishes_the_first_row() {
 
 /// tests/packaging installs the package and starts its service.
 #[test]
-fn the_binary_of_the_debian_package_publishes_the_first_row() {
+fn the_binary_of_the_debian_package_publishes_the_first_row_slow() {
     if !Path::new("/etc/debian_version").exists() {
         return skip("this is neither Debian nor Ubuntu");
     }

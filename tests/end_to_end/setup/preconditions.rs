@@ -9,7 +9,7 @@ fn check(doctor: WalpostCommand, name: &str) -> DoctorCheck {
 
 /// Postgres 16 calls every invalidated slot both lost and conflicting, and names no reason.
 #[test]
-fn doctor_distinguishes_a_recovery_conflict_from_removed_wal_on_16() {
+fn doctor_distinguishes_a_recovery_conflict_from_removed_wal_on_16_slow() {
     let (kafka, mut primary) = (Kafka::shared(), Postgres::start_major(16));
     let fixture = OutboxFixture::new(&primary, kafka, TablePreset::Walpost);
     let standby = primary.copy(true, &["hot_standby_feedback = off"]);

@@ -6,7 +6,7 @@ use serde_json::Value;
 use kit::*;
 
 #[test]
-fn doctor_gives_remedies_in_the_providers_terms() {
+fn doctor_gives_remedies_in_the_providers_terms_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::builder(MAJOR).conf("wal_level = replica").start());
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
     let sql = fixture.sql();

@@ -19,7 +19,7 @@ const CASES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_remedies_of_doctor_fix_what_it_found() {
+fn the_remedies_of_doctor_fix_what_it_found_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(18));
     // Whatever is missing on a fresh server is corrected first.
     postgres.sql("postgres").execute("alter system set max_slot_wal_keep_size = '1GB'");

@@ -60,7 +60,7 @@ fn statements(sql: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_role_with_the_printed_grants_and_no_more_is_enough() {
+fn a_role_with_the_printed_grants_and_no_more_is_enough_slow() {
     for major in MAJORS {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
@@ -187,7 +187,7 @@ fn another_relays_checkpoint_is_refused_until_it_is_adopted() {
 }
 
 #[test]
-fn doctor_passes_a_healthy_installation_and_names_each_fault() {
+fn doctor_passes_a_healthy_installation_and_names_each_fault_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.walpost("doctor").succeeds(seconds(60));

@@ -13,7 +13,7 @@ fn insert(outbox: &ShortPayloadOutbox, table: &str, payload: &str) {
 }
 
 #[test]
-fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind() {
+fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for steps in ["migrate setup roll", "migrate roll", "roll migrate"] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);

@@ -55,7 +55,7 @@ impl CustomOutbox {
 }
 
 #[test]
-fn with_any_primary_key_only_published_rows_are_marked_and_deleted() {
+fn with_any_primary_key_only_published_rows_are_marked_and_deleted_slow() {
     let postgres = &Postgres::start_major(MAJOR);
     let partitioned = "partition by hash (uuid);
         create table one partition of \"Outbox\" for values with (modulus 2, remainder 0);

@@ -17,7 +17,7 @@ fn insert(table: &str, payload: &str) -> String {
 }
 
 #[test]
-fn the_rows_of_tables_that_come_and_go_are_counted_and_not_published() {
+fn the_rows_of_tables_that_come_and_go_are_counted_and_not_published_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (others, setup) in [("", "setup"), (OTHER, "setup"), ("", "setup --shards 2")] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
@@ -137,7 +137,7 @@ fn the_waiting_rows_of_a_former_child_are_events() {
 }
 
 #[test]
-fn a_published_ancestor_of_the_outbox_is_a_changed_publication_even_if_it_is_gone_again() {
+fn a_published_ancestor_of_the_outbox_is_a_changed_publication_even_if_it_is_gone_again_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (others, is_undone) in [("", false), ("", true), (OTHER, true)] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
@@ -166,7 +166,7 @@ fn a_published_ancestor_of_the_outbox_is_a_changed_publication_even_if_it_is_gon
 }
 
 #[test]
-fn skipped_rows_are_published_in_order_once_the_settings_name_their_table() {
+fn skipped_rows_are_published_in_order_once_the_settings_name_their_table_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for (others, grants_first) in [("", true), (OTHER, false)] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
@@ -289,7 +289,7 @@ fn a_relay_whose_settings_omit_a_served_table_does_not_start() {
 }
 
 #[test]
-fn a_table_that_returns_keeps_the_rows_from_its_absence() {
+fn a_table_that_returns_keeps_the_rows_from_its_absence_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
     outbox.sql.execute(&format!("{}; {}", create("other"), create("billing")));

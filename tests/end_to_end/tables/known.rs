@@ -43,7 +43,7 @@ struct ExpectedTableRecord {
 const RELAYS: usize = 4;
 
 #[test]
-fn tables_of_known_projects_give_the_documented_records() {
+fn tables_of_known_projects_give_the_documented_records_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let (cases, documented) = (cases(), documented());
     for name in documented.keys() {

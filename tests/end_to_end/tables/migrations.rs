@@ -37,7 +37,7 @@ fn columns_can_be_widened_unless_the_publication_needs_a_column_list() {
 }
 
 #[test]
-fn a_row_whose_receipt_a_migration_has_outdated_is_still_marked_in_a_plain_table() {
+fn a_row_whose_receipt_a_migration_has_outdated_is_still_marked_in_a_plain_table_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.set("AFTER_PUBLISH", "mark").run("setup");
@@ -86,7 +86,7 @@ fn a_new_column_changes_no_record_until_a_setting_names_it() {
 }
 
 #[test]
-fn the_mapping_survives_a_teardown_only_if_it_is_kept() {
+fn the_mapping_survives_a_teardown_only_if_it_is_kept_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let table = "create table outbox_messages (id bigserial primary key, partition_key text default 'k', payload text)";
     for shards in ["", " --shards 2"] {

@@ -34,7 +34,7 @@ fn published(fixture: &OutboxFixture) -> String {
 }
 
 #[test]
-fn a_row_that_its_mark_moves_to_another_partition_is_published_once() {
+fn a_row_that_its_mark_moves_to_another_partition_is_published_once_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let fixture = partitioned(&postgres, "(published_at is null)", ["true", "false"]);
     fixture.walpost("setup").succeeds(seconds(30));
@@ -64,7 +64,7 @@ fn a_row_that_its_mark_moves_to_another_partition_is_published_once() {
 }
 
 #[test]
-fn a_marked_row_that_moves_to_another_partition_is_not_published_again() {
+fn a_marked_row_that_moves_to_another_partition_is_not_published_again_slow() {
     // The oldest version publishes whole rows.
     for major in [14, 18] {
         let postgres = Postgres::start_major(major);

@@ -22,7 +22,7 @@ fn tenant(schema: &str, payloads: &str) -> String {
 }
 
 #[test]
-fn tenants_come_and_go_while_the_relay_runs_and_while_it_does_not() {
+fn tenants_come_and_go_while_the_relay_runs_and_while_it_does_not_slow() {
     for major in [14, 18] {
         let postgres = Postgres::start_major(major);
         let mut outbox = tenants(&postgres);
@@ -56,7 +56,7 @@ fn tenants_come_and_go_while_the_relay_runs_and_while_it_does_not() {
 
 /// The copies are too large to be held, so the relay also switches the protocol while the table joins.
 #[test]
-fn a_large_table_that_is_being_written_joins_in_order_despite_a_crash() {
+fn a_large_table_that_is_being_written_joins_in_order_despite_a_crash_slow() {
     let postgres = Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 64kB").start();
     let mut outbox = tenants(&postgres);
     outbox.set("WINDOW_BYTES", "4MiB").run("setup");
@@ -140,7 +140,7 @@ fn the_owner_lets_tables_join_for_a_relay_that_cannot_and_a_recovery_finds_their
 }
 
 #[test]
-fn an_open_transaction_delays_only_its_own_table_and_blocks_no_writer() {
+fn an_open_transaction_delays_only_its_own_table_and_blocks_no_writer_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = tenants(&postgres);
     outbox.run("setup");
@@ -159,7 +159,7 @@ fn an_open_transaction_delays_only_its_own_table_and_blocks_no_writer() {
 }
 
 #[test]
-fn loaded_history_and_a_recreated_table_wait_for_a_decision() {
+fn loaded_history_and_a_recreated_table_wait_for_a_decision_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = tenants(&postgres);
     outbox.set("AFTER_PUBLISH", "delete").run("setup");

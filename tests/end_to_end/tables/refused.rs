@@ -11,7 +11,7 @@ fn statement<'a>(said: &'a str, begin: &str, end: &str) -> &'a str {
 }
 
 #[test]
-fn large_objects_and_filtered_updates_are_refused_before_the_first_row() {
+fn large_objects_and_filtered_updates_are_refused_before_the_first_row_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let fixture = || OutboxFixture::without_setup(&postgres, Kafka::shared(), TablePreset::Walpost);
     let refuses = |fixture: &OutboxFixture, reason: &str| {

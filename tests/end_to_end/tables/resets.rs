@@ -42,7 +42,7 @@ fn a_relay_that_owns_nothing_publishes_the_first_rows_after_the_owner_has_run_se
 }
 
 #[test]
-fn development_mode_follows_every_reset_and_refuses_a_served_database() {
+fn development_mode_follows_every_reset_and_refuses_a_served_database_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let (name, relay) = (outbox.name.clone(), outbox.walpost("run --dev").spawn());
@@ -83,7 +83,7 @@ fn development_mode_follows_every_reset_and_refuses_a_served_database() {
 }
 
 #[test]
-fn the_first_remedy_for_a_replaced_table_works_with_and_without_shards() {
+fn the_first_remedy_for_a_replaced_table_works_with_and_without_shards_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for setup in ["setup", "setup --shards 2"] {
         let outbox = ShortPayloadOutbox::with(&postgres, TABLE);

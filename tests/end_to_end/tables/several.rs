@@ -317,7 +317,7 @@ fn a_parked_table_does_not_overtake_parked_messages_of_its_keys() {
 }
 
 #[test]
-fn tables_in_one_slot_are_recovered_together() {
+fn tables_in_one_slot_are_recovered_together_slow() {
     let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     sql.execute("alter table outbox_messages add if not exists published_at timestamptz");
@@ -415,7 +415,7 @@ fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
 }
 
 #[test]
-fn a_renamed_or_removed_table_loses_and_misroutes_no_row() {
+fn a_renamed_or_removed_table_loses_and_misroutes_no_row_slow() {
     let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     let settings = fs::read_to_string(&shared.settings).expect("the settings").replace("mark", "keep");

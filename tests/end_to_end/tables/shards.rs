@@ -20,7 +20,7 @@ fn catch_up(fixture: &OutboxFixture) {
 }
 
 #[test]
-fn one_process_relays_all_shards_and_continues_after_a_kill() {
+fn one_process_relays_all_shards_and_continues_after_a_kill_slow() {
     let kafka = Kafka::shared();
     for major in [15, 18] {
         let postgres = Postgres::start_major(major);
@@ -97,7 +97,7 @@ fn a_key_that_is_not_a_single_column_cannot_be_sharded() {
 }
 
 #[test]
-fn repeated_resharding_is_not_reported_as_a_failure_of_cleanup() {
+fn repeated_resharding_is_not_reported_as_a_failure_of_cleanup_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
@@ -113,7 +113,7 @@ fn repeated_resharding_is_not_reported_as_a_failure_of_cleanup() {
 
 /// No relay runs during the merge, so the next one must drain the old shards before it reads the merged slot.
 #[test]
-fn a_relay_that_starts_during_a_merge_drains_the_old_shards() {
+fn a_relay_that_starts_during_a_merge_drains_the_old_shards_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     for is_numbered in [false, true] {
         let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
@@ -141,7 +141,7 @@ fn a_relay_that_starts_during_a_merge_drains_the_old_shards() {
 /// Each shard has its own process, like the pods of a StatefulSet. A process finds its shard by its number in any shard
 /// layout.
 #[test]
-fn numbered_processes_find_their_shards_after_resharding() {
+fn numbered_processes_find_their_shards_after_resharding_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let relay = |shard: u32| fixture.walpost(&format!("run --shard {shard}")).spawn();
@@ -213,7 +213,7 @@ fn a_shards_lost_slot_is_recovered_with_only_its_own_rows() {
 }
 
 #[test]
-fn every_command_handles_a_sharded_outbox() {
+fn every_command_handles_a_sharded_outbox_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.walpost("setup --shards 2").succeeds(seconds(30));
@@ -253,7 +253,7 @@ fn every_command_handles_a_sharded_outbox() {
 /// Each shard goes to the first process that claims it, so two processes may split the shards. Either process can run
 /// all of them.
 #[test]
-fn a_standby_follows_resharding_and_takes_over_all_shards() {
+fn a_standby_follows_resharding_and_takes_over_all_shards_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let first = fixture.walpost("run").spawn();
@@ -287,7 +287,7 @@ fn a_standby_follows_resharding_and_takes_over_all_shards() {
 
 /// The relay's role owns no objects. Resharding grants it the privileges that it needs for the new shard layout.
 #[test]
-fn a_relay_with_the_least_privileges_follows_resharding() {
+fn a_relay_with_the_least_privileges_follows_resharding_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
     let role = format!("relay_{}", fixture.name);

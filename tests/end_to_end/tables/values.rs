@@ -31,7 +31,7 @@ fn bytes(texts: &[&str]) -> Vec<Option<Vec<u8>>> {
 
 /// Payloads are not parsed, so values that a language's numbers, strings or maps cannot represent arrive unchanged.
 #[test]
-fn a_payload_arrives_as_the_bytes_that_postgres_has() {
+fn a_payload_arrives_as_the_bytes_that_postgres_has_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let texts = [
         r#"{"a":"\u0000"}"#,

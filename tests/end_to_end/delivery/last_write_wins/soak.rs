@@ -216,7 +216,7 @@ fn rounds(few: u64) -> u64 {
 }
 
 #[test]
-fn the_last_write_wins_despite_targeted_kills_and_added_partitions() {
+fn the_last_write_wins_despite_targeted_kills_and_added_partitions_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let (soak, rounds) = (SoakFixture::new(kafka, &postgres), rounds(5));
     thread::scope(|scope| {
@@ -252,7 +252,7 @@ fn the_last_write_wins_despite_targeted_kills_and_added_partitions() {
 /// The relay is frozen beyond `wal_sender_timeout` while a standby relay runs. When it resumes, it has lost the slot,
 /// and the records that it still sends are stale.
 #[test]
-fn the_largest_token_wins_after_a_frozen_relay_is_replaced() {
+fn the_largest_token_wins_after_a_frozen_relay_is_replaced_slow() {
     let kafka = Kafka::shared();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = '3s'").start();
     let (soak, rounds) = (SoakFixture::new(kafka, &postgres), rounds(1).div_ceil(10));

@@ -5,7 +5,7 @@ use super::*;
 /// Positions from the old server do not apply to the new one. The new slot starts after unread rows, although its LSN
 /// is smaller than one that was confirmed on the old server.
 #[test]
-fn a_slot_created_by_hand_after_a_failover_is_a_gap_that_the_relay_recovers() {
+fn a_slot_created_by_hand_after_a_failover_is_a_gap_that_the_relay_recovers_slow() {
     for &(major, how) in
         forms(&[(16, RelayDuringFork::Late), (17, RelayDuringFork::Watching), (14, RelayDuringFork::Restarted)])
     {
@@ -24,7 +24,7 @@ fn a_slot_created_by_hand_after_a_failover_is_a_gap_that_the_relay_recovers() {
 
 /// A slot created by hand is also a gap after a disk snapshot is restored, although the timeline is unchanged.
 #[test]
-fn a_slot_created_by_hand_on_a_restored_snapshot_is_a_gap() {
+fn a_slot_created_by_hand_on_a_restored_snapshot_is_a_gap_slow() {
     for &how in forms(&[RelayDuringFork::Late, RelayDuringFork::Watching]) {
         let mut postgres = Postgres::start_major(MAJOR);
         let mut fork = ForkedHistory::new(&postgres, how);
@@ -53,7 +53,7 @@ fn a_slot_created_by_hand_on_a_restored_snapshot_is_a_gap() {
 /// The old primary keeps running beside the promoted standby. New connections reach the new server while the stream
 /// still comes from the old one. The stream's positions must not be written to the new server's checkpoint.
 #[test]
-fn a_checkpoint_is_not_written_for_the_stream_of_another_server() {
+fn a_checkpoint_is_not_written_for_the_stream_of_another_server_slow() {
     let mut old = Postgres::start_major(MAJOR);
     let mut fork = ForkedHistory::new(&old, RelayDuringFork::Watching);
     let new = old.copy(true, &[]);

@@ -90,7 +90,7 @@ fn a_kill_before_the_checkpoint_changes_loses_nothing() {
 
 /// The backend that creates the slot notices on its own that its client is gone.
 #[test]
-fn a_kill_while_the_slot_is_created_loses_nothing() {
+fn a_kill_while_the_slot_is_created_loses_nothing_slow() {
     for major in [14, 18] {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
         let (fixture, workload, expected) = lost(&postgres, kafka);
@@ -127,7 +127,7 @@ fn a_kill_before_the_first_row_loses_nothing() {
 
 /// The recovery is killed repeatedly between rows, while the application keeps writing.
 #[test]
-fn kills_between_rows_lose_nothing() {
+fn kills_between_rows_lose_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let (fixture, workload, mut expected) = lost(&postgres, kafka);
     let bulk = format!("bulk{}", unique());
@@ -163,7 +163,7 @@ fn kills_between_rows_lose_nothing() {
 }
 
 #[test]
-fn a_kill_before_the_final_checkpoint_loses_nothing() {
+fn a_kill_before_the_final_checkpoint_loses_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let (fixture, workload, expected) = lost(&postgres, kafka);
     simulate_killed_relay(&fixture);
@@ -180,7 +180,7 @@ fn a_kill_before_the_final_checkpoint_loses_nothing() {
 }
 
 #[test]
-fn a_restart_of_postgres_during_a_recovery_loses_nothing() {
+fn a_restart_of_postgres_during_a_recovery_loses_nothing_slow() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let (fixture, workload, expected) = lost(&postgres, kafka);
     simulate_killed_relay(&fixture);
@@ -196,7 +196,7 @@ fn a_restart_of_postgres_during_a_recovery_loses_nothing() {
 
 /// A Kafka outage does not abort a recovery. It waits, and reports the reason.
 #[test]
-fn a_recovery_waits_out_a_kafka_outage() {
+fn a_recovery_waits_out_a_kafka_outage_slow() {
     let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
     let (fixture, workload, expected) = lost(&postgres, &kafka);
     simulate_killed_relay(&fixture);

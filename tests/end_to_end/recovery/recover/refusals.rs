@@ -61,7 +61,7 @@ fn a_dry_run_shows_what_would_be_published_and_changes_nothing() {
 /// The checkpoint does not apply to another table, database or cluster. `recover` does not guess a horizon, and lists
 /// the operator's options.
 #[test]
-fn another_table_database_or_cluster_waits_for_an_explicit_choice() {
+fn another_table_database_or_cluster_waits_for_an_explicit_choice_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let wrongs = [
         "update walpost.checkpoint set table_oid = 1",
@@ -102,7 +102,7 @@ fn another_table_database_or_cluster_waits_for_an_explicit_choice() {
 }
 
 #[test]
-fn a_missing_held_or_foreign_slot_is_refused() {
+fn a_missing_held_or_foreign_slot_is_refused_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
     let refused = fixture.walpost("recover --yes").output(seconds(30));
@@ -212,7 +212,7 @@ fn a_role_that_may_not_see_all_rows_is_refused() {
 
 /// The memory usage of a recovery does not depend on the number of rows.
 #[test]
-fn a_large_recovery_stays_within_the_memory_bound() {
+fn a_large_recovery_stays_within_the_memory_bound_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     fixture.catch_up(seconds(40));
