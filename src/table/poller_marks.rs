@@ -175,20 +175,28 @@ fn infer(status_column: Option<&str>, used: &[&Candidate], states: &[RowState]) 
             ));
         };
         entries.insert(0, format!("{column} = '{}'", sent.replace('\'', "''")));
-        return PollerMarks::Found(entries);
+        return set_together(entries);
     }
     let Some(first) = used.first() else { return PollerMarks::Absent };
     if used.len() == 1 {
-        return PollerMarks::Found(entries);
+        return set_together(entries);
     }
     let are_set_together = states.iter().all(|state| state.marks == 0 || state.marks == used.len());
     if let Some(value) = first.flag_value
         && are_set_together
     {
         entries[0] = format!("{} = {value}", quote_ident(&first.name));
-        return PollerMarks::Found(entries);
+        return set_together(entries);
     }
     PollerMarks::Unclear(format!("each of the columns {} could mark a sent row", entries.join(" and ")))
+}
+
+/// Without a plus sign, the later entries of the setting would only be alternatives to the first.
+fn set_together(mut entries: Vec<String>) -> PollerMarks {
+    for entry in entries.iter_mut().skip(1) {
+        entry.insert(0, '+');
+    }
+    PollerMarks::Found(entries)
 }
 
 /// Returns whether exactly the rows with this status look sent. `all_marks` is the number of candidates in use.
@@ -227,10 +235,10 @@ mod tests {
     #[test]
     fn the_mark_includes_every_column_that_the_polling_relay_sets() {
         assert_eq!(inferred(&[], &[("SENT", 0), ("NEW", 0)]), "status = 'SENT'");
-        assert_eq!(inferred(&["sent_at"], &[("done", 1), ("failed", 1)]), "status = 'done', sent_at");
-        assert_eq!(inferred(&["sent_at"], &[("2", 1), ("0", 0)]), "status = '2', sent_at");
+        assert_eq!(inferred(&["sent_at"], &[("done", 1), ("failed", 1)]), "status = 'done', +sent_at");
+        assert_eq!(inferred(&["sent_at"], &[("2", 1), ("0", 0)]), "status = '2', +sent_at");
         assert_eq!(inferred(&["sent_at"], &[("new", 1), ("new", 0)]), "sent_at");
-        assert_eq!(inferred(&["sent", "sent_at"], &[("new", 2), ("new", 0)]), "sent = true, sent_at");
+        assert_eq!(inferred(&["sent", "sent_at"], &[("new", 2), ("new", 0)]), "sent = true, +sent_at");
         assert_eq!(inferred(&[], &[("PENDING", 0), ("FAILED", 0)]), "absent");
     }
 

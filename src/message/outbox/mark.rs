@@ -1,5 +1,5 @@
 //! The mark by which a polling relay records that it has published a row. `columns.published_at` specifies it as a
-//! column or as a condition such as `status = 'SENT'`. A condition may be followed by columns that are set with it.
+//! column or as a condition such as `status = 'SENT'`. An entry such as `+sent_at` names a column that is set with it.
 
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
@@ -52,14 +52,11 @@ impl PublishedMark {
             let texts = texts.join(", ");
             return Err(format!("{texts:?} is neither a column of the table nor a condition such as status = 'SENT'"));
         };
-        let is_condition = mark.marked.is_some();
-        if is_condition {
-            for other in entries {
-                let other = other?;
-                if mark.columns().all(|column| *column != other.column) {
-                    mark.assignment += &format!(", {}", other.assignment);
-                    mark.other_columns.push(other.column);
-                }
+        for other in texts.iter().filter_map(|text| of_entry(relation, text.strip_prefix('+')?)) {
+            let other = other?;
+            if mark.columns().all(|column| *column != other.column) {
+                mark.assignment += &format!(", {}", other.assignment);
+                mark.other_columns.push(other.column);
             }
         }
         Ok(Some(mark))
@@ -162,7 +159,8 @@ mod tests {
             assert_eq!((&*mark.value, &*mark.assignment), (value, assignment), "{text}");
         }
         for (texts, assignment) in [
-            (["status = 2", "absent", "published_at"], "status = 2, published_at = now()"),
+            (["status = 2", "+absent", "+published_at"], "status = 2, published_at = now()"),
+            (["status = 2", "absent", "published_at"], "status = 2"),
             (["absent", "sent", "published_at"], "sent = true"),
         ] {
             let mark = PublishedMark::find(&relation, &texts.map(str::to_owned)).unwrap().unwrap();

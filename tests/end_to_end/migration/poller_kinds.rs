@@ -105,6 +105,6 @@ fn doctor_proposes_a_status_with_its_time_and_approves_no_guess() {
     assert!(as_queue.code == 2 && as_queue.stderr.contains("status = 'PROCESSED'"), "{as_queue:?}");
     let (_, _, remedy) = verdict(&doctor.env("WALPOST_COLUMNS_PUBLISHED_AT", "processed_at"));
     let (_, settings) = remedy.split_once('\n').expect("settings");
-    assert!(settings.contains(r#"published_at = ["status = 'PROCESSED'", "processed_at"]"#), "{settings}");
+    assert!(settings.contains(r#"published_at = ["status = 'PROCESSED'", "+processed_at"]"#), "{settings}");
     assert_eq!(verdict(&outbox.configure(settings).walpost("doctor --json")).0, "ok");
 }
