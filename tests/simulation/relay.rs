@@ -32,7 +32,7 @@ use crate::sql::SqlConnection;
 use crate::streaming;
 use crate::walsender::{self, WalsenderFaultHandle};
 use crate::window::InFlightRowsSeenByKafka;
-use crate::world::{PostgresStatus, SharedWorld};
+use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
 mod recovery;
 mod settings;
@@ -394,8 +394,14 @@ impl RelayProcess {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
         self.maybe_fail()?;
-        let signing = holder.clone();
-        sql.run(move |state| state.sign(epoch, &signing, true)).await.flatten().ok_or(StartBlocked::Transient)?;
+        let (signing, inspected) = (holder.clone(), again.fingerprint.clone());
+        let sign_on = move |state: &mut WorldState| {
+            if state.postgres.checkpoint.as_ref()?.fingerprint != inspected {
+                return None;
+            }
+            state.sign(epoch, &signing, true)
+        };
+        sql.run(sign_on).await.flatten().ok_or(StartBlocked::Transient)?;
         self.maybe_fail()?;
         let outbox = self.outbox.clone();
         let queues = sql.run(move |state| state.parked.queues(&outbox)).await.ok_or(StartBlocked::Transient)?;
