@@ -21,4 +21,3 @@ pub fn of(plan: &SeedPlan, on_poison: OnPoison) -> Settings {
     settings.kafka.properties.insert("batch.size".to_owned(), Secret::new(plan.batch_bytes.to_string()));
     settings
 }
-
