@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use crate::config::Settings;
+use crate::config::{OnRouteError, Settings};
 use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata::{MetadataRequest, TopicInfo, UNCLEAN_ELECTION};
@@ -32,6 +33,8 @@ pub(crate) struct Topics {
     commands: AdminCommands,
     /// The topics that have failed, and for which records wait.
     failing: BTreeSet<TopicIndex>,
+    /// Whether `on_route_error` is `wait`, so that no refusal needs a command afterwards.
+    retries_refusals: bool,
 }
 
 #[derive(Default)]
@@ -79,6 +82,7 @@ impl Topics {
         Topics {
             batch_size: properties::batch_size(settings),
             commands: AdminCommands::new(settings),
+            retries_refusals: settings.on_route_error == OnRouteError::Wait,
             ..Topics::default()
         }
     }
@@ -186,7 +190,15 @@ impl Topics {
         match (info, topic.info()) {
             (Ok(info), Some(known)) if known.partitions != info.partitions && !idle => topic.deferred = Some(info),
             (Ok(info), _) => topic.update(info),
-            (Err(problem), _) => topic.fail(problem, now),
+            (Err(problem), _) => {
+                // A creation also fails while a broker is down, which must neither stop the relay nor park for good.
+                let cannot_be_created = matches!(
+                    problem.code,
+                    Code::InvalidReplicationFactor | Code::InvalidPartitions | Code::InvalidConfig
+                );
+                let is_rejected = classify(problem.code, false, None) == FailureCause::Route;
+                topic.fail(problem, is_rejected || (cannot_be_created && self.retries_refusals), now);
+            }
         }
     }
 
@@ -294,7 +306,7 @@ impl Topic {
         self.state = TopicState::Known(info);
     }
 
-    fn fail(&mut self, problem: TopicProblem, now: Instant) {
+    fn fail(&mut self, problem: TopicProblem, refused: bool, now: Instant) {
         let (since, attempts, refused_since) = match &self.failure {
             Some(failure) => (failure.since, failure.attempts.saturating_add(1), failure.refused_since),
             None => {
@@ -308,7 +320,6 @@ impl Topic {
             }
         };
         // The first rejection after an outage resets the back-off: the cluster may still be creating the topic.
-        let refused = classify(problem.code, false, None) == FailureCause::Route;
         let attempts = if refused && refused_since.is_none() { 0 } else { attempts };
         let refused_since = refused.then(|| refused_since.unwrap_or(now));
         self.state = TopicState::RetryAt(now + super::backoff(RETRY_BACKOFF, attempts));

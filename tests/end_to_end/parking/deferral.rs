@@ -104,10 +104,10 @@ fn a_restart_suffices_after_the_topic_was_corrected() {
 }
 
 #[test]
-fn discarding_the_last_event_of_a_missing_topic_ends_the_wait() {
+fn discarding_the_last_event_of_a_topic_that_cannot_be_created_ends_the_wait() {
     let postgres = Postgres::start_major(MAJOR);
     let (outbox, _) = with_missing_topic(&postgres);
-    let relay = outbox.walpost("run").spawn();
+    let relay = outbox.walpost("run --topics-create partitions=1,replication=3").spawn();
     add_late(&outbox, 1..=1);
     outbox.sql.execute("insert into outbox_messages (payload) select generate_series(2, 300)");
     assert_streamed(&outbox.name, 300);
