@@ -9,7 +9,7 @@
 //! The order of priority is fixed: shutdown, status updates to Postgres, delivery reports, events from the
 //! `ControlConnection`, timers, buffered frames, and finally the socket.
 //!
-//! [`pause`] lists the reasons for which the loop does not read from the stream.
+//! `src/relay/session/pause.rs` lists the reasons for which the loop does not read from the stream.
 
 use std::time::{Duration, SystemTime};
 
