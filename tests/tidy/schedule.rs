@@ -9,6 +9,7 @@ fn the_schedule_names_tests_that_exist() {
     // A regular expression selects a module by the beginning of its path.
     let exists = |name: &str| match name.trim_start_matches("/^").trim_end_matches('/').strip_suffix("::") {
         Some(module) => sources.iter().any(|file| file.path.ends_with(&format!("/{}.rs", module.replace("::", "/")))),
+        None if name == "/_slow$/" => sources.iter().any(|file| file.text.contains("_slow() {")),
         None => sources.iter().any(|file| file.text.contains(&format!("]\nfn {name}"))),
     };
     let schedule = RepositoryFile::read(".config/nextest.toml").text;
