@@ -38,6 +38,8 @@ pub(super) struct ParkedRetries {
     outcome: RetryBatchResults,
     /// No new transaction is read until a poll finds nothing to do.
     parked_first: bool,
+    /// Whether this session has removed any message.
+    has_made_space: bool,
     /// The round includes the queue of a whole table.
     has_table: bool,
     /// How many more messages may be parked before the round ends, if the queues must shrink.
@@ -95,7 +97,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if self.deferral.is_draining {
             return true;
         }
-        let must_shrink = retries.has_table || self.is_parking_half_full();
+        let must_shrink = retries.has_table || self.is_parking_fuller_than(50);
         if retries.phase == RetryPhase::Idle || !must_shrink {
             return false;
         }
@@ -104,9 +106,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         !polls_in_vain && self.sink.refusing_topics(TOPIC_PATIENCE).is_empty()
     }
 
-    fn is_parking_half_full(&self) -> bool {
+    fn is_parking_fuller_than(&self, percent: u64) -> bool {
         let (queues, limits) = (&self.parking.queues, self.outbox.parked);
-        queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes
+        queues.messages() * 100 > limits.max_rows.saturating_mul(percent)
+            || queues.bytes() * 100 > limits.max_bytes.saturating_mul(percent)
     }
 
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
@@ -124,6 +127,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             self.retries.waiting.clear();
             // No further round begins, so reading must not wait for one.
             self.deferral.is_draining = false;
+            if self.deferral.skips_any() {
+                self.retries.parked_first = false;
+            }
         }
         if self.parking.full && self.retries.count_at.is_none_or(|at| now >= at) {
             self.retries.count_at = Some(now + COUNT_EVERY);
@@ -189,13 +195,18 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Begins a round with the result of a poll.
-    pub(crate) fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
+    pub(crate) fn on_resolved(&mut self, mut messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
         self.retries.has_table = false;
         if messages.is_empty() {
             self.on_nothing_to_retry();
         }
+        // If a topic was deferred during the poll, its new messages can precede those that the poll has found.
+        messages.retain(|message| {
+            let is_skipped = message.topic.as_deref().is_some_and(|topic| self.deferral.skips(topic));
+            !is_skipped || message.resolution == ParkedAction::Discard
+        });
         let mut blocked = Vec::new();
         for message in messages {
             let id = message.id;
@@ -246,7 +257,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
     fn on_nothing_to_retry(&mut self) {
         self.on_empty_poll();
         // A session that began to make space would otherwise reach the limits again, and end at each test of the topic.
-        let space_depends_on_topic = self.deferral.skips_any() && self.is_parking_half_full();
+        let space_depends_on_topic =
+            self.deferral.skips_any() && !self.retries.has_made_space && self.is_parking_fuller_than(90);
         if !space_depends_on_topic {
             self.retries.parked_first = false;
         }
@@ -389,6 +401,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     pub(crate) fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
         self.retries.phase = RetryPhase::Idle;
         self.retries.allowance = i64::try_from(removed.messages / 2).unwrap_or(i64::MAX);
+        self.retries.has_made_space |= removed.messages > 0;
         // After any progress there may be more.
         self.retries.poll_at = (removed.messages == 0).then(|| now + POLL_EVERY);
         self.parking.on_removed(removed, empty);

@@ -155,3 +155,19 @@ fn a_revoked_acl_and_a_deleted_topic_hold_up_only_their_own_events_slow() {
         relay.wait_streaming();
     }
 }
+
+#[test]
+fn other_topics_resume_when_one_of_two_missing_topics_makes_space_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (mut outbox, late) = with_missing_topic(&postgres);
+    let relay = outbox.set("PARKED_MAX_ROWS", "500").walpost("run").spawn();
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_type, topic, payload) select 'never', null, generate_series(1, 300)",
+    );
+    add_late(&outbox, 1..=300);
+    wait_for(seconds(60), "parking to be full", || outbox.sql.number(PARKED) == 500);
+    Kafka::shared().create_topic(&late, 1, &[]);
+    assert_streamed(&outbox.name, 300);
+    assert_streamed(&late, 300);
+    relay.wait_state("waiting_for_topic", seconds(30));
+}
