@@ -252,7 +252,7 @@ fn a_relay_that_sets_a_status_and_a_time_is_replaced_and_returns_without_a_dupli
             is_pending: "status = 'PENDING'",
             settle: "update outbox_messages set status = 'SENT', published_at = now()",
         },
-        "after_publish = 'mark'\ncolumns.published_at = [\"status = 'SENT'\", 'published_at']",
+        "after_publish = 'mark'\ncolumns.published_at = [\"status = 'SENT'\", '+published_at']",
     );
 }
 
