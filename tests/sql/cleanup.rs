@@ -188,7 +188,9 @@ async fn a_privilege_on_one_column_permits_marking_but_not_deleting() {
     let role = "BEGIN; CREATE ROLE marker; GRANT UPDATE (published_at) ON outbox_messages TO marker; \
                 GRANT SELECT ON readable TO marker; SET ROLE marker";
     database.sql(role).await;
-    assert_eq!(database.list(&statement("cleanup", "right"), &[&table, &"UPDATE"]).await, "true");
+    let may_mark = statement("polling_relay", "may_mark");
+    assert_eq!(database.list(&may_mark, &[&table, &vec!["published_at"]]).await, "true");
+    assert_eq!(database.list(&may_mark, &[&table, &vec!["published_at", "payload"]]).await, "false");
     assert_eq!(database.list(&statement("cleanup", "right"), &[&table, &"DELETE"]).await, "false");
     assert_eq!(database.list(&statement("cleanup", "readable"), &[&vec![table, readable]]).await, "readable");
     database.sql("ROLLBACK").await;
