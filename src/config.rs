@@ -139,7 +139,7 @@ pub struct Postgres {
 
 impl Postgres {
     /// Returns the configured slot name, which identifies the whole outbox in the schema `walpost`.
-    pub fn outbox(&self) -> &str {
+    pub fn outbox_name(&self) -> &str {
         self.sharded_slot.as_deref().unwrap_or(&self.slot)
     }
 }

@@ -90,7 +90,7 @@ pub struct RunOptions {
     /// The run ends when everything that was committed before its start is confirmed.
     pub until_caught_up: bool,
     /// The slot in the settings, if the relay reads the slot of one of its shards.
-    pub outbox: Option<String>,
+    pub outbox_name: Option<String>,
     /// With `until_caught_up`, the run relays only transactions that committed before this position.
     pub ends_before: Option<Lsn>,
 }

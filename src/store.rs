@@ -1,6 +1,6 @@
 //! walpost's own tables in the schema `walpost`. Every later release must be able to read what is stored in them.
 
-pub(crate) mod backlog;
+pub(crate) mod pre_slot_rows;
 pub mod checkpoint;
 pub(crate) mod closing;
 pub mod receipts;

@@ -112,7 +112,7 @@ pub(crate) fn identity(table: &Table, facts: &TableFacts) -> IdentityColumns {
     let column =
         |it: &ColumnFacts| IdentityColumn { name: it.name.clone(), number: it.number, type_oid: it.value_type_oid };
     IdentityColumns {
-        outbox: table.postgres.outbox().to_owned(),
+        outbox_name: table.postgres.outbox_name().to_owned(),
         table_oid: facts.oid,
         columns: key.into_iter().map(column).collect(),
         is_unique,

@@ -81,7 +81,7 @@ pub struct StreamProgress {
     pub confirmed: Lsn,
     /// The furthest position that was read. Rows up to this position may have been published with their commit LSNs.
     pub received: Lsn,
-    /// The furthest position that is known to be committed in the checkpoint, which never moves back within an epoch.
+    /// The furthest position that is known to be recorded in the checkpoint, which never moves back within an epoch.
     pub recorded: Lsn,
     pub identity: DatabaseIdentity,
 }

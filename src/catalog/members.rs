@@ -139,7 +139,7 @@ pub(crate) async fn compare(
         &first.name,
         &outbox.postgres.slot,
         &first.oid,
-        &outbox.postgres.outbox(),
+        &outbox.postgres.outbox_name(),
     ];
     let change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
     Ok(change.map(|change| change.completed(outbox, first, stores_members)))

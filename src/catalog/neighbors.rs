@@ -24,7 +24,7 @@ pub(crate) struct LogicalReplicas {
 
 impl LogicalReplicas {
     pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<LogicalReplicas, QueryError> {
-        let params: query::Params<'_> = &[&settings.postgres.outbox(), &settings.postgres.publication];
+        let params: query::Params<'_> = &[&settings.postgres.outbox_name(), &settings.postgres.publication];
         let (publications, slots, are_connected) =
             query::read(client, WHAT).one(statement!(neighbors, replicas), params).await?;
         Ok(LogicalReplicas { publications, slots, are_connected })

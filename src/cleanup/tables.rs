@@ -190,7 +190,7 @@ impl ScheduledTables {
             }
         }
         if !watched.is_empty() && access(session).await? == ReceiptAccess::Writable {
-            due.extend(receipts::pending(session, self.outbox.postgres.outbox(), &watched).await?);
+            due.extend(receipts::pending(session, self.outbox.postgres.outbox_name(), &watched).await?);
         }
         if self.turn.0 == 0 && in_turn.len() >= MANY {
             // The turns begin at an arbitrary table, so that a relay that restarts often still reaches all of them.

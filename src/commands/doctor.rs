@@ -16,7 +16,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::polled_rows;
-use crate::store::{self, backlog, definition, parked};
+use crate::store::{self, definition, parked, pre_slot_rows};
 use crate::table::polling_relay::{skipped_backfill, unmarked_rows};
 
 mod after_publish;
@@ -248,9 +248,9 @@ async fn inspect(
     // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
     if is_whole && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
         let shard_count = match is_shard {
-            true => {
-                store::shard_layout::read(session, table.postgres.outbox()).await?.shard_count(&table.postgres.slot)
-            }
+            true => store::shard_layout::read(session, table.postgres.outbox_name())
+                .await?
+                .shard_count(&table.postgres.slot),
             false => 1,
         };
         let conflict = store::shards::conflict(table, shard_count);
@@ -305,7 +305,8 @@ async fn inspect(
         checks.push(leader::check(&found));
         checks.extend(leader::warnings(&found));
     }
-    let take_over = store::take_over::read(session, table.postgres.outbox(), &inspection.identity.system_identifier);
+    let take_over =
+        store::take_over::read(session, table.postgres.outbox_name(), &inspection.identity.system_identifier);
     checks.extend(take_over::checks(session, &take_over.await?).await?);
     checks.extend(unpublished(session, table, facts).await);
     if is_whole {
@@ -354,7 +355,7 @@ async fn unpublished(session: &SqlSession, table: &Table, facts: Option<&catalog
         ));
     }
     if let Some(facts) = facts
-        && let Ok(Some(warning)) = backlog::warning(session, table, facts).await
+        && let Ok(Some(warning)) = pre_slot_rows::warning(session, table, facts).await
     {
         let why = "a slot sends only the rows that commit after its creation";
         checks.push(CheckResult::of(CheckSeverity::Warn, "table.backlog", why, warning));

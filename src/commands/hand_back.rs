@@ -253,8 +253,7 @@ async fn relay_until(
     let connector = Connector::new(&outbox.postgres)?;
     let sink = KafkaSink::start(outbox.settings())?;
     let outbox_name = Some(outbox_name.to_owned());
-    let options =
-        RunOptions { until_caught_up: true, ends_before: Some(end), outbox: outbox_name, ..RunOptions::default() };
+    let options = RunOptions { until_caught_up: true, ends_before: Some(end), outbox_name, ..RunOptions::default() };
     Relay::new(outbox.clone(), options, connector, sink, router, telemetry, shutdown).run().await?;
     let checkpoint = checkpoint::read(session, &outbox.postgres.slot).await?;
     let confirmed = checkpoint.map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);

@@ -292,7 +292,7 @@ async fn resolve(
         let remaining: HashSet<i64> = left.iter().map(|message| message.id).collect();
         let gone = Vec::from_iter(changed.into_iter().filter(|id| !remaining.contains(id)));
         let discarded = match watch {
-            Some(watch) => watch.discarded(session, settings.postgres.outbox(), &gone).await?,
+            Some(watch) => watch.discarded(session, settings.postgres.outbox_name(), &gone).await?,
             None if resolution == "discard" => gone.len() as u64,
             None => 0,
         };

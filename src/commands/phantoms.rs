@@ -69,7 +69,7 @@ impl PhantomsArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let (connector, client) = connect::postgres(settings, APPLICATION_NAME).await?;
         let outbox = Arc::new(definition::apply(&client, settings).await?);
-        let history = failovers::read(&client, outbox.postgres.outbox()).await?;
+        let history = failovers::read(&client, outbox.postgres.outbox_name()).await?;
         let Some(failovers) = &history.failovers else {
             let reason = format!("the failovers of slot {} are unknown: {NO_NOTES}", history.counting_slot);
             return Err(Failure::new(FailureKind::Configuration, reason, ""));

@@ -15,9 +15,9 @@ use crate::names::{TableName, quote_ident};
 use crate::operations::connect;
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::postgres::{Client, grants_command};
-use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::interval;
+use crate::store::pre_slot_rows::SlotCreationSnapshot;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::store::table_list::Watches;
@@ -319,9 +319,9 @@ impl Setup<'_> {
             saved.map_err(|error| Failure::from(error).with_remedy(remedy))?;
         }
         self.add_tables(outbox, &database, gap == GapDecision::None).await?;
-        let mut backlog = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
+        let mut before_slot = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
-            backlog = SlotCreationSnapshot::of_existing_slot(self.client, &outbox.postgres.slot).await?;
+            before_slot = SlotCreationSnapshot::of_existing_slot(self.client, &outbox.postgres.slot).await?;
         }
         let current = inspect(self.client, outbox).await?;
         if let Err(problem) = current.all_tables(self.client, outbox).await? {
@@ -336,13 +336,13 @@ impl Setup<'_> {
         if gap != GapDecision::None || database.checkpoint.is_none() {
             self.create_checkpoint(outbox, &current).await?;
         }
-        if let Some(backlog) = backlog
+        if let Some(before_slot) = before_slot
             && shard_filter.is_none()
             && self.args.takes_over.is_none()
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
             for table in &outbox.tables() {
-                self.save_backlog(table, &backlog).await?;
+                self.save_pre_slot_rows(table, &before_slot).await?;
             }
         }
         Ok(())
@@ -447,11 +447,11 @@ impl Setup<'_> {
 
     /// Returns whether the slot is a new shard that will continue the stream of the current slots without a break.
     async fn is_successor(&mut self, settings: &Settings) -> Fallible<bool> {
-        let outbox = settings.postgres.outbox();
-        let layout = shard_layout::read(self.client, outbox).await?;
+        let outbox_name = settings.postgres.outbox_name();
+        let layout = shard_layout::read(self.client, outbox_name).await?;
         Ok(layout.in_state(ShardState::Prepared).any(|shard| shard.slot == settings.postgres.slot)
             && (layout.in_state(ShardState::Open).next().is_some()
-                || checkpoint::read(self.client, outbox).await?.is_some()))
+                || checkpoint::read(self.client, outbox_name).await?.is_some()))
     }
 
     /// Begins an epoch at the slot's position. Any earlier row may be missing, unless the slot continues other slots.
@@ -471,7 +471,7 @@ impl Setup<'_> {
         let beginning = checkpoint::begin(self.client, new);
         let checkpoint::NewEpochValues { confirmed_lsn: lsn, .. } = match self.is_successor(settings).await? {
             true => beginning.await?,
-            false => interval::end_with(self.client, settings.postgres.outbox(), beginning).await?,
+            false => interval::end_with(self.client, settings.postgres.outbox_name(), beginning).await?,
         };
         writeln!(self.out, "checkpoint of slot {slot}: created for relay {relay:?}, confirmed up to {lsn}")?;
         Ok(())

@@ -28,7 +28,7 @@ use crate::operations::slot_admin::{check_topics, inspect, inspect_table, lock, 
 use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
-use crate::store::{backlog, checkpoint, definition, interval, shard_layout};
+use crate::store::{checkpoint, definition, interval, pre_slot_rows, shard_layout};
 use crate::units::Lsn;
 
 mod connector;
@@ -271,7 +271,7 @@ async fn finish(client: &Client, outbox: &Outbox, tables: &[TableFacts], progres
     interval::end(client, own, None).await?;
     progress.save(client, own).await?;
     if tables.iter().all(|facts| progress.resumes_at(facts.oid) != Lsn::INVALID) {
-        backlog::forget(client, own).await?;
+        pre_slot_rows::forget(client, own).await?;
     }
     write.commit(transaction).await?;
     for (table, facts) in outbox.existing_tables().iter().zip(tables) {

@@ -15,7 +15,9 @@ use crate::operations::shards;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::ShardState;
-use crate::store::{backlog, checkpoint, definition, interval, new_tables, receipts, shard_layout, steps, take_over};
+use crate::store::{
+    checkpoint, definition, interval, new_tables, pre_slot_rows, receipts, shard_layout, steps, take_over,
+};
 use crate::table::days::{self, PartitionSupply};
 use crate::units::counted;
 
@@ -150,7 +152,7 @@ impl TeardownArgs {
             }
             checkpoint::end(client, name).await?;
             self.forget_evidence(client, name).await;
-            let _ = backlog::forget(client, name).await;
+            let _ = pre_slot_rows::forget(client, name).await;
             writeln!(out, "checkpoint of slot {name}: deleted")?;
         }
         if let Some(reason) = keep_reason {
@@ -186,10 +188,10 @@ impl TeardownArgs {
 
     /// Deletes the evidence of published rows and the column mapping. A failure is ignored, because streaming does not
     /// depend on the evidence and a new setup replaces it.
-    async fn forget_evidence(&self, client: &Client, outbox: &str) {
-        let _ = interval::end(client, outbox, None).await;
-        let _ = take_over::forget(client, outbox).await;
-        let _ = receipts::forget(client, outbox, self.keep_mapping).await;
+    async fn forget_evidence(&self, client: &Client, outbox_name: &str) {
+        let _ = interval::end(client, outbox_name, None).await;
+        let _ = take_over::forget(client, outbox_name).await;
+        let _ = receipts::forget(client, outbox_name, self.keep_mapping).await;
     }
 }
 

@@ -16,7 +16,7 @@ use crate::pgoutput::{Relation, Row};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdentityColumns {
     /// The setting `postgres.slot`, even if the outbox has shards.
-    pub outbox: String,
+    pub outbox_name: String,
     pub table_oid: u32,
     /// The columns in the table's order. There are none if the table has neither a primary key nor an id column.
     pub columns: Vec<IdentityColumn>,
@@ -36,7 +36,8 @@ pub struct IdentityColumn {
 /// The stored identity of one row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RowIdentity {
-    pub outbox: String,
+    #[serde(rename = "outbox")]
+    pub outbox_name: String,
     pub table_oid: u32,
     /// See [`IdentityColumns::signature`].
     pub key_columns: Vec<(i16, u32)>,
@@ -115,7 +116,7 @@ impl RowKey {
         let values = self.values.split(|byte| *byte == 0).take(self.columns.columns.len());
         let key: Witness = digest(values);
         RowIdentity {
-            outbox: self.columns.outbox.clone(),
+            outbox_name: self.columns.outbox_name.clone(),
             table_oid: self.columns.table_oid,
             key_columns: self.columns.signature(),
             key: hex::encode(key),
@@ -153,7 +154,7 @@ pub(super) mod tests {
     pub(crate) fn identified_by(names: &[&str]) -> Arc<IdentityColumns> {
         let column = |(name, number): (&&str, i16)| IdentityColumn { name: (*name).to_owned(), number, type_oid: 25 };
         let columns = names.iter().zip(1..).map(column).collect();
-        Arc::new(IdentityColumns { outbox: "walpost".to_owned(), table_oid: 1, columns, is_unique: true })
+        Arc::new(IdentityColumns { outbox_name: "walpost".to_owned(), table_oid: 1, columns, is_unique: true })
     }
 
     #[test]

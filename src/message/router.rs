@@ -373,12 +373,12 @@ impl Router {
 
     /// Builds the basis of a dead letter for a row that could not be routed. The topic is empty if it cannot be
     /// determined. The value is the payload, or else the whole row.
-    pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: PositionToken) -> Record {
+    pub fn bare_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: PositionToken) -> Record {
         self.of(&row.relation).bare(row, message, RecordProvenance::Wal(token))
     }
 
-    /// Like [`Router::fallback_record`], but for a row that was read from the table.
-    pub fn fallback_record_from_table(
+    /// Like [`Router::bare_record`], but for a row that was read from the table.
+    pub fn bare_record_from_table(
         &mut self,
         row: &Row,
         message: Option<&OutboxMessage>,

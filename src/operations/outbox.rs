@@ -70,7 +70,7 @@ pub(crate) async fn find(session: &SqlSession, table: &Table) -> Fallible<Inspec
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
 pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: TableFacts) -> Fallible<InspectedOutbox> {
     cleanup::tune_session(session).await?;
-    let slot = table.postgres.outbox();
+    let slot = table.postgres.outbox_name();
     let mapping = columns::mapping(table, &table_facts)?;
     let layout = shard_layout::read(session, slot).await?;
     let mut shards: Vec<Outbox> = layout.in_state(ShardState::Open).map(|shard| shard.outbox(&table.outbox)).collect();

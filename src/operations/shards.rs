@@ -36,7 +36,7 @@ pub(crate) async fn of(client: &Client, outbox: &Outbox) -> Result<Vec<Outbox>, 
 pub(crate) async fn with_parked_messages(client: &Client, outbox: &Outbox) -> Result<Vec<String>, QueryError> {
     let mut slots: Vec<String> =
         of(client, outbox).await?.into_iter().map(|shard| shard.postgres.slot.clone()).collect();
-    for former in left_behind::of_outbox(client, outbox.postgres.outbox()).await? {
+    for former in left_behind::of_outbox(client, outbox.postgres.outbox_name()).await? {
         if !slots.contains(&former.slot) {
             slots.push(former.slot);
         }
@@ -56,7 +56,7 @@ pub(crate) async fn count_parked(client: &Client, outbox: &Outbox) -> Result<u64
 /// Prepares the slot of `outbox` for publishing rows from the table, which must not overtake the rows of earlier slots.
 /// It closes those slots, and takes over their parked messages.
 pub(crate) async fn follow_earlier_slots(client: &Client, outbox: &Outbox) -> Fallible {
-    let outbox_name = outbox.postgres.outbox();
+    let outbox_name = outbox.postgres.outbox_name();
     let layout = shard_layout::read(client, outbox_name).await?;
     if let shard_layout::ShardRelayNextStep::Wait { former } = layout.next_step(&outbox.postgres.slot) {
         for slot in &former {

@@ -27,7 +27,7 @@ use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::table_list::some_of;
-use crate::store::{backlog, definition, gaps, interval, notes, parked, table_list};
+use crate::store::{definition, gaps, interval, notes, parked, pre_slot_rows, table_list};
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint};
@@ -222,7 +222,7 @@ impl Recovery<'_> {
             table_list::decide(&self.control, self.outbox).await?;
         }
         if table_list::undecided(&self.control, self.outbox).await?.is_empty()
-            && let Err(error) = backlog::forget(&self.control, &self.outbox.postgres.slot).await
+            && let Err(error) = pre_slot_rows::forget(&self.control, &self.outbox.postgres.slot).await
         {
             tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
@@ -331,7 +331,7 @@ impl Recovery<'_> {
         // Other settings produce other records, so the horizon would pass rows whose own records are not in Kafka.
         let breaks_interval = plan.doubts_older_rows || !self.outbox.differences_from_relay().is_empty();
         let begun = if breaks_interval {
-            interval::end_with(&self.control, self.outbox.postgres.outbox(), finishing).await?
+            interval::end_with(&self.control, self.outbox.postgres.outbox_name(), finishing).await?
         } else {
             finishing.await?
         };

@@ -19,7 +19,7 @@ use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, re
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
 use crate::store::table_list::{self, Moment, RowRange, Watches};
-use crate::store::{backlog, definition, owner, shard_layout};
+use crate::store::{definition, owner, pre_slot_rows, shard_layout};
 use crate::table::joining;
 use crate::table::recovery::{self, HorizonError};
 
@@ -159,7 +159,7 @@ impl Recovery<'_> {
             is_held_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill)),
             is_late_backfill: self.kind.is_backfill()
                 && has_streamed
-                && backlog::is_pending(&self.control, slot).await?,
+                && pre_slot_rows::is_pending(&self.control, slot).await?,
         })
     }
 
@@ -261,9 +261,9 @@ impl Recovery<'_> {
             }
             // The rows that a table has left when it joined can be told from the others without a mark.
             let is_undecided = undecided.iter().any(|(oid, _)| *oid == inspected.facts.oid);
-            let has_mark = backlog::mark(&inspected.table, &inspected.facts).is_some();
+            let has_mark = pre_slot_rows::mark(&inspected.table, &inspected.facts).is_some();
             let is_first_backfill = matches!(self.kind, RecoveryKind::Backfill) && situation.is_unused;
-            let is_left_by_poller = is_first_backfill && backlog::is_queue(&inspected.table, &inspected.facts);
+            let is_left_by_poller = is_first_backfill && pre_slot_rows::is_queue(&inspected.table, &inspected.facts);
             if has_mark || is_undecided || is_left_by_poller || !self.kind.skips_marked_rows() {
                 let rows =
                     self.table_rows(inspected, &database, range, occasion, joined.get(&inspected.facts.oid)).await;
@@ -333,12 +333,12 @@ impl Recovery<'_> {
     /// and the checkpoint while the slot remained.
     async fn knows(
         &self,
-        inspected_tables: &InspectedTable,
+        inspected: &InspectedTable,
         checkpoint: &Checkpoint,
         database: &Inspection,
         horizon: u64,
     ) -> Fallible<bool> {
-        let InspectedTable { table, facts, .. } = inspected_tables;
+        let InspectedTable { table, facts, .. } = inspected;
         if checkpoint.fingerprint.newer_than_slot().is_none() {
             return Ok(!table.outbox.kind().tables_can_change()
                 || checkpoint.fingerprint == database.fingerprint

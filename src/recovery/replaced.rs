@@ -89,7 +89,7 @@ impl Recovery<'_> {
         {
             return Ok(None);
         }
-        let layout = shard_layout::read(&self.control, outbox.postgres.outbox()).await?;
+        let layout = shard_layout::read(&self.control, outbox.postgres.outbox_name()).await?;
         let row_filter = match layout.places.iter().find(|shard| shard.slot == outbox.postgres.slot) {
             Some(shard) => shards::row_filter(&only, table, shard)?,
             None => Some(only.own.row_filter.clone()).filter(|filter| !filter.is_empty()),

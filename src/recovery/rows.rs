@@ -21,7 +21,7 @@ use crate::store::definition::JoinRecord;
 use crate::store::gaps::Gap;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{backlog, checkpoint, interval, new_tables, shards};
+use crate::store::{checkpoint, interval, new_tables, pre_slot_rows, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
@@ -236,7 +236,7 @@ impl Recovery<'_> {
             return Err(filter_needs_decision(table, &outbox, row_filter.as_deref(), rows));
         }
         let mark = mapping.mark().map(|mark| mark.value.as_str());
-        let is_backfill_of_queue = matches!(self.kind, RecoveryKind::Backfill) && backlog::is_queue(table, facts);
+        let is_backfill_of_queue = matches!(self.kind, RecoveryKind::Backfill) && pre_slot_rows::is_queue(table, facts);
         let order_by = if is_backfill_of_queue || (self.kind.is_backfill() && mark.is_some()) {
             let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
             order::of_old_rows(client, facts, &mapping, &columns, &is_unpublished).await?

@@ -228,7 +228,7 @@ impl Recovery<'_> {
             return try_again("its gap was discarded");
         }
         if let Some(interval) = &gap.details.interval {
-            interval.resume(&session, self.outbox.postgres.outbox(), rows.facts.oid).await?;
+            interval.resume(&session, self.outbox.postgres.outbox_name(), rows.facts.oid).await?;
         }
         table.commit(transaction).await?;
         Ok(publisher.tally.waiting)

@@ -1,4 +1,4 @@
-//! Schedules checkpoints, without I/O. A position is confirmed to Postgres only after it is committed to
+//! Schedules checkpoints, without I/O. A position is confirmed to Postgres only after it is recorded in
 //! `walpost.checkpoint`.
 
 use std::time::Duration;
@@ -21,16 +21,16 @@ const RETAINED_BYTES_MAX: u64 = 1 << 30;
 /// them.
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
 
-/// Tracks the checkpointed and the confirmed position, and decides when the next checkpoint is due.
+/// Tracks the recorded and the confirmed position, and decides when the next checkpoint is due.
 pub(super) struct CheckpointTracker {
     /// The position that was confirmed before this session.
     start: Lsn,
-    /// The last checkpoint that this session has committed.
+    /// The last position that this session has recorded in the checkpoint.
     pub(super) recorded: Lsn,
     /// The position that status updates report as flushed.
     pub(super) confirmed: Lsn,
     /// The last position that was confirmed without a checkpoint, because the write was overdue.
-    unsaved: Lsn,
+    unrecorded: Lsn,
     writing: Option<Lsn>,
     requested_at: Instant,
     /// The amount of WAL that an overdue checkpoint may retain in this slot.
@@ -47,7 +47,7 @@ impl CheckpointTracker {
             start,
             recorded: Lsn::INVALID,
             confirmed: start,
-            unsaved: Lsn::INVALID,
+            unrecorded: Lsn::INVALID,
             writing: None,
             requested_at: now.checked_sub(CHECKPOINT_EVERY).unwrap_or(now),
             retained_bytes_max: RETAINED_BYTES_MAX,
@@ -62,7 +62,7 @@ impl CheckpointTracker {
     }
 
     /// Returns whether `confirmable` should be written now. If so, no other checkpoint begins until this one is
-    /// committed.
+    /// recorded.
     pub(super) fn begin_if_due(&mut self, confirmable: Lsn, urgent: bool, now: Instant) -> bool {
         let ahead = confirmable.bytes_since(self.start.max(self.recorded));
         let is_active = self.owed > 0 || ahead >= IDLE_CHECKPOINT_BYTES;
@@ -111,10 +111,10 @@ impl CheckpointTracker {
             );
         }
         self.confirmed = self.confirmed.max(writing).max(confirmable);
-        self.unsaved = self.confirmed;
+        self.unrecorded = self.confirmed;
     }
 
-    pub(super) fn on_committed(&mut self, lsn: Lsn) {
+    pub(super) fn on_recorded(&mut self, lsn: Lsn) {
         if std::mem::take(&mut self.is_bypassed) {
             tracing::info!("walpost.checkpoint is writable again, so gap detection is on");
         }
@@ -125,7 +125,7 @@ impl CheckpointTracker {
 
     /// Returns whether the confirmed position is in the checkpoint, or was confirmed while the checkpoint was overdue.
     pub(super) fn is_backed(&self) -> bool {
-        self.confirmed <= self.start.max(self.recorded).max(self.unsaved)
+        self.confirmed <= self.start.max(self.recorded).max(self.unrecorded)
     }
 
     pub(super) fn is_up_to_date(&self, confirmable: Lsn) -> bool {
@@ -149,7 +149,7 @@ mod tests {
         assert!(checkpoint_tracker.begin_if_due(Lsn(20), true, now));
         assert!(!checkpoint_tracker.begin_if_due(Lsn(30), true, now), "one at a time");
         assert!(!checkpoint_tracker.has_progressed());
-        checkpoint_tracker.on_committed(Lsn(20));
+        checkpoint_tracker.on_recorded(Lsn(20));
         assert!(checkpoint_tracker.is_up_to_date(Lsn(20)) && !checkpoint_tracker.is_up_to_date(Lsn(30)));
     }
 
@@ -161,7 +161,7 @@ mod tests {
         let mut written = Vec::new();
         for second in 1..100 {
             if checkpoint_tracker.begin_if_due(Lsn(second), false, start + Duration::from_secs(second)) {
-                checkpoint_tracker.on_committed(Lsn(second));
+                checkpoint_tracker.on_recorded(Lsn(second));
                 written.push(second);
             }
         }

@@ -28,7 +28,7 @@ use crate::units::Lsn;
 
 mod connector_watch;
 pub mod database;
-mod fallback_check;
+mod replication_check;
 mod list_watch;
 mod postgres;
 mod publication_change;
@@ -40,10 +40,10 @@ mod transactions;
 mod worker;
 
 pub use connector_watch::ConnectorWatch;
-pub use fallback_check::FallbackCheck;
 pub use list_watch::{ListChange, ListWatch, TableNews};
 use postgres::PostgresControl;
 pub use recovery_notes::RecoveryNoteWriter;
+pub use replication_check::ReplicationCheck;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 pub use transactions::TransactionQuestion;
@@ -160,7 +160,7 @@ pub struct ControlContext {
     /// The [`recorded_table`](crate::catalog::recorded_table), with which the session computes the fingerprint.
     pub recorded_table: TableFacts,
     pub checkpointing: OptionalCheckpointWriter,
-    pub fallback: FallbackCheck,
+    pub replication_check: ReplicationCheck,
     /// The table of parked messages, or None if parking is unavailable.
     pub parked: Option<ParkedStore>,
     /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.

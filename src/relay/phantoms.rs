@@ -119,7 +119,7 @@ impl Counter {
     /// Returns whether all counts are final.
     async fn attempt(&self) -> Result<bool, FailoverError> {
         let client = self.connector.sql(APPLICATION_NAME).await?;
-        let history = within(failovers::read(&client, self.outbox.postgres.outbox())).await?;
+        let history = within(failovers::read(&client, self.outbox.postgres.outbox_name())).await?;
         if history.counting_slot != self.outbox.postgres.slot {
             return Ok(true);
         }

@@ -18,7 +18,7 @@ use crate::message::outbox::Mapping;
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::pgoutput::Row;
 use crate::postgres::{Client, Connector};
-use crate::store::backlog;
+use crate::store::pre_slot_rows;
 use crate::table::last_row::LastRowWatch;
 use crate::table::polling_relay::can_backfill;
 
@@ -112,7 +112,7 @@ pub(crate) async fn skipped_backfill(
         }
     }
     // No backfill follows a takeover from a connector, or a change of the shards.
-    if with_deletions.is_empty() || !backlog::is_pending(client, &outbox.postgres.slot).await.ok()? {
+    if with_deletions.is_empty() || !pre_slot_rows::is_pending(client, &outbox.postgres.slot).await.ok()? {
         return None;
     }
     let search = timeout(SEARCH_TIMEOUT, Box::pin(FirstWaitingRow::read(client, outbox, database, with_deletions)));

@@ -300,7 +300,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let now = Instant::now();
         match event {
             ControlConnectionEvent::Checkpointed(lsn) => {
-                self.checkpoint_tracker.on_committed(lsn);
+                self.checkpoint_tracker.on_recorded(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
             }

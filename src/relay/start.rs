@@ -156,7 +156,7 @@ impl SessionStarter {
         options: RunOptions,
         telemetry: Arc<Telemetry>,
     ) -> SessionStarter {
-        let RunOptions { prepare, until_caught_up, outbox: outbox_name, ends_before, .. } = options;
+        let RunOptions { prepare, until_caught_up, outbox_name, ends_before, .. } = options;
         let outbox_name = outbox_name.unwrap_or_else(|| outbox.postgres.slot.clone());
         SessionStarter {
             outbox,

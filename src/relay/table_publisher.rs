@@ -185,9 +185,9 @@ impl<'a> TablePublisher<'a> {
         settings: &Settings,
         policies: Vec<Arc<ReceiptPolicy>>,
     ) -> Result<(), QueryError> {
-        let outbox = settings.postgres.outbox().to_owned();
+        let outbox_name = settings.postgres.outbox_name().to_owned();
         let access = receipts::create_if_missing(client, settings).await?;
-        self.receipts = Some((client, ReceiptStore { outbox, access, queue: ReceiptQueue::default() }, policies));
+        self.receipts = Some((client, ReceiptStore { outbox_name, access, queue: ReceiptQueue::default() }, policies));
         Ok(())
     }
 
@@ -359,9 +359,9 @@ impl<'a> TablePublisher<'a> {
         {
             queues.hold(scope, StreamPosition::default());
         }
-        let id_or = |fallback: &[u8]| {
+        let id_or = |default: &[u8]| {
             let id = layout.id_column.and_then(|column| row.text(column));
-            String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
+            String::from_utf8_lossy(id.as_deref().unwrap_or(default)).into_owned()
         };
         let message = layout.mapping.message(row);
         let id = message

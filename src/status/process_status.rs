@@ -23,7 +23,7 @@ use crate::diagnosis::Diagnosis;
 /// The status of the whole process, which the admin server and systemd report.
 pub struct ProcessStatus {
     /// The name of the slot in the settings.
-    outbox: String,
+    outbox_name: String,
     database: Option<String>,
     /// This list is never empty.
     relays: RwLock<Vec<Arc<Telemetry>>>,
@@ -52,14 +52,14 @@ impl ProcessStatus {
 
     /// Like [`ProcessStatus::of`], but takes the recent events from `events`.
     pub fn with_events(relay: Arc<Telemetry>, database: &str, events: Events) -> Arc<ProcessStatus> {
-        let outbox = relay.status().slot.name.unwrap_or_default();
+        let outbox_name = relay.status().slot.name.unwrap_or_default();
         let info = Registry::new();
         let labels = Opts::new(
             "walpost_relay_info",
             "Always 1. The labels give the configured slot and its database, and are the same for all replicas of an \
              outbox.",
         );
-        let labels = labels.const_label("database", database).const_label("slot", &outbox);
+        let labels = labels.const_label("database", database).const_label("slot", &outbox_name);
         add(&info, IntGauge::with_opts(labels)).set(1);
         relay.report_to(&events);
         let relays = RwLock::new(vec![relay]);
@@ -68,7 +68,17 @@ impl ProcessStatus {
         let certificates = CertificateMetrics::default();
         let database = (!database.is_empty()).then(|| database.to_owned());
         let latencies = Mutex::default();
-        Arc::new(ProcessStatus { outbox, database, relays, cleanup, certificates, info, samples, latencies, events })
+        Arc::new(ProcessStatus {
+            outbox_name,
+            database,
+            relays,
+            cleanup,
+            certificates,
+            info,
+            samples,
+            latencies,
+            events,
+        })
     }
 
     /// Replaces the list of relays. An empty list is ignored.
@@ -162,7 +172,7 @@ impl ProcessStatus {
         let of_leader = each.iter().find_map(|status| status.leader.as_ref()?.cleanup_error.clone());
         let status = match each.as_slice() {
             [_] => each.remove(0),
-            _ => aggregate(&self.outbox, each),
+            _ => aggregate(&self.outbox_name, each),
         };
         Status { cleanup_error: self.cleanup.failure().or(of_leader), ..status }
     }
@@ -214,7 +224,7 @@ const BY_SEVERITY: [State; 13] = [
 
 /// Combines the statuses of an outbox's shards. All slots read the same WAL, so positions and lags are those of the
 /// slowest shard. Counts are summed.
-fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
+fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
     let worst_by = |state: fn(&Status) -> State| {
         let severity = |status: &Status| BY_SEVERITY.iter().position(|known| *known == state(status));
         shards.iter().min_by_key(|status| (severity(status), std::cmp::Reverse(status.parked.messages))).cloned()
@@ -246,7 +256,7 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
         reason: Some(format!("{name}: {}", worst.reason())),
         remedy: worst.remedy.clone(),
         slot: SlotStatus {
-            name: Some(outbox.to_owned()),
+            name: Some(outbox_name.to_owned()),
             active: slots().try_fold(true, |all, slot| Some(slot.active? && all)),
             wal_status: slots().filter_map(|slot| slot.wal_status).max(),
             restart_lsn: slots().filter_map(|slot| slot.restart_lsn).min(),

@@ -22,7 +22,7 @@ label_enum! {
         /// A polling relay used to mark the rows, and walpost does not.
         UnmarkedRows = "unmarked_rows",
         /// Unpublished rows are older than the slot.
-        Backlog = "backlog",
+        PreSlotRows = "backlog",
         /// Rows were published before they were due.
         EarlyRows = "early_rows",
         /// Partitions keep waiting for the connections of librdkafka's producers.

@@ -211,7 +211,7 @@ async fn read(
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(None);
     }
-    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &facts.map_or(0, |facts| facts.oid)];
+    let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.map_or(0, |facts| facts.oid)];
     let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
         stored => stored?.map(|(oid, Json(stored)): (u32, Json<StoredTableDefinition>)| (oid, stored)),
@@ -230,7 +230,7 @@ async fn streamed_so_far(
     table: &Table,
     facts: &TableFacts,
 ) -> Result<Option<InferredMapping>, QueryError> {
-    let layout = match shard_layout::read(client, table.postgres.outbox()).await {
+    let layout = match shard_layout::read(client, table.postgres.outbox_name()).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(None),
         layout => layout?,
     };
@@ -291,7 +291,7 @@ pub(crate) async fn store(
     interval::adopt(client, table, facts, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
-    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &facts.oid, &json];
+    let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.oid, &json];
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
 }
 
@@ -310,7 +310,7 @@ pub(crate) async fn set_topic_refusal(
     refusal: Option<ProgressWhenCheckFailed>,
 ) -> Result<(), QueryError> {
     let refusal = serde_json::json!(refusal).to_string();
-    let params: Params<'_> = &[&settings.postgres.outbox(), &settings.postgres.slot, &refusal];
+    let params: Params<'_> = &[&settings.postgres.outbox_name(), &settings.postgres.slot, &refusal];
     query::write(client, WHAT).execute(statement!(definition, set_refusal), params).await.map(drop)
 }
 

@@ -1,6 +1,6 @@
 //! The stored state of `walpost run --dev`, which discards an outbox's state whenever the database is reset.
 
-use super::{backlog, checkpoint, interval, notes, receipts, take_over};
+use super::{checkpoint, interval, notes, pre_slot_rows, receipts, take_over};
 use crate::catalog::has_own_table;
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
@@ -26,7 +26,7 @@ pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError
         receipts::forget(client, slot, false).await?;
     }
     interval::end(client, slot, None).await?;
-    backlog::forget(client, slot).await?;
+    pre_slot_rows::forget(client, slot).await?;
     take_over::forget(client, slot).await?;
     if has_own_table(client, "parked_messages").await? {
         query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;

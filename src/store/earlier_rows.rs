@@ -30,7 +30,7 @@ pub(super) struct RowHashExpression {
 
 impl RowHashExpression {
     /// Hashes the primary key, or else the message id. Columns that are expected to change are left out.
-    pub(super) fn new(outbox: &str, table: &TableFacts, mapping: &Mapping) -> RowHashExpression {
+    pub(super) fn new(outbox_name: &str, table: &TableFacts, mapping: &Mapping) -> RowHashExpression {
         let changes =
             |name| table.moving_columns.contains(name) || mapping.mark().is_some_and(|mark| mark.column == *name);
         let key = table.columns.iter().filter(|column| column.key && !changes(&column.name));
@@ -44,7 +44,7 @@ impl RowHashExpression {
         RowHashExpression {
             expression: format!("hashtextextended(ROW({})::text, 0)", values.join(", ")),
             definition: quote_literal(&[values, types].concat().join(", ")),
-            list_id: format!("{}, {}::oid", quote_literal(outbox), table.oid),
+            list_id: format!("{}, {}::oid", quote_literal(outbox_name), table.oid),
         }
     }
 
@@ -59,9 +59,9 @@ impl RowHashExpression {
     }
 }
 
-pub(super) async fn forget(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+pub(super) async fn forget(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
     if has_own_table(client, "earlier_rows").await? {
-        query::write(client, WHAT).execute(statement!(interval, forget_list), &[&outbox, &table_oid]).await?;
+        query::write(client, WHAT).execute(statement!(interval, forget_list), &[&outbox_name, &table_oid]).await?;
     }
     Ok(())
 }

@@ -108,12 +108,12 @@ pub(crate) struct FailoverHistory {
 }
 
 /// The result includes a failover after which no relay has streamed yet.
-pub(crate) async fn read(client: &Client, outbox: &str) -> Result<FailoverHistory, QueryError> {
-    let layout = shard_layout::read(client, outbox).await?;
+pub(crate) async fn read(client: &Client, outbox_name: &str) -> Result<FailoverHistory, QueryError> {
+    let layout = shard_layout::read(client, outbox_name).await?;
     let shards = layout.in_state(ShardState::Closing).chain(layout.in_state(ShardState::Open));
     let mut slots = Vec::from_iter(shards.map(|shard| shard.slot.as_str()));
     if slots.is_empty() {
-        slots.push(outbox);
+        slots.push(outbox_name);
     }
     let mut entries: Vec<StreamedTimeline> = Vec::new();
     let mut topics = BTreeSet::new();

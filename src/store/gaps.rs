@@ -144,7 +144,7 @@ async fn insert(
         table_oid: table.oid,
         table_name: some_of(&[table.sql()]),
         rows,
-        interval: interval::suspend(client, settings.postgres.outbox(), table.oid).await?,
+        interval: interval::suspend(client, settings.postgres.outbox_name(), table.oid).await?,
         obstacle: obstacle.map(|why| (why.reason, why.remedy)),
         stranger: None,
     };

@@ -44,17 +44,17 @@ pub(crate) fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String
 }
 
 /// Fills in the placeholders that name the outbox and the table.
-fn of_table(statement: &str, outbox: &str, table_oid: u32, words: &[(&str, &str)]) -> String {
-    let own = [("outbox_name", &*quote_literal(outbox)), ("outbox_oid", &format!("{table_oid}::oid"))];
+fn of_table(statement: &str, outbox_name: &str, table_oid: u32, words: &[(&str, &str)]) -> String {
+    let own = [("outbox_name", &*quote_literal(outbox_name)), ("outbox_oid", &format!("{table_oid}::oid"))];
     fill(statement, &[&own, words].concat())
 }
 
 /// Returns the first id and the attribute number of its column, which earlier releases did not store.
-async fn stored(client: &Client, outbox: &str, table_oid: u32) -> Result<Option<(i64, Option<i32>)>, QueryError> {
+async fn stored(client: &Client, outbox_name: &str, table_oid: u32) -> Result<Option<(i64, Option<i32>)>, QueryError> {
     if !has_own_table(client, "first_rows").await? {
         return Ok(None);
     }
-    query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox, table_oid, &[]), &[]).await
+    query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox_name, table_oid, &[]), &[]).await
 }
 
 /// Returns the table's interval, or `None` if the horizon covers none of its rows.
@@ -64,26 +64,26 @@ pub(crate) async fn read(
     facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
-    let outbox = table.postgres.outbox();
-    let Some((first, number)) = stored(client, outbox, facts.oid).await? else { return Ok(None) };
+    let outbox_name = table.postgres.outbox_name();
+    let Some((first, number)) = stored(client, outbox_name, facts.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
         None => id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed),
     };
-    let read = of_table(statement!(interval, read), outbox, facts.oid, &[]);
+    let read = of_table(statement!(interval, read), outbox_name, facts.oid, &[]);
     let without_id = |contains| Interval { contains, first_id: None };
     Ok(match (first, column) {
         (earlier_rows::UNLISTED, _) => None,
         (earlier_rows::LISTED, _) => {
-            let is_earlier = RowHashExpression::new(outbox, facts, mapping).is_earlier(client).await?;
+            let is_earlier = RowHashExpression::new(outbox_name, facts, mapping).is_earlier(client).await?;
             is_earlier.map(|is_earlier| without_id(format!("NOT ({is_earlier})")))
         }
         (_, Some(column)) => {
             let id = quote_ident(&column.name);
             let words = [("row_id", &*id), ("id_name", &quote_literal(&column.name)), ("read", &read)];
-            let mut contains = of_table(statement!(interval, contains), outbox, facts.oid, &words);
+            let mut contains = of_table(statement!(interval, contains), outbox_name, facts.oid, &words);
             if first > 0 {
-                contains = former::extend(client, outbox, facts.oid, &id, contains).await?;
+                contains = former::extend(client, outbox_name, facts.oid, &id, contains).await?;
             }
             Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
         }
@@ -94,8 +94,8 @@ pub(crate) async fn read(
 }
 
 /// Returns a query for the OIDs of partitions that may contain rows from before they were attached.
-pub(crate) fn attached_partitions(outbox: &str, table_oid: u32) -> String {
-    of_table(statement!(interval, attached), outbox, table_oid, &[])
+pub(crate) fn attached_partitions(outbox_name: &str, table_oid: u32) -> String {
+    of_table(statement!(interval, attached), outbox_name, table_oid, &[])
 }
 
 /// Begins an interval after the existing rows, unless the table has one. A table without an integer id gets none.
@@ -123,7 +123,7 @@ pub(crate) async fn restart(
     facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    end(client, table.postgres.outbox(), Some(facts.oid)).await?;
+    end(client, table.postgres.outbox_name(), Some(facts.oid)).await?;
     let Some(column) = id_column(facts, mapping) else { return Ok(()) };
     let first = query::read(client, &facts.sql()).one(&next_id(facts, column), &[]).await?;
     set(client, table, facts, column, first).await
@@ -151,7 +151,7 @@ async fn set(
     column: &ColumnFacts,
     first: i64,
 ) -> Result<(), QueryError> {
-    let outbox = settings.postgres.outbox();
+    let outbox_name = settings.postgres.outbox_name();
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];
     let mut statements = vec![statement!(interval, set)];
@@ -159,7 +159,7 @@ async fn set(
         statements.push(statement!(interval, set_column));
     }
     // A batch is one transaction.
-    query::write(client, WHAT).batch(&of_table(&statements.join(";\n"), outbox, table.oid, &words)).await
+    query::write(client, WHAT).batch(&of_table(&statements.join(";\n"), outbox_name, table.oid, &words)).await
 }
 
 /// Stores the column of an interval that an earlier release has begun, or ends the interval if the column is unknown.
@@ -170,29 +170,33 @@ pub(super) async fn adopt(
     facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
-    let outbox = table.postgres.outbox();
-    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox, facts.oid).await? else { return Ok(()) };
+    let outbox_name = table.postgres.outbox_name();
+    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox_name, facts.oid).await? else { return Ok(()) };
     let Some(column) = id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed) else {
-        return end(client, outbox, Some(facts.oid)).await;
+        return end(client, outbox_name, Some(facts.oid)).await;
     };
     if !catalog::has_identity_columns(client).await? {
         return Ok(());
     }
     // The update makes the interval look younger than the partitions that have been attached since it began.
-    let update =
-        of_table(statement!(interval, set_column), outbox, facts.oid, &[("id_number", &column.number.to_string())]);
-    let update = format!("{update} AND NOT EXISTS ({})", attached_partitions(outbox, facts.oid));
+    let update = of_table(
+        statement!(interval, set_column),
+        outbox_name,
+        facts.oid,
+        &[("id_number", &column.number.to_string())],
+    );
+    let update = format!("{update} AND NOT EXISTS ({})", attached_partitions(outbox_name, facts.oid));
     query::write(client, WHAT).batch(&update).await
 }
 
 /// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
 /// needs no privileges if there is no interval, so it can be part of any transaction.
-pub(crate) async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+pub(crate) async fn end(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
     if has_own_table(client, "first_rows").await?
-        && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox, &table_oid]).await?
+        && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox_name, &table_oid]).await?
     {
-        query::write(client, WHAT).execute(statement!(interval, end), &[&outbox, &table_oid]).await?;
-        earlier_rows::forget(client, outbox, table_oid).await?;
+        query::write(client, WHAT).execute(statement!(interval, end), &[&outbox_name, &table_oid]).await?;
+        earlier_rows::forget(client, outbox_name, table_oid).await?;
     }
     Ok(())
 }
@@ -201,12 +205,12 @@ pub(crate) async fn end(client: &Client, outbox: &str, table_oid: Option<u32>) -
 /// of the outbox in the same transaction.
 pub(crate) async fn end_with<T>(
     client: &Client,
-    outbox: &str,
+    outbox_name: &str,
     breaking: impl Future<Output = Result<T, QueryError>>,
 ) -> Result<T, QueryError> {
     let table = query::write(client, WHAT);
     let transaction = table.begin("").await?;
-    end(client, outbox, None).await?;
+    end(client, outbox_name, None).await?;
     let value = breaking.await?;
     table.commit(transaction).await?;
     Ok(value)
@@ -225,12 +229,14 @@ pub(crate) struct SuspendedInterval {
 /// Suspends the interval of a table, if it has one.
 pub(super) async fn suspend(
     client: &Client,
-    outbox: &str,
+    outbox_name: &str,
     table_oid: u32,
 ) -> Result<Option<SuspendedInterval>, QueryError> {
-    let words =
-        [("unlisted", &*earlier_rows::UNLISTED.to_string()), ("attached", &attached_partitions(outbox, table_oid))];
-    query::write(client, WHAT).json(&of_table(statement!(interval, suspend), outbox, table_oid, &words), &[]).await
+    let words = [
+        ("unlisted", &*earlier_rows::UNLISTED.to_string()),
+        ("attached", &attached_partitions(outbox_name, table_oid)),
+    ];
+    query::write(client, WHAT).json(&of_table(statement!(interval, suspend), outbox_name, table_oid, &words), &[]).await
 }
 
 impl SuspendedInterval {
@@ -241,15 +247,15 @@ impl SuspendedInterval {
     }
 
     /// Lets the interval cover its rows again, unless it has ended in the meantime.
-    pub(crate) async fn resume(&self, client: &Client, outbox: &str, table_oid: u32) -> Result<(), QueryError> {
+    pub(crate) async fn resume(&self, client: &Client, outbox_name: &str, table_oid: u32) -> Result<(), QueryError> {
         if !self.can_resume {
             return Ok(());
         }
         let words = [
             ("first_id", &*self.first_id.to_string()),
             ("unlisted", &earlier_rows::UNLISTED.to_string()),
-            ("attached", &attached_partitions(outbox, table_oid)),
+            ("attached", &attached_partitions(outbox_name, table_oid)),
         ];
-        query::write(client, WHAT).batch(&of_table(statement!(interval, resume), outbox, table_oid, &words)).await
+        query::write(client, WHAT).batch(&of_table(statement!(interval, resume), outbox_name, table_oid, &words)).await
     }
 }

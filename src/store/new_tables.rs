@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::backlog::SlotCreationSnapshot;
+use super::pre_slot_rows::SlotCreationSnapshot;
 use super::table_list::RowRange;
 use crate::catalog::{TableFacts, has_current_format};
 use crate::config::Settings;

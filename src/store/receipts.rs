@@ -85,8 +85,11 @@ pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<
 
 /// Removes the receipts and the unsent messages of an outbox that is torn down, and its definitions unless they are
 /// kept.
-pub(crate) async fn forget(client: &Client, outbox: &str, keeps_definitions: bool) -> Result<(), QueryError> {
-    query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox, &keeps_definitions]).await.map(drop)
+pub(crate) async fn forget(client: &Client, outbox_name: &str, keeps_definitions: bool) -> Result<(), QueryError> {
+    query::write(client, WHAT)
+        .execute(statement!(receipts, forget), &[&outbox_name, &keeps_definitions])
+        .await
+        .map(drop)
 }
 
 /// What happened to a row that has a receipt.
@@ -257,7 +260,7 @@ impl ReceiptQueue {
 /// Writes the queued receipts of one outbox to the database.
 #[derive(Clone, Debug)]
 pub struct ReceiptStore {
-    pub outbox: String,
+    pub outbox_name: String,
     pub access: ReceiptAccess,
     pub queue: ReceiptQueue,
 }
@@ -305,7 +308,7 @@ impl ReceiptStore {
         let ReceiptColumns { table_oid, key, witness } = &*batch.columns;
         let keys: Vec<&[u8]> = batch.keys.iter().map(KeyValues::as_slice).collect();
         let witnesses: Vec<&[u8]> = batch.witnesses.iter().map(Witness::as_slice).collect();
-        let common: Params<'_> = &[&self.outbox, table_oid, key, witness, &keys, &witnesses, &batch.outlives_mark];
+        let common: Params<'_> = &[&self.outbox_name, table_oid, key, witness, &keys, &witnesses, &batch.outlives_mark];
         let (statement, last): (_, Params<'_>) = match &batch.outcome {
             Some(outcome) => (statement!(receipts, insert), &[outcome]),
             None => (statement!(receipts, insert_parked), &[&batch.parked_as]),
@@ -324,13 +327,13 @@ impl ReceiptStore {
         let (ids, outcomes): (Vec<&str>, Vec<&str>) =
             unsent.iter().map(|it| (&*it.message_id, outcome(it.reason))).unzip();
         let identities: Vec<Option<&str>> = unsent.iter().map(|message| message.identity.as_deref()).collect();
-        let params: Params<'_> = &[&self.outbox, &ids, &outcomes, &identities];
+        let params: Params<'_> = &[&self.outbox_name, &ids, &outcomes, &identities];
         let insert = async {
             let table = query::write(client, "walpost.unsent_messages");
             table.execute(&with_identities(client, statement!(receipts, insert_unsent)).await?, params).await.map(drop)
         };
         if let Some(error) = in_transaction(client, insert).await? {
-            let consequence = match interval::end(client, &self.outbox, None).await {
+            let consequence = match interval::end(client, &self.outbox_name, None).await {
                 Ok(()) => "cleanup now keeps all earlier rows, so that it does not delete those of unsent messages",
                 Err(error) if error.sqlstate().is_none() => return Err(error),
                 Err(_) => "cleanup may delete the rows of messages that were skipped or sent as dead letters",
@@ -351,7 +354,7 @@ impl ReceiptStore {
         let words = [("is_transaction_id", statement!(inserted_by, is_transaction_id))];
         let statement = fill(statement!(inserted_by, note_false_values), &words);
         let store = async {
-            let params: Params<'_> = &[&self.outbox, &relations, &columns];
+            let params: Params<'_> = &[&self.outbox_name, &relations, &columns];
             for column in query::write(client, "walpost.definitions").all::<String>(&statement, params).await? {
                 tracing::warn!(
                     "a row was inserted with a value of its own in {column}, so a recovery will read that whole table \
@@ -369,7 +372,7 @@ impl ReceiptStore {
     /// Sets the outcome of the receipts of resolved messages. It must run in the transaction that deletes the messages.
     pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryBatchResults) -> Result<(), QueryError> {
         if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
-            let params: Params<'_> = &[&self.outbox, &outcome.done, &outcome.discarded];
+            let params: Params<'_> = &[&self.outbox_name, &outcome.done, &outcome.discarded];
             let statement = with_identities(client, statement!(receipts, resolve_parked)).await?;
             query::write(client, WHAT).execute(&statement, params).await?;
         }

@@ -50,7 +50,7 @@ impl ShardSlot {
     /// Derives the settings for this shard's relay from those of the outbox.
     pub fn outbox(&self, outbox: &Outbox) -> Outbox {
         outbox.with_settings(|settings| {
-            settings.postgres.sharded_slot = Some(outbox.postgres.outbox().to_owned());
+            settings.postgres.sharded_slot = Some(outbox.postgres.outbox_name().to_owned());
             settings.postgres.slot.clone_from(&self.slot);
             settings.postgres.publication.clone_from(&self.publication);
         })
@@ -139,12 +139,12 @@ pub async fn is_known(client: &Client) -> Result<bool, QueryError> {
     catalog::has_own_table(client, "shards").await
 }
 
-/// Reads the layout of the outbox whose configured slot is `outbox`.
-pub async fn read(client: &Client, outbox: &str) -> Result<ShardLayout, QueryError> {
+/// Reads the layout of the outbox whose configured slot is `outbox_name`.
+pub async fn read(client: &Client, outbox_name: &str) -> Result<ShardLayout, QueryError> {
     if !is_known(client).await? {
         return Ok(ShardLayout::default());
     }
-    let places: Option<_> = query::read(client, SHARDS).json(statement!(shard_layout, read), &[&outbox]).await?;
+    let places: Option<_> = query::read(client, SHARDS).json(statement!(shard_layout, read), &[&outbox_name]).await?;
     Ok(ShardLayout { places: places.unwrap_or_default() })
 }
 
@@ -167,20 +167,21 @@ pub async fn closed(client: &Client, slot: &str) -> Result<bool, QueryError> {
 }
 
 /// Gives the open shards a later epoch than the closing `slot`, which may have begun a new one since the switch.
-pub async fn follow_epoch(client: &Client, outbox: &str, slot: &str) -> Result<(), QueryError> {
-    execute(client, statement!(shard_layout, follow_epoch), &[&outbox, &slot]).await
+pub async fn follow_epoch(client: &Client, outbox_name: &str, slot: &str) -> Result<(), QueryError> {
+    execute(client, statement!(shard_layout, follow_epoch), &[&outbox_name, &slot]).await
 }
 
 /// Records a shard that is about to be created.
-pub async fn prepare(client: &Client, outbox: &str, place: &ShardSlot) -> Result<(), QueryError> {
+pub async fn prepare(client: &Client, outbox_name: &str, place: &ShardSlot) -> Result<(), QueryError> {
     let ShardSlot { slot, publication, .. } = place;
     let [generation, index, count] = [place.generation, place.index, place.count].map(i64::from);
-    execute(client, statement!(shard_layout, prepare), &[slot, &outbox, publication, &generation, &index, &count]).await
+    execute(client, statement!(shard_layout, prepare), &[slot, &outbox_name, publication, &generation, &index, &count])
+        .await
 }
 
 /// Switches to the prepared generation. It must run in the transaction that changes the publications.
-pub async fn switch(client: &Client, outbox: &str, generation: u32) -> Result<(), QueryError> {
-    execute(client, statement!(shard_layout, switch), &[&outbox, &i64::from(generation)]).await
+pub async fn switch(client: &Client, outbox_name: &str, generation: u32) -> Result<(), QueryError> {
+    execute(client, statement!(shard_layout, switch), &[&outbox_name, &i64::from(generation)]).await
 }
 
 /// Records the slot of an unsharded outbox, so that shards can take over from it.

@@ -121,14 +121,14 @@ pub(super) fn index_of(hash: i32, count: usize) -> usize {
     (hash & i32::MAX).unsigned_abs() as usize % count
 }
 
-/// Returns whether `slot` is the slot `outbox`, or has the name of one of its shards.
-pub fn is_slot_of(outbox: &str, slot: &str) -> bool {
-    slot == outbox || index_in_name(outbox, slot).is_some()
+/// Returns whether `slot` is the slot `outbox_name`, or has the name of one of its shards.
+pub fn is_slot_of(outbox_name: &str, slot: &str) -> bool {
+    slot == outbox_name || index_in_name(outbox_name, slot).is_some()
 }
 
-/// Returns the index of the shard of `outbox` whose slot has this name.
-pub fn index_in_name(outbox: &str, slot: &str) -> Option<u32> {
-    let (generation, index) = slot.strip_prefix(outbox)?.strip_prefix('_')?.split_once('_')?;
+/// Returns the index of the shard of `outbox_name` whose slot has this name.
+pub fn index_in_name(outbox_name: &str, slot: &str) -> Option<u32> {
+    let (generation, index) = slot.strip_prefix(outbox_name)?.strip_prefix('_')?.split_once('_')?;
     generation.parse::<u32>().and(index.parse()).ok()
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::backlog::{self, SlotCreationSnapshot};
 use super::checkpoint;
+use super::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::catalog::{TableFacts, has_current_format, members};
 use crate::config::{Outbox, Settings, TableEntry, TableState};
 use crate::diagnosis::Diagnosis;
@@ -74,7 +74,7 @@ impl Watches {
         };
         if has_current_format(client).await? {
             let stored: Option<_> =
-                table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox()]).await?;
+                table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox_name()]).await?;
             watches.stored = stored.unwrap_or_default();
             watches.keys = watches.stored.keys().cloned().collect();
             let is_current =
@@ -197,7 +197,8 @@ async fn write_watches(
     replaced: &[String],
 ) -> Result<(), QueryError> {
     if has_current_format(client).await? {
-        let params: Params<'_> = &[&settings.postgres.outbox(), &serde_json::json!(watches).to_string(), &replaced];
+        let params: Params<'_> =
+            &[&settings.postgres.outbox_name(), &serde_json::json!(watches).to_string(), &replaced];
         query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
     }
     Ok(())
@@ -240,9 +241,9 @@ pub(crate) async fn leave_rows(
     settings: &Settings,
     table: &TableFacts,
 ) -> Result<Diagnosis, QueryError> {
-    backlog::note(client, &settings.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
+    pre_slot_rows::note(client, &settings.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
     query::write(client, WHAT)
-        .execute(statement!(table_list, add_undecided), &[&settings.postgres.outbox(), &table.oid])
+        .execute(statement!(table_list, add_undecided), &[&settings.postgres.outbox_name(), &table.oid])
         .await?;
     Ok(left_rows(&table.sql()))
 }
@@ -252,7 +253,7 @@ pub(crate) async fn undecided(client: &Client, settings: &Settings) -> Result<Ve
     if !has_current_format(client).await? {
         return Ok(Vec::new());
     }
-    query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox()]).await
+    query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox_name()]).await
 }
 
 pub(crate) async fn undecided_warning(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
@@ -264,7 +265,7 @@ pub(crate) async fn undecided_warning(client: &Client, settings: &Settings) -> R
 pub(crate) async fn decide(client: &Client, settings: &Settings) -> Result<Vec<String>, QueryError> {
     let tables = undecided(client, settings).await?;
     if !tables.is_empty() {
-        query::write(client, WHAT).execute(statement!(table_list, decide), &[&settings.postgres.outbox()]).await?;
+        query::write(client, WHAT).execute(statement!(table_list, decide), &[&settings.postgres.outbox_name()]).await?;
     }
     Ok(tables.into_iter().map(|(_, name)| name).collect())
 }

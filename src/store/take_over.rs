@@ -102,42 +102,42 @@ impl TakeOver {
         Ok(found)
     }
 
-    pub async fn save(&self, client: &Client, outbox: &str) -> Result<(), QueryError> {
+    pub async fn save(&self, client: &Client, outbox_name: &str) -> Result<(), QueryError> {
         let query = query::write(client, WHAT);
         let json = serde_json::to_string(self).map_err(|error| query.unreadable(error))?;
-        query.execute(statement!(take_over, write), &[&outbox, &json]).await.map(drop)
+        query.execute(statement!(take_over, write), &[&outbox_name, &json]).await.map(drop)
     }
 }
 
 /// Reads the progress of an outbox. A record from another cluster, such as a restored dump, is ignored.
-pub(crate) async fn read(client: &Client, outbox: &str, system_identifier: &str) -> Result<TakeOver, QueryError> {
-    let stored = read_any(client, outbox).await?.filter(|stored| stored.system_identifier == system_identifier);
+pub(crate) async fn read(client: &Client, outbox_name: &str, system_identifier: &str) -> Result<TakeOver, QueryError> {
+    let stored = read_any(client, outbox_name).await?.filter(|stored| stored.system_identifier == system_identifier);
     Ok(stored.unwrap_or_else(|| TakeOver { system_identifier: system_identifier.to_owned(), ..TakeOver::default() }))
 }
 
-async fn read_any(client: &Client, outbox: &str) -> Result<Option<TakeOver>, QueryError> {
+async fn read_any(client: &Client, outbox_name: &str) -> Result<Option<TakeOver>, QueryError> {
     if !has_own_table(client, TABLE).await? {
         return Ok(None);
     }
-    query::read(client, WHAT).json(statement!(take_over, read), &[&outbox]).await
+    query::read(client, WHAT).json(statement!(take_over, read), &[&outbox_name]).await
 }
 
 /// Gives up the unfinished takeovers, and returns the names of their slots.
-pub(crate) async fn abandon(client: &Client, outbox: &str) -> Result<Vec<String>, QueryError> {
-    let Some(mut stored) = read_any(client, outbox).await? else { return Ok(Vec::new()) };
+pub(crate) async fn abandon(client: &Client, outbox_name: &str) -> Result<Vec<String>, QueryError> {
+    let Some(mut stored) = read_any(client, outbox_name).await? else { return Ok(Vec::new()) };
     let unfinished = stored.connectors.iter().filter(|(_, connector)| connector.stopped_at.is_none());
     let slots: Vec<String> = unfinished.map(|(slot, _)| slot.clone()).collect();
     if !slots.is_empty() {
         stored.connectors.retain(|_, connector| connector.stopped_at.is_some());
-        stored.save(client, outbox).await?;
+        stored.save(client, outbox_name).await?;
     }
     Ok(slots)
 }
 
 /// Removes the record during a teardown.
-pub(crate) async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
+pub(crate) async fn forget(client: &Client, outbox_name: &str) -> Result<(), QueryError> {
     if has_own_table(client, TABLE).await? {
-        query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox]).await?;
+        query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox_name]).await?;
     }
     Ok(())
 }

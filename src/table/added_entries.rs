@@ -128,7 +128,7 @@ async fn accept_change(
         }
         if let Some(rows) = rows {
             // If the table was served earlier, its interval says nothing about the rows since then.
-            interval::end(client, outbox.postgres.outbox(), Some(facts.oid)).await?;
+            interval::end(client, outbox.postgres.outbox_name(), Some(facts.oid)).await?;
             gaps::open(client, table, facts, rows, confirmed).await?;
         } else if let Ok(mapping) = columns::mapping(table, facts) {
             interval::begin_with_all_rows(client, table, facts, &mapping).await?;

@@ -78,8 +78,8 @@ impl CleanupMode {
 pub struct CleanupUnsupported(pub Diagnosis);
 
 /// Tries to become the one session that cleans this outbox. The lock lasts until the session ends.
-pub(crate) async fn try_lock(client: &Client, outbox: &str) -> Result<bool, QueryError> {
-    query::to(client, "take", "the cleanup lock").one(statement!(cleanup, lock), &[&outbox]).await
+pub(crate) async fn try_lock(client: &Client, outbox_name: &str) -> Result<bool, QueryError> {
+    query::to(client, "take", "the cleanup lock").one(statement!(cleanup, lock), &[&outbox_name]).await
 }
 
 /// Tunes a session for cleanup. Its statements look up ids in hash tables, which the planner uses only if they fit into

@@ -49,7 +49,7 @@ impl HorizonScope {
         mapping: &Mapping,
         filter: Option<&str>,
     ) -> Result<HorizonScope, QueryError> {
-        let outbox = table.postgres.outbox();
+        let outbox_name = table.postgres.outbox_name();
         let oid = facts.oid;
         let none = |why| Ok(HorizonScope { condition: None, not_plain: Some(why), first_id: None });
         if RowFilter::parse(filter.map(reopened)).own.is_some_and(|own| own != "true") {
@@ -63,7 +63,7 @@ impl HorizonScope {
             return none(no_integer_id.unwrap_or("`walpost setup` has not recorded where walpost's rows begin"));
         };
         let (place, other_rows) = if facts.kind == RelationKind::Partitioned {
-            let attached = interval::attached_partitions(outbox, oid);
+            let attached = interval::attached_partitions(outbox_name, oid);
             let attaching =
                 fill(statement!(interval, attaching_transactions), &[("outbox_oid", &format!("{oid}::oid"))]);
             let has_attached = !query::read(client, "the partitions").all::<u32>(&attached, &[]).await?.is_empty();

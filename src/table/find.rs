@@ -14,7 +14,7 @@ use crate::pgoutput::{Row, Value};
 use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
-use crate::store::backlog;
+use crate::store::pre_slot_rows;
 use crate::store::receipts::ReceiptAccess;
 
 /// What Postgres knows about a row. None of it proves that its record is in Kafka.
@@ -58,7 +58,7 @@ pub async fn rows(
         )
     });
     let is_confirmed = outbox.horizon(client, false).await?.ok().map(|evidence| evidence.is_confirmed);
-    let before_slot = backlog::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
+    let before_slot = pre_slot_rows::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
     let before_interval =
         outbox.scope.first_id.as_ref().map(|(column, first)| format!("{} < {first}", quote_ident(column)));
     let before_settings = match outbox.receipts {

@@ -63,7 +63,7 @@ impl InsertedBy {
         settings: &Settings,
         table: &TableFacts,
     ) -> Result<bool, QueryError> {
-        let params: Params<'_> = &[&settings.postgres.outbox(), &table.oid, &self.number];
+        let params: Params<'_> = &[&settings.postgres.outbox_name(), &table.oid, &self.number];
         query::read(client, WHAT).one(statement!(inserted_by, has_false_values), params).await
     }
 }
@@ -204,7 +204,7 @@ impl TrustedColumn {
         });
         let (horizon, comparable) = (self.horizon.cast_signed(), COMPARABLE.cast_signed());
         let params: Params<'_> =
-            &[&settings.postgres.outbox(), &table.oid, &horizon, &comparable, &exceptions.to_string()];
+            &[&settings.postgres.outbox_name(), &table.oid, &horizon, &comparable, &exceptions.to_string()];
         query::write(client, WHAT).execute(statement!(inserted_by, note_shortcut), params).await.map(drop)
     }
 }
@@ -222,7 +222,7 @@ pub(super) async fn is_doubtful(
     }
     let id = integer_id(table, mapping).unwrap_or_else(|| "NULL".to_owned());
     let words = [
-        ("outbox_name", &*quote_literal(settings.postgres.outbox())),
+        ("outbox_name", &*quote_literal(settings.postgres.outbox_name())),
         ("outbox_oid", &table.oid.to_string()),
         ("id_name", &quote_literal(&id)),
     ];

@@ -23,7 +23,7 @@ use crate::pgoutput::oid::{INTEGERS, UUID};
 use crate::postgres::query::{self, FromRow, Params, QueryError};
 use crate::sql::fill;
 use crate::store::receipts::SettledRows;
-use crate::store::{backlog, notes};
+use crate::store::{notes, pre_slot_rows};
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
@@ -47,7 +47,7 @@ struct LastRow {
 /// Stores and checks the last row of one table and slot.
 pub(crate) struct LastRowWatch {
     pub slot: String,
-    outbox: String,
+    outbox_name: String,
     pub table: TableFacts,
     identity: IdentityColumns,
     created_at: Option<String>,
@@ -63,11 +63,11 @@ impl LastRowWatch {
     pub(crate) fn new(table: &Table, facts: &TableFacts) -> LastRowWatch {
         let age = |mode| if let CleanupMode::Delete { older_than } = mode { Some(older_than) } else { None };
         let marks = table.own.after_publish == AfterPublish::Mark && !new_rows_are_marked(facts);
-        let mark = backlog::mark(table, facts).filter(|_| marks);
+        let mark = pre_slot_rows::mark(table, facts).filter(|_| marks);
         LastRowWatch {
             has_own_mark: mark.map(|mark| format!("{} IS NOT NULL", mark.value)),
             slot: table.postgres.slot.clone(),
-            outbox: table.postgres.outbox().to_owned(),
+            outbox_name: table.postgres.outbox_name().to_owned(),
             table: facts.clone(),
             identity: columns::identity(table, facts),
             created_at: columns::mapping(table, facts).ok().and_then(|mapping| created_at(facts, &mapping)),
@@ -126,8 +126,8 @@ impl LastRowWatch {
     /// like a foreign deletion.
     pub(crate) async fn read(&self, client: &Client) -> Result<serde_json::Value, QueryError> {
         match stored(client, std::slice::from_ref(self)).await?.pop() {
-            Some(None) if self.slot != self.outbox => {
-                let params: Params<'_> = &[&self.outbox, &self.table.oid];
+            Some(None) if self.slot != self.outbox_name => {
+                let params: Params<'_> = &[&self.outbox_name, &self.table.oid];
                 query::checkpoint(client, "read").json(statement!(notes, last_row_of_any_shard), params).await
             }
             row => Ok(serde_json::json!(row)),

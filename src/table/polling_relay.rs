@@ -15,7 +15,7 @@ use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill;
-use crate::store::{backlog, interval, shard_layout};
+use crate::store::{interval, pre_slot_rows, shard_layout};
 use crate::units::counted;
 
 const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeout = '200ms'";
@@ -31,7 +31,7 @@ pub(crate) async fn skipped_backfill(
     if !can_backfill(outbox, tables) || outbox.skip_marked_rows || outbox.is_development {
         return None;
     }
-    let is_sharded = shard_layout::read(client, outbox.postgres.outbox()).await.ok()?.is_divided();
+    let is_sharded = shard_layout::read(client, outbox.postgres.outbox_name()).await.ok()?.is_divided();
     for inspected in tables {
         // The relay of another shard may have marked these rows.
         let may_be_own = is_sharded && inspected.table.own.after_publish == AfterPublish::Mark;
@@ -52,7 +52,7 @@ pub(crate) async fn skipped_backfill(
 /// A backfill must be able to identify the unpublished rows of every table, and would give up the slot's logical messages.
 pub(crate) fn can_backfill(outbox: &Outbox, tables: &[InspectedTable]) -> bool {
     let shows_progress = |InspectedTable { table, facts, .. }: &InspectedTable| {
-        backlog::mark(table, facts).is_some() || backlog::is_queue(table, facts)
+        pre_slot_rows::mark(table, facts).is_some() || pre_slot_rows::is_queue(table, facts)
     };
     outbox.messages.prefix.is_none() && tables.iter().all(shows_progress)
 }
@@ -73,8 +73,8 @@ async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint
     let first_id = interval::read(client, table, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
     let order = first_id.as_ref().map(|(id, _)| format!("ORDER BY {}", quote_ident(id))).unwrap_or_default();
     terms.extend(first_id.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))));
-    let backlog = backlog::read(client, &checkpoint.slot_name, facts.oid).await.ok()?;
-    terms.extend(backlog.map(|before_slot| format!("NOT ({})", before_slot.condition())));
+    let before_slot = pre_slot_rows::read(client, &checkpoint.slot_name, facts.oid).await.ok()?;
+    terms.extend(before_slot.map(|before_slot| format!("NOT ({})", before_slot.condition())));
     let name = facts.sql();
     // The order keeps the planner from scanning the table from its oldest row.
     let statement = format!(
@@ -143,7 +143,7 @@ pub(crate) async fn unmarked_rows(client: &Client, outbox: &Outbox) -> Option<Di
         let Some(facts) = lookup.found() else { continue };
         let Some(mut probe) = MarkProbe::of(table, facts) else { continue };
         if probe.look(client).await == Some(true) {
-            let column = quote_ident(&backlog::mark(table, facts)?.column);
+            let column = quote_ident(&pre_slot_rows::mark(table, facts)?.column);
             return Some(Diagnosis::new(
                 format!(
                     "earlier rows of {} are marked in {column}, but walpost will not mark new ones, so an alert or a \
@@ -215,7 +215,7 @@ impl HeldRows {
     pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<HeldRows> {
         let mapping = columns::mapping(table, facts).ok()?;
         let mark = mapping.mark();
-        if mark.is_none() && !backlog::is_queue(table, facts) {
+        if mark.is_none() && !pre_slot_rows::is_queue(table, facts) {
             return None;
         }
         let RetryColumns { due, attempts, failed_at, error } = RetryColumns::of(facts, &mapping);

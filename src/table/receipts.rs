@@ -229,8 +229,8 @@ async fn apply(
 }
 
 /// Returns those of these tables that have receipts to apply.
-pub(crate) async fn pending(client: &Client, outbox: &str, tables: &[u32]) -> Result<Vec<u32>, QueryError> {
-    query::read(client, WHAT).all(statement!(receipts, pending), &[&outbox, &tables]).await
+pub(crate) async fn pending(client: &Client, outbox_name: &str, tables: &[u32]) -> Result<Vec<u32>, QueryError> {
+    query::read(client, WHAT).all(statement!(receipts, pending), &[&outbox_name, &tables]).await
 }
 
 /// Returns for how many seconds the oldest receipt has waited to be applied, or the oldest message has been parked.

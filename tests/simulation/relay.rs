@@ -136,7 +136,7 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
         receipts: ReceiptStore {
-            outbox: NAME.to_owned(),
+            outbox_name: NAME.to_owned(),
             access: ReceiptAccess::Writable,
             queue: ReceiptQueue::default(),
         },

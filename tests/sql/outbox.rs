@@ -121,7 +121,7 @@ impl TestOutbox {
     }
 
     fn receipts(&self) -> ReceiptStore {
-        ReceiptStore { outbox: self.slot.clone(), access: ReceiptAccess::Writable, queue: ReceiptQueue::default() }
+        ReceiptStore { outbox_name: self.slot.clone(), access: ReceiptAccess::Writable, queue: ReceiptQueue::default() }
     }
 
     async fn parking(&self) -> ParkedStore {

@@ -238,10 +238,10 @@ fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
 /// The server's WAL has grown past everything that was read, and its timeline is unchanged.
 #[test]
 fn a_checkpoint_that_moved_back_indicates_an_older_copy_of_the_disk() {
-    let committed =
+    let with_recorded =
         |recorded| case(|c| c.memory = remembered(0x1000).map(|memory| StreamProgress { recorded, ..memory }));
-    assert_eq!(committed(Lsn(0x1000)), ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
-    assert_eq!(kind(&committed(Lsn(0x1001))), "new epoch");
+    assert_eq!(with_recorded(Lsn(0x1000)), ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
+    assert_eq!(kind(&with_recorded(Lsn(0x1001))), "new epoch");
 }
 
 /// On a restored disk, other rows may lie between the slot's position and the remembered one.

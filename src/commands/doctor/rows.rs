@@ -71,10 +71,10 @@ pub(super) async fn read(settings: &Settings) -> Vec<TableSample> {
 }
 
 async fn is_before_switch(session: &SqlSession, settings: &Settings) -> bool {
-    let outbox = settings.postgres.outbox();
-    let layout = shard_layout::read(session, outbox).await.unwrap_or_default();
+    let outbox_name = settings.postgres.outbox_name();
+    let layout = shard_layout::read(session, outbox_name).await.unwrap_or_default();
     let shard = layout.in_state(shard_layout::ShardState::Open).next();
-    match checkpoint::read(session, shard.map_or(outbox, |shard| &shard.slot)).await {
+    match checkpoint::read(session, shard.map_or(outbox_name, |shard| &shard.slot)).await {
         Ok(checkpoint) => checkpoint.is_none_or(|checkpoint| checkpoint.is_unused()),
         Err(error) => error.is_absent(),
     }

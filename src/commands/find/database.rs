@@ -274,7 +274,7 @@ impl Findings {
 
 async fn unsent(session: &SqlSession, settings: &Settings, message_id: &str) -> Result<Option<Event>, QueryError> {
     let found = query::read(session, "walpost.unsent_messages")
-        .first(statement!(find, unsent), &[&settings.postgres.outbox(), &message_id])
+        .first(statement!(find, unsent), &[&settings.postgres.outbox_name(), &message_id])
         .await?;
     Ok(found.map(|(outcome, time_ms): (String, _)| {
         let (fate, reason) = match outcome.as_str() {

@@ -10,7 +10,7 @@ use crate::operations::outbox;
 use crate::operations::slot_admin::inspect;
 use crate::postgres::{SqlSession, grants_command};
 use crate::relay::polled_rows::FirstWaitingRow;
-use crate::store::backlog;
+use crate::store::pre_slot_rows;
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::poller_marks::status_column;
 
@@ -95,6 +95,6 @@ async fn is_first_row_sent(session: &SqlSession, table: &Table, relayed: &Outbox
     if table.skip_marked_rows || row_moves::new_rows_are_marked(facts) {
         return Ok(false);
     }
-    let Some(mark) = backlog::mark(table, facts) else { return Ok(false) };
+    let Some(mark) = pre_slot_rows::mark(table, facts) else { return Ok(false) };
     first.meets(session, &format!("{} IS NOT NULL", mark.value)).await
 }

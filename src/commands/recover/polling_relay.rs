@@ -14,7 +14,7 @@ use crate::pgoutput::oid::TIMES;
 use crate::postgres::SqlSession;
 use crate::recovery::{RecoveryPlan, TableRowSelection};
 use crate::relay::polled_rows::FirstWaitingRow;
-use crate::store::backlog;
+use crate::store::pre_slot_rows;
 use crate::table::last_row::LastRowWatch;
 use crate::table::poller_marks::PollerMarks;
 use crate::table::polling_relay::{self, HeldRows, queue_length};
@@ -46,7 +46,7 @@ impl RecoveryCommand {
         if !self.is_switch(plan) {
             return Vec::new();
         }
-        plan.tables().filter(|rows| backlog::is_queue(&rows.table, &rows.facts)).collect()
+        plan.tables().filter(|rows| pre_slot_rows::is_queue(&rows.table, &rows.facts)).collect()
     }
 
     fn is_switch(&self, plan: &RecoveryPlan) -> bool {

@@ -77,12 +77,8 @@ async fn shards(
         let telemetry = telemetry_of(&shard, Some(place.index));
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
         let outbox_name = Some(outbox.postgres.slot.clone());
-        let options = RunOptions {
-            until_caught_up,
-            outbox: outbox_name,
-            recovery: Some(automatic::hook()),
-            ..RunOptions::default()
-        };
+        let options =
+            RunOptions { until_caught_up, outbox_name, recovery: Some(automatic::hook()), ..RunOptions::default() };
         let relay = new_relay(shard, options, telemetry.clone(), Shutdown::when(stopped.clone()))?;
         relays.push((telemetry, &place.slot, relay));
     }

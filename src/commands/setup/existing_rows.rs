@@ -8,8 +8,8 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
 use crate::operations::slot_admin::refuse_if;
 use crate::relay::continuity;
-use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition::{self, DefinitionWriter};
+use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::store::{checkpoint, interval, new_tables};
 use crate::table::days;
 use crate::table::polling_relay::unmarked_rows;
@@ -72,33 +72,33 @@ impl Setup<'_> {
     }
 
     /// Saves and prints which rows of one table the slot will never send.
-    pub(super) async fn save_backlog(&mut self, table: &Table, backlog: &SlotCreationSnapshot) -> Fallible {
+    pub(super) async fn save_pre_slot_rows(&mut self, table: &Table, before_slot: &SlotCreationSnapshot) -> Fallible {
         let Some(facts) = self.find_table(table).await? else { return Ok(()) };
-        if let Err(error) = backlog::note(self.client, &table.postgres.slot, facts.oid, backlog).await {
+        if let Err(error) = pre_slot_rows::note(self.client, &table.postgres.slot, facts.oid, before_slot).await {
             writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
         }
-        self.print_backlog(table, &facts, backlog, backlog::REMEDY).await
+        self.print_pre_slot_rows(table, &facts, before_slot, pre_slot_rows::REMEDY).await
     }
 
     /// Prints how many rows of the table the new slots will never send.
-    pub(super) async fn print_backlog(
+    pub(super) async fn print_pre_slot_rows(
         &mut self,
         table: &Table,
         facts: &TableFacts,
-        backlog: &SlotCreationSnapshot,
+        before_slot: &SlotCreationSnapshot,
         remedy: &str,
     ) -> Fallible {
         if self.args.publishes_first_rows || new_tables::find(self.client, facts.oid).await?.is_some() {
             return Ok(());
         }
         let name = facts.sql();
-        let line = match (backlog.count(self.client, table, facts).await, backlog::mark(table, facts)) {
+        let line = match (before_slot.count(self.client, table, facts).await, pre_slot_rows::mark(table, facts)) {
             (Some(..=0), _) => return Ok(()),
             (Some(rows), Some(mark)) => {
-                format!("warning: {}; {remedy}", backlog::description(facts, &mark, rows))
+                format!("warning: {}; {remedy}", pre_slot_rows::description(facts, &mark, rows))
             }
-            (Some(rows), None) if backlog::is_queue(table, facts) => {
-                format!("warning: {}", backlog::left_in_queue(facts, rows))
+            (Some(rows), None) if pre_slot_rows::is_queue(table, facts) => {
+                format!("warning: {}", pre_slot_rows::left_in_queue(facts, rows))
             }
             (Some(rows), None) => {
                 format!(

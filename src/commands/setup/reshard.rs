@@ -23,10 +23,10 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards::row_filter;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::Client;
-use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::held_tables;
 use crate::store::parked::{self, ParkedStore, left_behind};
+use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
@@ -156,9 +156,9 @@ impl Setup<'_> {
         }
         let existing_rows = SlotCreationSnapshot::now(client).await?;
         if let [ShardSlot { count: 1, .. }] = old[..]
-            && let Some(rows) = backlog::of_slot(client, only, &table).await?
+            && let Some(rows) = pre_slot_rows::of_slot(client, only, &table).await?
         {
-            writeln!(self.out, "warning: {rows}; {}", backlog::REMEDY_AFTER_SHARDING)?;
+            writeln!(self.out, "warning: {rows}; {}", pre_slot_rows::REMEDY_AFTER_SHARDING)?;
         }
         let switched = async {
             let mut kafka_cluster = None;
@@ -189,7 +189,7 @@ impl Setup<'_> {
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
         if old.is_empty() {
-            self.print_backlog(only, &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
+            self.print_pre_slot_rows(only, &table, &existing_rows, pre_slot_rows::REMEDY_WITH_SHARDS).await?;
         }
         self.wait_until_drained(outbox, &old).await
     }

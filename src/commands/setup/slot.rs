@@ -8,7 +8,7 @@ use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
 use crate::postgres::{Client, Connector};
-use crate::store::backlog::SlotCreationSnapshot;
+use crate::store::pre_slot_rows::SlotCreationSnapshot;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
@@ -48,7 +48,7 @@ impl Setup<'_> {
         let observer = connector.sql(APPLICATION_NAME).await.ok();
         let report = |line| drop(writeln!(out, "{line}"));
         let created = wait_for_creation(name, creation, observer.as_deref(), None, CREATION_TIMEOUT, report).await?;
-        let (lsn, backlog) = match created {
+        let (lsn, before_slot) = match created {
             // insufficient_privilege
             Err(error) if error.sqlstate() == Some("42501") => {
                 let role = server::role(client, None).await?.name;
@@ -73,7 +73,7 @@ impl Setup<'_> {
             }
         };
         writeln!(out, "note: while the relay or Kafka is down, the slot retains WAL, {limit}")?;
-        Ok(backlog)
+        Ok(before_slot)
     }
 }
 

@@ -11,8 +11,8 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::{TablePattern, quote_ident};
 use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
-use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::definition::{self, DefinitionWriter};
+use crate::store::pre_slot_rows::SlotCreationSnapshot;
 use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, interval};
@@ -194,7 +194,7 @@ impl Setup<'_> {
                 // For a new slot, the caller does this with the slot's own snapshot.
                 if is_new && follows {
                     self.finish_table(table).await?;
-                    self.save_backlog(table, &SlotCreationSnapshot::now(client).await?).await?;
+                    self.save_pre_slot_rows(table, &SlotCreationSnapshot::now(client).await?).await?;
                 }
             }
         }

@@ -110,7 +110,7 @@ impl Producers {
     /// Closes all producers, and starts a pool of one.
     pub(crate) fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
         self.close();
-        self.sizer.fall_back(1, Instant::now());
+        self.sizer.shrink_to(1, Instant::now());
         let kind = if self.isolation.is_on() {
             ProducerFailureMode::Isolating
         } else {
@@ -194,7 +194,7 @@ impl Producers {
                 FailedProof::NotConnected => "it could not connect to a broker".to_owned(),
             };
             tracing::warn!("walpost continues without an additional Kafka producer, and tries again later: {why}");
-            self.sizer.fall_back(self.pool.active_count(), now);
+            self.sizer.shrink_to(self.pool.active_count(), now);
         }
         let size = self.sizer.size(self.pool.active_count(), is_throttled, now);
         #[cfg(feature = "simulation")]
@@ -205,7 +205,7 @@ impl Producers {
                 Ok((producer, generation)) => self.pool.add(producer, generation, settings, now),
                 Err(error) => {
                     tracing::warn!(%error, "could not create an additional Kafka producer");
-                    self.sizer.fall_back(self.pool.active_count(), now);
+                    self.sizer.shrink_to(self.pool.active_count(), now);
                 }
             }
         }
@@ -276,7 +276,7 @@ impl Producers {
         let is_spared = std::mem::take(&mut self.spares_first);
         if is_spared {
             self.pool.close_additional();
-            self.sizer.fall_back(1, now);
+            self.sizer.shrink_to(1, now);
             // The drain has purged this producer, too.
             self.oversize.take().into_iter().for_each(|(producer, _)| producer.close());
         }

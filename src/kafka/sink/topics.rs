@@ -18,7 +18,7 @@ use crate::units::counted;
 
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// The batch size after a topic whose limit cannot be read has rejected a batch as too large.
-const FALLBACK_BATCH_SIZE: usize = 64_000;
+const REDUCED_BATCH_SIZE: usize = 64_000;
 
 /// The metadata and the errors of every topic that the sink has seen.
 #[derive(Default)]
@@ -212,12 +212,12 @@ impl Topics {
     /// Notes that a broker has rejected a batch. The topic's size limit may have been lowered, so it is read again.
     pub(crate) fn on_batch_rejected(&mut self, id: TopicIndex, too_large: bool) {
         let limit_unknown = self.list[id.0 as usize].info().is_some_and(|info| info.max_message_bytes.is_none());
-        if too_large && limit_unknown && self.batch_size > FALLBACK_BATCH_SIZE {
-            self.batch_size = FALLBACK_BATCH_SIZE;
+        if too_large && limit_unknown && self.batch_size > REDUCED_BATCH_SIZE {
+            self.batch_size = REDUCED_BATCH_SIZE;
             let topic = &*self.name(id);
             tracing::warn!(
                 topic,
-                "batch.size is lowered to {FALLBACK_BATCH_SIZE}: the topic {topic:?} rejected a larger batch, and its \
+                "batch.size is lowered to {REDUCED_BATCH_SIZE}: the topic {topic:?} rejected a larger batch, and its \
                  max.message.bytes cannot be read; `walpost doctor` shows whether Kafka refuses to report it"
             );
         }

@@ -36,7 +36,7 @@ pub struct FieldReader {
     name: Arc<str>,
     /// The next column that the setting lists. It is read if this one is NULL, as it is in rows from before the column
     /// was added.
-    fallback: Option<Box<FieldReader>>,
+    alternative: Option<Box<FieldReader>>,
     /// Whether the server has the predicate `IS JSON`.
     validates_json: bool,
 }
@@ -73,35 +73,35 @@ impl FieldReader {
         Ok(column.map(|column| FieldReader { path, as_json, filters, name: text.trim().into(), ..column }))
     }
 
-    /// Returns a reader of `first` that falls back on `second`.
+    /// Returns a reader of `first` with `second` as its alternative.
     pub(crate) fn or(first: Option<FieldReader>, second: Option<FieldReader>) -> Option<FieldReader> {
         let Some(mut first) = first else { return second };
-        first.fallback = FieldReader::or(first.fallback.map(|fallback| *fallback), second).map(Box::new);
+        first.alternative = FieldReader::or(first.alternative.map(|alternative| *alternative), second).map(Box::new);
         Some(first)
     }
 
-    /// Adds filters to this reader and to those that it falls back on.
+    /// Adds filters to this reader and to its alternatives.
     pub(super) fn add_filters(&mut self, filters: &[Filter]) {
         self.filters.extend_from_slice(filters);
-        self.fallback.iter_mut().for_each(|fallback| fallback.add_filters(filters));
+        self.alternative.iter_mut().for_each(|alternative| alternative.add_filters(filters));
     }
 
-    /// Tells this reader and its fallbacks whether their SQL may use the predicate `IS JSON`.
+    /// Tells this reader and its alternatives whether their SQL may use the predicate `IS JSON`.
     pub(super) fn set_validates_json(&mut self, validates_json: bool) {
         self.validates_json = validates_json;
-        self.fallback.iter_mut().for_each(|fallback| fallback.set_validates_json(validates_json));
+        self.alternative.iter_mut().for_each(|alternative| alternative.set_validates_json(validates_json));
     }
 
-    /// Removes a final `|base64` from this reader and its fallbacks. Returns whether this reader had it.
+    /// Removes a final `|base64` from this reader and its alternatives. Returns whether this reader had it.
     pub(super) fn take_base64(&mut self) -> bool {
         let had_it = self.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
-        self.fallback.iter_mut().filter(|_| had_it).for_each(|fallback| _ = fallback.take_base64());
+        self.alternative.iter_mut().filter(|_| had_it).for_each(|alternative| _ = alternative.take_base64());
         had_it
     }
 
-    /// Iterates over this reader and those that it falls back on.
+    /// Iterates over this reader and its alternatives.
     pub fn alternatives(&self) -> impl Iterator<Item = &FieldReader> {
-        std::iter::successors(Some(self), |reader| reader.fallback.as_deref())
+        std::iter::successors(Some(self), |reader| reader.alternative.as_deref())
     }
 
     /// Returns a reader of the field with one of these names in the same JSON object, or `None` if this reader has no
@@ -109,7 +109,7 @@ impl FieldReader {
     pub(super) fn sibling(&self, names: &'static [&'static str]) -> Option<FieldReader> {
         let path = [self.path.split_last()?.1, &[PathStep::Like(names)]].concat();
         let name = format!("{}{}", self.column, PathSql(&path, false)).into();
-        Some(FieldReader { path, as_json: false, filters: Vec::new(), name, fallback: None, ..self.clone() })
+        Some(FieldReader { path, as_json: false, filters: Vec::new(), name, alternative: None, ..self.clone() })
     }
 
     /// Returns the name as the settings or the table spell it.
@@ -175,7 +175,7 @@ impl FieldReader {
     #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         match self.plain() {
-            Some(index) if self.fallback.is_none() => Ok(row.text(index)),
+            Some(index) if self.alternative.is_none() => Ok(row.text(index)),
             _ => self.first_value(row, false),
         }
     }
@@ -183,7 +183,7 @@ impl FieldReader {
     /// Like [`FieldReader::text`], but decodes a `bytea` from hex.
     #[inline(always)]
     pub(super) fn bytes(&self, row: &Row) -> Result<Option<Bytes>, String> {
-        if self.is_bytea || self.fallback.is_some() { self.first_value(row, true) } else { self.text(row) }
+        if self.is_bytea || self.alternative.is_some() { self.first_value(row, true) } else { self.text(row) }
     }
 
     fn first_value(&self, row: &Row, decodes_bytea: bool) -> Result<Option<Bytes>, String> {

@@ -194,7 +194,7 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn check_tables(&mut self, session: &SqlSession, fingerprint: String, checked_to: Lsn) -> Answer<TableCheck> {
-        let ControlContext { tables, list, notes, fallback, .. } = &mut self.context;
+        let ControlContext { tables, list, notes, replication_check, .. } = &mut self.context;
         if let Some(reason) = within(tables.outdated_receipts(session)).await? {
             return Ok(TableCheck::Outdated(reason));
         }
@@ -215,12 +215,12 @@ impl ControlDatabase for PostgresControl {
                 Err(error) => return Ok(TableCheck::Outdated(error.text())),
             }
         }
-        fallback.accepted = fingerprint;
+        replication_check.accepted = fingerprint;
         Ok(TableCheck::Current(news))
     }
 
     async fn check_without_connection(&self, server: &DatabaseIdentity, received: Lsn) -> bool {
-        self.context.fallback.passes(&self.connector, server, received).await
+        self.context.replication_check.passes(&self.connector, server, received).await
     }
 
     async fn explain_change(&self, session: &SqlSession, stored: &StoredFingerprint, now: &str) -> FingerprintChange {

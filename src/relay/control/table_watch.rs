@@ -145,7 +145,7 @@ impl TableWatch {
         }
         table.check_updates(client, &self.telemetry).await?;
         if table.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
-            table.check_partitions(client, outbox.postgres.outbox()).await?;
+            table.check_partitions(client, outbox.postgres.outbox_name()).await?;
         }
 
         self.tables.rotate_left(1);
@@ -185,8 +185,8 @@ impl WatchedTable {
         Ok(())
     }
 
-    async fn check_partitions(&mut self, client: &Client, outbox: &str) -> Result<(), QueryError> {
-        let statement = interval::attached_partitions(outbox, self.oid);
+    async fn check_partitions(&mut self, client: &Client, outbox_name: &str) -> Result<(), QueryError> {
+        let statement = interval::attached_partitions(outbox_name, self.oid);
         let attached: Vec<u32> = query::read(client, "the partitions").all(&statement, &[]).await?;
         if self.attached.as_ref().is_some_and(|known| attached.iter().any(|oid| !known.contains(oid))) {
             tracing::warn!(

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{ControlConnectionEvent, ControlContext, FallbackCheck, OptionalCheckpointWriter};
+use super::{ControlConnectionEvent, ControlContext, OptionalCheckpointWriter, ReplicationCheck};
 use crate::catalog::{self, DatabaseIdentity, subtransactions};
 use crate::config::{Outbox, WaitUntilVisible};
 use crate::diagnosis::ErrorChainText as _;
@@ -92,7 +92,7 @@ impl TransactionWorker {
             TransactionQuestion::RolledBack(_) => ControlConnectionEvent::RolledBack(Err(error)),
             // If `max_connections` is used up, the relay could not begin the session of a fallback either.
             TransactionQuestion::StableTables(xid) => {
-                let check = FallbackCheck::of_condition(self.has_stable_tables(*xid));
+                let check = ReplicationCheck::of_condition(self.has_stable_tables(*xid));
                 let are_stable = check.passes(&self.connector, &self.server, Lsn::INVALID).await;
                 ControlConnectionEvent::StableTables(if are_stable { Ok(true) } else { Err(error) })
             }

@@ -33,7 +33,7 @@ pub struct ControlWorker<D> {
     database: D,
     /// The server whose WAL is streamed.
     server: DatabaseIdentity,
-    /// The furthest position that the stream has reached, and the last one that was checkpointed.
+    /// The furthest position that the stream has reached, and the last one that was recorded.
     received: Lsn,
     recorded: Lsn,
     requests: mpsc::UnboundedReceiver<Request>,

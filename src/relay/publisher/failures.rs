@@ -77,9 +77,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 );
                 let record = match source {
                     RowSource::Stream { epoch } => {
-                        self.router.fallback_record(row, message.as_ref(), position.token(epoch))
+                        self.router.bare_record(row, message.as_ref(), position.token(epoch))
                     }
-                    RowSource::Table(origin) => self.router.fallback_record_from_table(row, message.as_ref(), origin),
+                    RowSource::Table(origin) => self.router.bare_record_from_table(row, message.as_ref(), origin),
                 };
                 let ticket = self.ticket(row, position);
                 let identity = self.receipts.withdraw(ticket);

@@ -127,7 +127,7 @@ pub struct SessionCarryover {
     pub confirmed: Lsn,
     /// The furthest WAL position that the server has reported, sent, or written on behalf of the relay.
     pub received: Lsn,
-    /// The last position that is known to be committed to the checkpoint.
+    /// The last position that is known to be recorded in the checkpoint.
     pub recorded: Lsn,
     /// The delivered rows that the next session may skip, or None if it must not skip any.
     pub remembered: Option<DeliveredRows>,

@@ -56,12 +56,9 @@ impl WaitingRowsPublisher<'_> {
         mut save: impl AsyncFnMut(Lsn) -> Result<(), QueryError>,
     ) -> Result<(), CopiedSlotError> {
         let (client, outbox, telemetry) = (self.client, &**self.outbox, &*self.telemetry);
-        let outbox_name = outbox.postgres.outbox().to_owned();
-        let receipts = ReceiptStore {
-            outbox: outbox_name,
-            access: receipts::access(client).await?,
-            queue: ReceiptQueue::default(),
-        };
+        let outbox_name = outbox.postgres.outbox_name().to_owned();
+        let receipts =
+            ReceiptStore { outbox_name, access: receipts::access(client).await?, queue: ReceiptQueue::default() };
         let issuer = ReceiptIssuer::new(outbox, &receipts, receipt_policies(client, outbox, section).await?);
         let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
         let epoch = self.parked.epoch.unsigned_abs();

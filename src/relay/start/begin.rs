@@ -9,8 +9,8 @@ use crate::config::TableState;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{ConnectError, ErrorKind, SqlSession};
 use crate::relay::control::{
-    ConnectorWatch, ControlConnection, ControlContext, FallbackCheck, ListWatch, OptionalCheckpointWriter,
-    RecoveryNoteWriter, StatusWriter, TableWatch,
+    ConnectorWatch, ControlConnection, ControlContext, ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter,
+    ReplicationCheck, StatusWriter, TableWatch,
 };
 use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::Joiner;
@@ -49,7 +49,7 @@ impl SessionStarter {
         let can_have_gaps = checkpoint_error.is_none() && gaps::are_available(&control).await?;
         let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
         self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
-        let fallback = FallbackCheck::new(version, &publication, &recorded, fingerprint.clone());
+        let replication_check = ReplicationCheck::new(version, &publication, &recorded, fingerprint.clone());
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let mut writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
@@ -97,7 +97,7 @@ impl SessionStarter {
             server: identity,
             recorded_table: recorded,
             checkpointing,
-            fallback,
+            replication_check,
             parked,
             receipts,
             tables: watch,

@@ -14,9 +14,9 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::joiner::JoinAttempts;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::status::WarningKind;
-use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::definition;
 use crate::store::interval;
+use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
 use crate::store::table_list::{self, Watches};
 use crate::table::polling_relay::unmarked_rows;
@@ -81,13 +81,13 @@ impl SessionStarter {
             .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
         for InspectedTable { table, facts, .. } in tables.iter().filter(|_| inspection.checkpoint.is_none()) {
             let Ok(mapping) = columns::mapping(table, facts) else { continue };
-            let outbox = table.postgres.outbox();
+            let outbox_name = table.postgres.outbox_name();
             let slot = &table.postgres.slot;
-            interval::end(client, outbox, Some(facts.oid)).await?;
+            interval::end(client, outbox_name, Some(facts.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
             let _ = interval::begin(client, table, facts, &mapping).await;
             if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, slot).await? {
-                backlog::note(client, slot, facts.oid, &rows).await?;
+                pre_slot_rows::note(client, slot, facts.oid, &rows).await?;
             }
         }
         Ok(())
@@ -101,8 +101,8 @@ impl SessionStarter {
         tables: &[InspectedTable],
     ) -> Result<(), QueryError> {
         for inspected in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
-            if let Some(warning) = backlog::warning(client, &inspected.table, &inspected.facts).await? {
-                self.telemetry.warn(WarningKind::Backlog, &warning);
+            if let Some(warning) = pre_slot_rows::warning(client, &inspected.table, &inspected.facts).await? {
+                self.telemetry.warn(WarningKind::PreSlotRows, &warning);
             }
         }
         // A relay with the default settings does not read the table without a reason.
@@ -171,8 +171,8 @@ impl SessionStarter {
                 grants_command()
             );
         }
-        let outbox = self.outbox.postgres.outbox().to_owned();
-        Ok((ReceiptStore { outbox, access, queue: self.receipts.clone() }, policies))
+        let outbox_name = self.outbox.postgres.outbox_name().to_owned();
+        Ok((ReceiptStore { outbox_name, access, queue: self.receipts.clone() }, policies))
     }
 }
 

@@ -31,26 +31,26 @@ impl JoinRecord {
             return Ok(HashMap::new());
         }
         let rows =
-            query::read(client, WHAT).all(statement!(definition, joined), &[&settings.postgres.outbox()]).await?;
+            query::read(client, WHAT).all(statement!(definition, joined), &[&settings.postgres.outbox_name()]).await?;
         Ok(rows.into_iter().map(|(oid, Json(record))| (oid, record)).collect())
     }
 
     pub(crate) async fn store(&self, client: &Client, table: &Table) -> Result<(), QueryError> {
         let joined = serde_json::json!({ "joined": self }).to_string();
-        let params: Params<'_> = &[&table.postgres.outbox(), &table.listed.oid, &joined];
+        let params: Params<'_> = &[&table.postgres.outbox_name(), &table.listed.oid, &joined];
         query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)
     }
 }
 
 /// Returns whether the outbox has ever had a table with this OID or this name.
 pub(crate) async fn was_served(client: &Client, table: &Table) -> Result<bool, QueryError> {
-    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &table.listed.oid];
+    let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &table.listed.oid];
     query::read(client, WHAT).one(statement!(definition, was_served), params).await
 }
 
 /// Keeps the definition of the table whose name `table` has taken, because the stream may still have its rows.
 pub(crate) async fn retire(client: &Client, table: &Table, earlier_oid: u32) -> Result<(), QueryError> {
-    let params: Params<'_> = &[&table.postgres.outbox(), &table.own.name, &earlier_oid];
+    let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &earlier_oid];
     query::write(client, WHAT).execute(statement!(definition, retire), params).await.map(drop)
 }
 

@@ -29,7 +29,7 @@ async fn read(
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(Definitions::new());
     }
-    let params: Params<'_> = &[&settings.postgres.outbox(), &labels, &oids, &DROPPED_MAX];
+    let params: Params<'_> = &[&settings.postgres.outbox_name(), &labels, &oids, &DROPPED_MAX];
     match query::read(client, WHAT).all::<DefinitionRow>(statement!(definition, listed), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Definitions::new()),
         rows => Ok(rows?.into_iter().map(|(label, oid, Json(definition))| (label, (oid, definition))).collect()),

@@ -46,7 +46,7 @@ pub(crate) async fn store_settings(
     {
         return Ok(());
     }
-    let (outbox_name, name) = (outbox.postgres.outbox(), &outbox.main.name);
+    let (outbox_name, name) = (outbox.postgres.outbox_name(), &outbox.main.name);
     let stored: Option<StoredSettings> =
         query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox_name, &name]).await?;
     let pruned = outbox.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
@@ -70,7 +70,7 @@ pub(crate) async fn changed_settings(
 ) -> Result<Option<Diagnosis>, QueryError> {
     const SHOWN: usize = 5;
     let rows: Vec<DefinitionRow> =
-        query::read(client, WHAT).all(statement!(definition, all), &[&outbox.postgres.outbox()]).await?;
+        query::read(client, WHAT).all(statement!(definition, all), &[&outbox.postgres.outbox_name()]).await?;
     let with_settings = rows.iter().find_map(|(.., Json(it))| Some((it, it.settings.as_ref()?)));
     let Some((definition, stored)) = with_settings.filter(|_| !outbox.is_development) else { return Ok(None) };
     let mut changes = outbox.changes_since(&stored.settings);
@@ -112,7 +112,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
     }
     let definitions = query::read(client, WHAT);
     let rows: Vec<DefinitionRow> =
-        match definitions.all(statement!(definition, all), &[&settings.postgres.outbox()]).await {
+        match definitions.all(statement!(definition, all), &[&settings.postgres.outbox_name()]).await {
             Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(settings),
             rows => rows?,
         };

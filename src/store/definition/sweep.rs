@@ -42,6 +42,6 @@ pub(crate) async fn set_swept_to(
     id: i64,
 ) -> Result<(), QueryError> {
     let sweep = serde_json::json!({ "sweep": FinishedSweep::new(table, id) }).to_string();
-    let params: Params<'_> = &[&table.postgres.outbox(), &facts.oid, &sweep];
+    let params: Params<'_> = &[&table.postgres.outbox_name(), &facts.oid, &sweep];
     query::write(client, WHAT).execute(statement!(definition, merge), params).await.map(drop)
 }

@@ -21,12 +21,12 @@ fn list() -> String {
 /// Extends `current`, the condition of a table's interval, to its former intervals. `id` is the quoted id column.
 pub(super) async fn extend(
     client: &Client,
-    outbox: &str,
+    outbox_name: &str,
     table_oid: u32,
     id: &str,
     current: String,
 ) -> Result<String, QueryError> {
-    let [list, read] = [&*list(), statement!(interval, read)].map(|it| of_table(it, outbox, table_oid, &[]));
+    let [list, read] = [&*list(), statement!(interval, read)].map(|it| of_table(it, outbox_name, table_oid, &[]));
     if receipts::access(client).await? != ReceiptAccess::Writable
         || !query::read(client, WHAT).one::<bool>(&format!("SELECT EXISTS ({list})"), &[]).await?
     {

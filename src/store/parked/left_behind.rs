@@ -42,9 +42,9 @@ pub(crate) async fn all(client: &Client) -> Result<Vec<FormerSlot>, QueryError> 
     }
 }
 
-/// Lists the former slots of the outbox whose configured slot is `outbox`.
-pub(crate) async fn of_outbox(client: &Client, outbox: &str) -> Result<Vec<FormerSlot>, QueryError> {
-    Ok(all(client).await?.into_iter().filter(|former| is_slot_of(outbox, &former.slot)).collect())
+/// Lists the former slots of the outbox whose configured slot is `outbox_name`.
+pub(crate) async fn of_outbox(client: &Client, outbox_name: &str) -> Result<Vec<FormerSlot>, QueryError> {
+    Ok(all(client).await?.into_iter().filter(|former| is_slot_of(outbox_name, &former.slot)).collect())
 }
 
 /// Hands on the messages of all former slots of the outbox.

@@ -28,10 +28,10 @@ impl OutcomeWatch {
     }
 
     /// Returns how many of the messages that are `gone` were discarded.
-    pub(crate) async fn discarded(&self, client: &Client, outbox: &str, gone: &[i64]) -> Result<u64, QueryError> {
+    pub(crate) async fn discarded(&self, client: &Client, outbox_name: &str, gone: &[i64]) -> Result<u64, QueryError> {
         let message_ids = Vec::from_iter(gone.iter().filter_map(|id| self.message_ids.get(id)));
         let count: i64 = query::read(client, "walpost.unsent_messages")
-            .one(statement!(parked_outcomes, discarded), &[&outbox, &self.last_unsent, &message_ids])
+            .one(statement!(parked_outcomes, discarded), &[&outbox_name, &self.last_unsent, &message_ids])
             .await?;
         // Other messages can have the same message ids.
         Ok(count.unsigned_abs().min(gone.len() as u64))

@@ -111,7 +111,7 @@ impl PoolSizer {
 
     /// Reduces the pool to `size` after a failure or throttling. If the pool has grown recently, that may be the cause,
     /// so it does not grow again for a while.
-    pub(crate) fn fall_back(&mut self, size: usize, now: Instant) {
+    pub(crate) fn shrink_to(&mut self, size: usize, now: Instant) {
         if self.probation_ends.take().is_some() {
             self.no_growth_before = now + backoff(GROWTH_BACKOFF, self.failed_probations);
             self.failed_probations = self.failed_probations.saturating_add(1);
@@ -137,7 +137,7 @@ impl PoolSizer {
             self.drop_unused(now);
         } else if is_throttled && now >= self.resized_at + HALVE_EVERY {
             // A quota applies to all producers together, and throttling looks like queueing.
-            self.fall_back(self.size.div_ceil(2), now);
+            self.shrink_to(self.size.div_ceil(2), now);
         } else if is_throttled || active != self.size {
             self.restart_sampling(now);
         } else if now >= self.sample.start + PERIOD {
@@ -320,7 +320,7 @@ mod tests {
         let mut fixture = Fixture::new(8);
         assert_eq!(fixture.run(1, QUEUEING), [1, 8]);
         for delay in [5, 10, 20] {
-            fixture.sizer.fall_back(1, fixture.now);
+            fixture.sizer.shrink_to(1, fixture.now);
             assert_eq!(fixture.run(delay - 1, QUEUEING), [1]);
             assert_eq!(fixture.run(2, QUEUEING), [1, 8]);
         }
@@ -330,7 +330,7 @@ mod tests {
     fn a_failure_long_after_growth_does_not_delay_it() {
         let mut fixture = Fixture::new(8);
         fixture.run(70, QUEUEING);
-        fixture.sizer.fall_back(1, fixture.now);
+        fixture.sizer.shrink_to(1, fixture.now);
         assert_eq!(fixture.run(1, QUEUEING), [1, 8]);
     }
 }

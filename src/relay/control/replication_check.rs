@@ -12,24 +12,26 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::{ConnectError, Connector};
 use crate::units::Lsn;
 
+/// The released target of this module's log lines.
+const LOG_TARGET: &str = "walpost::relay::control::fallback_check";
 const CHECK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Compares the fingerprint with the last one that the session has accepted.
-pub struct FallbackCheck {
+pub struct ReplicationCheck {
     statement: String,
     /// The checkpoint may have a newer fingerprint, with tables whose gaps the session does not know yet.
     pub(super) accepted: String,
 }
 
-impl FallbackCheck {
-    pub fn new(version: u32, publication: &str, table: &TableFacts, accepted: String) -> FallbackCheck {
+impl ReplicationCheck {
+    pub fn new(version: u32, publication: &str, table: &TableFacts, accepted: String) -> ReplicationCheck {
         let expression = fingerprint::expression_for(version, publication, &table.schema, &table.name);
-        FallbackCheck { statement: format!("SELECT {expression}"), accepted }
+        ReplicationCheck { statement: format!("SELECT {expression}"), accepted }
     }
 
     /// Checks that a query returns true, instead of a fingerprint.
-    pub(super) fn of_condition(statement: String) -> FallbackCheck {
-        FallbackCheck { statement, accepted: "t".to_owned() }
+    pub(super) fn of_condition(statement: String) -> ReplicationCheck {
+        ReplicationCheck { statement, accepted: "t".to_owned() }
     }
 
     /// Returns whether `server`, whose stream has reached `received`, is known to have the accepted fingerprint.
@@ -45,7 +47,11 @@ impl FallbackCheck {
             Ok::<bool, ConnectError>(is_streamed && rows == [[Some(self.accepted.clone())]])
         };
         timeout(CHECK_WITHIN, check).await.unwrap_or(Ok(false)).unwrap_or_else(|error| {
-            tracing::debug!(error = error.text(), "the publication could not be checked over a replication connection");
+            tracing::debug!(
+                target: LOG_TARGET,
+                error = error.text(),
+                "the publication could not be checked over a replication connection"
+            );
             false
         })
     }

@@ -1,5 +1,5 @@
 -- name: read
--- $1 slot, $2 the table's oid. Returns no row if the backlog is unknown, or too old to compare transaction ids.
+-- $1 slot, $2 the table's oid. Returns no row if the snapshot is unknown, or too old to compare transaction ids.
 SELECT snapshot::text FROM walpost.backlogs
 WHERE slot_name = $1::text AND table_oid = $2::oid
   AND pg_snapshot_xmax(pg_current_snapshot())::text::int8 - pg_snapshot_xmax(snapshot)::text::int8 < 2000000000

@@ -65,20 +65,20 @@ pub(crate) async fn warning(
     if !is_queue(table, facts) {
         return Ok(of_slot(client, table, facts).await?.map(|rows| Diagnosis::new(rows, REMEDY)));
     }
-    let Some(backlog) = read(client, &table.postgres.slot, facts.oid).await? else { return Ok(None) };
-    let rows = backlog.count(client, table, facts).await.filter(|rows| *rows > 0);
+    let Some(before_slot) = read(client, &table.postgres.slot, facts.oid).await? else { return Ok(None) };
+    let rows = before_slot.count(client, table, facts).await.filter(|rows| *rows > 0);
     Ok(rows.map(|rows| left_in_queue(facts, rows)))
 }
 
 /// Returns a warning about unmarked rows from before the slot, or `None` if there are none or they are unknown.
 pub(crate) async fn of_slot(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<String>, QueryError> {
     let slot = &table.postgres.slot;
-    let mut backlog = read(client, slot, facts.oid).await?;
-    if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
-        backlog = SlotCreationSnapshot::of_existing_slot(client, slot).await?;
+    let mut before_slot = read(client, slot, facts.oid).await?;
+    if before_slot.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
+        before_slot = SlotCreationSnapshot::of_existing_slot(client, slot).await?;
     }
-    let Some((backlog, mark)) = backlog.zip(mark(table, facts)) else { return Ok(None) };
-    let rows = backlog.count(client, table, facts).await.filter(|rows| *rows > 0);
+    let Some((before_slot, mark)) = before_slot.zip(mark(table, facts)) else { return Ok(None) };
+    let rows = before_slot.count(client, table, facts).await.filter(|rows| *rows > 0);
     Ok(rows.map(|rows| description(facts, &mark, rows)))
 }
 
@@ -115,14 +115,15 @@ impl SlotCreationSnapshot {
         client: &Client,
         slot: &str,
     ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
-        let xid: Option<i64> = query::read(client, "the slot").first(statement!(backlog, slot_xmin), &[&slot]).await?;
+        let xid: Option<i64> =
+            query::read(client, "the slot").first(statement!(pre_slot_rows, slot_xmin), &[&slot]).await?;
         Ok(xid.map(|xid| SlotCreationSnapshot { snapshot: format!("{xid}:{xid}:") }))
     }
 
     /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
     /// warnings.
     pub(crate) fn condition(&self) -> String {
-        statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
+        statement!(pre_slot_rows, rows).replace("{snapshot}", &self.snapshot)
     }
 
     /// Counts the rows that are not marked as published, or all rows if the table has no mark. Returns `None` if that
@@ -132,11 +133,14 @@ impl SlotCreationSnapshot {
         conditions.extend(mark(table, facts).map(|mark| format!("{} IS NULL", mark.value)));
         conditions.extend(Some(table.own.row_filter.clone()).filter(|filter| !filter.is_empty()));
         let statement = format!("SELECT count(*) FROM {} WHERE ({})", facts.sql(), conditions.join(") AND ("));
-        query::read(client, "the backlog").one_with("SET LOCAL statement_timeout = '4s'", &statement, &[]).await.ok()
+        query::read(client, "the rows from before the slot")
+            .one_with("SET LOCAL statement_timeout = '4s'", &statement, &[])
+            .await
+            .ok()
     }
 }
 
-/// Reads the backlog that was recorded when the slot was created.
+/// Reads the snapshot that was recorded when the slot was created.
 pub(crate) async fn read(
     client: &Client,
     slot: &str,
@@ -146,32 +150,32 @@ pub(crate) async fn read(
         return Ok(None);
     }
     Ok(query::read(client, WHAT)
-        .first(statement!(backlog, read), &[&slot, &table_oid])
+        .first(statement!(pre_slot_rows, read), &[&slot, &table_oid])
         .await?
         .map(SlotCreationSnapshot::of))
 }
 
-/// Returns whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
+/// Returns whether pre-slot rows were recorded for one of the slot's tables, and no backfill has sent them yet.
 pub(crate) async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
     Ok(catalog::has_own_table(client, BACKLOGS).await?
-        && query::read(client, WHAT).one(statement!(backlog, is_pending), &[&slot]).await?)
+        && query::read(client, WHAT).one(statement!(pre_slot_rows, is_pending), &[&slot]).await?)
 }
 
-/// Records the backlog of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
+/// Records the snapshot of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
 pub(crate) async fn note(
     client: &Client,
     slot: &str,
     table_oid: u32,
-    backlog: &SlotCreationSnapshot,
+    before_slot: &SlotCreationSnapshot,
 ) -> Result<(), QueryError> {
     let query = query::write(client, WHAT);
-    query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)
+    query.execute(statement!(pre_slot_rows, note), &[&slot, &table_oid, &before_slot.snapshot]).await.map(drop)
 }
 
 /// Removes the entry after a backfill or a teardown.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
     if catalog::has_own_table(client, BACKLOGS).await? {
-        query::write(client, WHAT).execute(statement!(backlog, forget), &[&slot]).await?;
+        query::write(client, WHAT).execute(statement!(pre_slot_rows, forget), &[&slot]).await?;
     }
     Ok(())
 }
