@@ -46,6 +46,8 @@ pub enum Task {
     Tenants,
     /// Measure the longest delay and the duplicates during everyday incidents, and fail if a goal is missed
     Incidents(IncidentArgs),
+    /// Measure the delay and the cost of scheduled events beside a million waiting rows, and fail if a goal is missed
+    Scheduled,
     /// Print each ratio with its goal
     Goals,
     /// Write the results to docs/development, docs/performance.md and README.md

@@ -1,6 +1,6 @@
 //! Measures how long events wait during everyday incidents, and how many are duplicated.
 
-mod ledger;
+pub mod ledger;
 mod scenarios;
 mod stage;
 

@@ -49,7 +49,7 @@ pub fn figures(mut arrivals: Vec<Arrival>, since_s: f64) -> Figures {
     figures
 }
 
-fn percentile(values: &mut [f64], share: f64) -> f64 {
+pub fn percentile(values: &mut [f64], share: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     values[((values.len() as f64 * share) as usize).min(values.len() - 1)]
 }

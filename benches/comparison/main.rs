@@ -24,6 +24,7 @@ mod relay;
 mod report;
 mod results;
 mod runner;
+mod scheduled;
 mod servers;
 mod spec;
 mod stalls;
@@ -77,6 +78,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         }
         Some(Task::Tenants) => return report::publish("tables", &tenants::table(&runner.binaries)),
         Some(Task::Incidents(args)) => return incidents::run(&runner.binaries, &args),
+        Some(Task::Scheduled) => return scheduled::run(&runner.binaries),
         Some(Task::Goals) => {
             print!("{}", goals::table(&Results::open(&path)));
             return Ok(());
