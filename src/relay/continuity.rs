@@ -42,6 +42,7 @@ const APPLICATION_NAME: &str = "walpost topic check";
 pub(crate) struct TopicFinding {
     /// The name of the check in `walpost doctor`.
     pub check: &'static str,
+    pub topic: String,
     pub severity: MismatchSeverity,
     /// The description of the finding. Its remedy is empty if the records match.
     pub diagnosis: Diagnosis,
@@ -76,6 +77,7 @@ async fn check_topic(sampler: &Arc<TopicSampler>, settings: &Arc<Settings>, reco
             };
             vec![TopicFinding {
                 check: "kafka.existing",
+                topic: record.topic.to_string(),
                 severity: MismatchSeverity::Unchecked,
                 diagnosis: Diagnosis::new(reason, remedy),
             }]

@@ -1,6 +1,7 @@
 //! Checks that walpost's records match those that the previous producer wrote to the existing topics.
 
 use super::CheckResult;
+use super::report::CheckedObject;
 use crate::config::{OnMovedKeys, Settings};
 use crate::kafka::reading::sample::TopicSample;
 use crate::operations::connect;
@@ -23,14 +24,14 @@ pub(super) async fn of_rows(settings: &Settings) -> Vec<CheckResult> {
 
 /// Returns whether `check` is based only on a topic's name, and `of_rows` has a result for the same topic.
 pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> bool {
-    let topic = |check: &CheckResult| check.saw.split_once(": ").map(|(topic, _)| topic.to_owned());
     let is_about_keys = |check: &&CheckResult| ["kafka.partitioner", "kafka.key"].contains(&check.name);
-    is_about_keys(&check) && of_rows.iter().filter(is_about_keys).any(|other| topic(other) == topic(check))
+    is_about_keys(&check)
+        && of_rows.iter().filter(is_about_keys).any(|other| other.layout.object == check.layout.object)
 }
 
 /// A check fails only if the finding would also stop the relay.
-fn result(settings: &Settings, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
-    match severity {
+fn result(settings: &Settings, TopicFinding { check, topic, severity, diagnosis }: TopicFinding) -> CheckResult {
+    let result = match severity {
         MismatchSeverity::Match => CheckResult::ok(check, diagnosis.reason),
         MismatchSeverity::Unchecked => CheckResult::skip(check, diagnosis.reason),
         MismatchSeverity::KeysMove if settings.route.on_moved_keys == OnMovedKeys::Stop => {
@@ -39,5 +40,6 @@ fn result(settings: &Settings, TopicFinding { check, severity, diagnosis }: Topi
         MismatchSeverity::Differs | MismatchSeverity::KeysMove => {
             CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy)
         }
-    }
+    };
+    result.about(CheckedObject::Topic(topic))
 }

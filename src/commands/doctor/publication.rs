@@ -138,7 +138,8 @@ fn row_filter(
             format!("only rows for which {filter}"),
             "all other rows never reach Kafka, and are lost unless another relay publishes them",
             alter_locked(name, &table.sql(), &["DROP", "ADD"].map(|verb| format!("{verb} TABLE {}", table.sql()))),
-        ),
+        )
+        .with_sql_remedy(),
     }
 }
 
@@ -162,12 +163,15 @@ fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<CheckR
     let check = "publication.children";
     let count = counted(table.children.len() as u64, "table");
     match publication.unpublished_children(table) {
-        Some(missing) => Some(CheckResult::of(
-            CheckSeverity::Fail,
-            check,
-            "Postgres does not send the rows of these child tables",
-            missing,
-        )),
+        Some(missing) => Some(
+            CheckResult::of(
+                CheckSeverity::Fail,
+                check,
+                "Postgres does not send the rows of these child tables",
+                missing,
+            )
+            .with_sql_remedy(),
+        ),
         None => {
             (!table.children.is_empty()).then(|| CheckResult::ok(check, format!("includes all child tables: {count}")))
         }

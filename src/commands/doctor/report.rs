@@ -7,7 +7,11 @@ use serde::Serialize;
 
 use super::switch;
 use crate::diagnosis::Diagnosis;
+use crate::kafka::admin::commands::TOOLS;
 use crate::units::counted;
+
+/// The indentation of the paragraphs below the name of a check.
+const INDENT: usize = 6;
 
 /// The severity of a check's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -44,11 +48,31 @@ pub struct CheckResult {
     pub why: String,
     /// The statement or setting that fixes the problem. It is empty if the check passed.
     pub remedy: String,
+    #[serde(skip)]
+    pub(super) layout: Box<Layout>,
+}
+
+/// The facts about a result that determine whether and how the report prints it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Layout {
+    /// It is set only for results that can supersede each other.
+    pub object: Option<CheckedObject>,
+    /// For a verdict, these are the checks of the same table whose findings it lists.
+    pub included_checks: Vec<&'static str>,
+    /// Whether the remedy is an SQL statement, which is never wrapped.
+    pub is_remedy_sql: bool,
+}
+
+/// What a result is about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CheckedObject {
+    Table { oid: u32 },
+    Topic(String),
 }
 
 impl CheckResult {
     pub fn ok(name: &'static str, saw: impl Into<String>) -> CheckResult {
-        CheckResult { name, outcome: CheckSeverity::Ok, saw: saw.into(), why: String::new(), remedy: String::new() }
+        CheckResult::of(CheckSeverity::Ok, name, "", Diagnosis::new(saw, ""))
     }
 
     pub fn warn(
@@ -57,7 +81,7 @@ impl CheckResult {
         why: impl Into<String>,
         remedy: impl Into<String>,
     ) -> CheckResult {
-        CheckResult { name, outcome: CheckSeverity::Warn, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+        CheckResult::of(CheckSeverity::Warn, name, &why.into(), Diagnosis::new(saw, remedy))
     }
 
     pub fn fail(
@@ -66,21 +90,42 @@ impl CheckResult {
         why: impl Into<String>,
         remedy: impl Into<String>,
     ) -> CheckResult {
-        CheckResult { name, outcome: CheckSeverity::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+        CheckResult::of(CheckSeverity::Fail, name, &why.into(), Diagnosis::new(saw, remedy))
     }
 
     pub fn of(outcome: CheckSeverity, name: &'static str, why: &str, diagnosis: Diagnosis) -> CheckResult {
-        CheckResult { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
+        CheckResult {
+            name,
+            outcome,
+            saw: diagnosis.reason,
+            why: why.into(),
+            remedy: diagnosis.remedy,
+            layout: Box::default(),
+        }
     }
 
     pub fn skip(name: &'static str, why: impl Into<String>) -> CheckResult {
-        CheckResult {
-            name,
-            outcome: CheckSeverity::Skip,
-            saw: "not checked".into(),
-            why: why.into(),
-            remedy: String::new(),
-        }
+        CheckResult::of(CheckSeverity::Skip, name, &why.into(), Diagnosis::new("not checked", ""))
+    }
+
+    pub(super) fn about(mut self, object: CheckedObject) -> CheckResult {
+        self.layout.object = Some(object);
+        self
+    }
+
+    pub(super) fn including(mut self, checks: Vec<&'static str>) -> CheckResult {
+        self.layout.included_checks = checks;
+        self
+    }
+
+    pub(super) fn with_sql_remedy(mut self) -> CheckResult {
+        self.layout.is_remedy_sql = true;
+        self
+    }
+
+    /// Returns whether this verdict already lists the finding of `other`.
+    fn includes(&self, other: &CheckResult) -> bool {
+        self.layout.object == other.layout.object && self.layout.included_checks.contains(&other.name)
     }
 }
 
@@ -122,9 +167,9 @@ impl DoctorReport {
     fn sorted(&self) -> DoctorReport {
         let mut sorted = self.clone();
         let order = [CheckSeverity::Ok, CheckSeverity::Skip, CheckSeverity::Warn, CheckSeverity::Fail];
-        sorted
-            .checks
-            .sort_by_key(|it| (it.name == switch::NAME, order.iter().position(|outcome| *outcome == it.outcome)));
+        sorted.checks.sort_by_key(|check| {
+            (check.name == switch::NAME, order.iter().position(|outcome| *outcome == check.outcome))
+        });
         sorted
     }
 
@@ -139,8 +184,8 @@ impl DoctorReport {
         let mut shown = self.sorted();
         let is_problem = |check: &CheckResult| matches!(check.outcome, CheckSeverity::Warn | CheckSeverity::Fail);
         let verdict = self.checks.iter().find(|check| check.name == switch::NAME);
-        let is_in_verdict = |check: &CheckResult| verdict.is_some_and(|verdict| verdict.saw.contains(&check.saw));
-        shown.checks.retain(|check| check.name == switch::NAME || is_problem(check) && !is_in_verdict(check));
+        let is_in_verdict = |check: &CheckResult| verdict.is_some_and(|verdict| verdict.includes(check));
+        shown.checks.retain(|check| check.name == switch::NAME || (is_problem(check) && !is_in_verdict(check)));
         for group in shown.groups() {
             let CheckResult { name, outcome, why, .. } = group[0];
             writeln!(out, "{:<4}  {name}", outcome.as_str())?;
@@ -152,7 +197,11 @@ impl DoctorReport {
             let mut seen = HashSet::new();
             for check in group.iter().filter(|check| seen.insert(&check.remedy)) {
                 let (sentence, script) = check.remedy.split_once('\n').unwrap_or((&check.remedy, ""));
-                wrap("do: ", sentence, width, out)?;
+                if check.layout.is_remedy_sql {
+                    writeln!(out, "{:INDENT$}do: {sentence}", "")?;
+                } else {
+                    wrap("do: ", sentence, width, out)?;
+                }
                 script.lines().try_for_each(|line| writeln!(out, "{}", format!("{:10}{line}", "").trim_end()))?;
             }
             writeln!(out)?;
@@ -204,19 +253,8 @@ impl DoctorReport {
 
 /// Writes a paragraph below the name of a check. A command is never broken, so that it can be copied.
 fn wrap(label: &str, text: &str, width: usize, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-    const INDENT: usize = 6;
-    let mut words: Vec<String> = Vec::new();
-    let mut is_bare_command = false;
-    for word in text.split(' ').filter(|_| !text.is_empty()) {
-        match words.last_mut() {
-            Some(last) if is_bare_command || last.matches('`').count() % 2 == 1 => *last += &format!(" {word}"),
-            _ => words.push(word.to_owned()),
-        }
-        let is_sql = words.len() == 1 && ["ALTER", "CREATE", "GRANT", "BEGIN;", "SELECT"].contains(&word);
-        is_bare_command |= is_sql || word.ends_with(".sh") && !word.starts_with('(');
-    }
     let mut lines: Vec<String> = Vec::new();
-    for word in words {
+    for word in unbreakable_parts(text) {
         match lines.last_mut() {
             Some(line) if line.chars().count() + word.chars().count() < width => *line += &format!(" {word}"),
             Some(_) => lines.push(format!("{:1$}{word}", "", INDENT + label.len())),
@@ -224,6 +262,24 @@ fn wrap(label: &str, text: &str, width: usize, out: &mut (dyn Write + Send)) -> 
         }
     }
     lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+}
+
+/// Splits a text at the spaces outside backticks. A command of Kafka's tools extends to the end of the text. It is found
+/// by the tool's name, because a remedy can come from the stored status of another process.
+fn unbreakable_parts(text: &str) -> Vec<String> {
+    let mut parts: Vec<String> = Vec::new();
+    if text.is_empty() {
+        return parts;
+    }
+    let mut is_in_command = false;
+    for word in text.split(' ') {
+        match parts.last_mut() {
+            Some(last) if is_in_command || last.matches('`').count() % 2 == 1 => *last += &format!(" {word}"),
+            _ => parts.push(word.to_owned()),
+        }
+        is_in_command |= TOOLS.contains(&word);
+    }
+    parts
 }
 
 fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {
@@ -241,7 +297,14 @@ fn indented(text: &str, by: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kafka::admin::commands::AdminCommands;
     use crate::units::human_bytes as size;
+
+    fn problems(checks: Vec<CheckResult>) -> String {
+        let mut out = Vec::new();
+        DoctorReport { checks }.problems(30, &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
 
     fn report() -> DoctorReport {
         DoctorReport {
@@ -321,6 +384,29 @@ fail  slot
 1 ok, 1 warning, 1 failed, 1 skipped
 ";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_terminal_gets_statements_and_kafka_commands_on_one_line() {
+        let sql = "vacuum (analyze) public.outbox_messages";
+        let command = AdminCommands::default().create("orders");
+        let text = problems(vec![
+            CheckResult::warn("table", "", "", sql).with_sql_remedy(),
+            CheckResult::warn("topic", "", "", format!("run {command}")),
+        ]);
+        assert!(text.contains(&format!("\n      do: {sql}\n")) && text.contains(&command), "{text}");
+    }
+
+    #[test]
+    fn a_verdict_hides_only_the_checks_that_it_includes() {
+        let warning = |name, saw, oid| CheckResult::warn(name, saw, "", "").about(CheckedObject::Table { oid });
+        let text = problems(vec![
+            warning("table.rows", "included", 1),
+            warning("table.rows", "other table", 2),
+            warning("table.headers", "differ", 1),
+            warning(switch::NAME, "would differ", 1).including(vec!["table.rows"]),
+        ]);
+        assert!(!text.contains("included") && text.contains("other table") && text.contains("table.headers"), "{text}");
     }
 
     #[test]

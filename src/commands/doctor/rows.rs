@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::timeout;
 
+use super::report::CheckedObject;
 use super::switch::progress::PollerProgress;
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{TableFacts, columns};
@@ -26,6 +27,7 @@ use crate::units::counted;
 mod headers;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ROWS: &str = "table.rows";
 pub(super) const SCHEDULE: &str = "table.schedule";
 
 /// The newest rows of one table.
@@ -129,15 +131,19 @@ impl TableSample {
             OnPoison::Skip => "such a row is skipped",
         };
         let mut checks =
-            Vec::from_iter(unsendable.iter().map(|it| CheckResult::warn("table.rows", &it.reason, why, &it.remedy)));
+            Vec::from_iter(unsendable.iter().map(|it| CheckResult::warn(ROWS, &it.reason, why, &it.remedy)));
         if self.rows.iter().all(|row| row.record.is_ok()) && !self.rows.is_empty() {
             let rows = counted(self.rows.len() as u64, "recent row");
-            checks.push(CheckResult::ok("table.rows", format!("{rows} of {} can be sent", self.facts.sql())));
+            checks.push(CheckResult::ok(ROWS, format!("{rows} of {} can be sent", self.facts.sql())));
         }
         let why = "walpost publishes a row when it commits, which would be too early";
         checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
         checks.extend(headers::check(self));
-        checks
+        checks.into_iter().map(|check| check.about(self.object())).collect()
+    }
+
+    pub(super) fn object(&self) -> CheckedObject {
+        CheckedObject::Table { oid: self.facts.oid }
     }
 
     /// Describes the rows that cannot be sent, by their reason. After the switch, the relay has dealt with a few such

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::CheckResult;
-use super::rows::TableSample;
+use super::rows::{self, TableSample};
 use crate::config::{AfterPublish, Settings, is_per_table, settings};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
@@ -26,9 +26,17 @@ struct Findings {
     settings: BTreeMap<&'static str, Value>,
     /// The differences that need a decision.
     open: Vec<Diagnosis>,
+    /// The other checks whose findings are among `open`.
+    included_checks: Vec<&'static str>,
 }
 
 impl Findings {
+    /// Adds differences that `check` also reports.
+    fn include(&mut self, check: &'static str, differences: impl IntoIterator<Item = Diagnosis>) {
+        self.open.extend(differences);
+        self.included_checks.push(check);
+    }
+
     fn propose(&mut self, key: &'static str, value: impl Into<Value>, difference: String) {
         self.settings.insert(key, value.into());
         self.corrected.push(difference);
@@ -76,14 +84,15 @@ fn compare(sample: &TableSample) -> Option<CheckResult> {
     inference::compare(sample, &pairs, &mut findings);
     // Another topic template may make a row sendable.
     if !findings.settings.contains_key("route.topic") {
-        findings.open.extend(sample.unsendable());
+        findings.include(rows::ROWS, sample.unsendable());
     }
-    findings.open.extend(sample.schedule());
+    findings.include(rows::SCHEDULE, sample.schedule());
     findings.open.extend(sample.held.failures());
     Some(result(sample, pairs.len(), findings))
 }
 
-fn result(sample: &TableSample, compared: usize, Findings { corrected, settings, open }: Findings) -> CheckResult {
+fn result(sample: &TableSample, compared: usize, findings: Findings) -> CheckResult {
+    let Findings { corrected, settings, open, included_checks } = findings;
     let table = sample.facts.sql();
     let records = counted(compared as u64, "record");
     if corrected.is_empty() && open.is_empty() {
@@ -104,7 +113,7 @@ fn result(sample: &TableSample, compared: usize, Findings { corrected, settings,
             settings_file(&sample.table, &sample.table.own.name, &sample.table.own.row_filter, settings)
         ),
     };
-    CheckResult::warn(NAME, saw, "", remedy)
+    CheckResult::warn(NAME, saw, "", remedy).about(sample.object()).including(included_checks)
 }
 
 /// Writes the given settings for records and the `proposed` ones as TOML.

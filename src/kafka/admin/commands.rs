@@ -6,6 +6,12 @@ use crate::kafka::properties::default_request_bytes;
 /// The bytes that are added to a suggested size limit, because the key, the headers and the framing also count.
 const HEADROOM: u64 = 16 << 10;
 
+const ACLS_TOOL: &str = "kafka-acls.sh";
+const CONFIGS_TOOL: &str = "kafka-configs.sh";
+const TOPICS_TOOL: &str = "kafka-topics.sh";
+/// The programs with which the commands begin.
+pub(crate) const TOOLS: [&str; 3] = [ACLS_TOOL, CONFIGS_TOOL, TOPICS_TOOL];
+
 /// Builds commands in which walpost's brokers and principal are already filled in.
 #[derive(Clone, Debug, Default)]
 pub struct AdminCommands {
@@ -45,13 +51,13 @@ impl AdminCommands {
         let operations: String = operations.iter().map(|operation| format!(" --operation {operation}")).collect();
         let pattern = if is_prefix { " --resource-pattern-type prefixed" } else { "" };
         self.command(
-            "kafka-acls.sh",
+            ACLS_TOOL,
             &format!("--add --allow-principal {}{operations} --topic {topic}{pattern}", quote(&self.principal)),
         )
     }
 
     pub fn create(&self, topic: &str) -> String {
-        self.command("kafka-topics.sh", &format!("--create --topic {topic}"))
+        self.command(TOPICS_TOOL, &format!("--create --topic {topic}"))
     }
 
     /// Returns what must be raised for a record of this size, and the command for the topic.
@@ -70,7 +76,7 @@ impl AdminCommands {
     /// Changes a setting of a topic.
     pub fn set(&self, topic: &str, setting: &str) -> String {
         self.command(
-            "kafka-configs.sh",
+            CONFIGS_TOOL,
             &format!("--alter --entity-type topics --entity-name {topic} --add-config {setting}"),
         )
     }

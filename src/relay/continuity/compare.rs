@@ -75,7 +75,12 @@ pub(crate) fn placement(settings: &Settings, topic: &str, sample: &TopicSample) 
     let partitions = sample.partitions;
     let own = settings.route.partitioner;
     let finding = |severity, reason, remedy: &str| {
-        Some(TopicFinding { check: "kafka.partitioner", severity, diagnosis: Diagnosis::new(reason, remedy) })
+        Some(TopicFinding {
+            check: "kafka.partitioner",
+            topic: topic.to_owned(),
+            severity,
+            diagnosis: Diagnosis::new(reason, remedy),
+        })
     };
     let fitting =
         |partitioner| keys.iter().filter(|(at, key)| hash(partitioner, key) % partitions.max(1) == *at).count();
@@ -150,7 +155,12 @@ impl KeyForm<'_> {
 
 fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: MismatchSeverity) -> Option<TopicFinding> {
     let finding = |severity, reason, remedy: &str| {
-        Some(TopicFinding { check: "kafka.key", severity, diagnosis: Diagnosis::new(reason, remedy) })
+        Some(TopicFinding {
+            check: "kafka.key",
+            topic: topic.to_owned(),
+            severity,
+            diagnosis: Diagnosis::new(reason, remedy),
+        })
     };
     let Some((_, example)) = keys.first() else {
         let reason = format!(
@@ -217,6 +227,7 @@ fn value_encoding(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Opti
     let reason = format!("{topic}: the existing values are {name}, but walpost's values are {}", ours.0);
     Some(TopicFinding {
         check: "kafka.value",
+        topic: topic.to_owned(),
         severity: MismatchSeverity::Differs,
         diagnosis: Diagnosis::new(reason, remedy),
     })
@@ -235,6 +246,7 @@ fn header_names(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option
     let diagnosis = Diagnosis::new(reason, remedy);
     (!missing.is_empty()).then_some(TopicFinding {
         check: "kafka.headers",
+        topic: topic.to_owned(),
         severity: MismatchSeverity::Differs,
         diagnosis,
     })

@@ -72,6 +72,7 @@ pub(crate) fn of_topics(
                 Some(topic) => commands.grant(&[right.operation], topic, false),
                 None => commands.grant(&[right.operation], names.prefix, !names.is_literal),
             },
+            layout: Box::default(),
         })
     };
     REQUIRED_ACLS.iter().filter_map(lacks).collect()
@@ -111,5 +112,5 @@ pub(crate) fn to_create(settings: &Settings, names: &TopicPattern<'_>, problem: 
         ),
         false => return None,
     };
-    Some(CheckResult { name: NAME, outcome, saw, why: why.to_owned(), remedy })
+    Some(CheckResult { name: NAME, outcome, saw, why: why.to_owned(), remedy, layout: Box::default() })
 }
