@@ -305,7 +305,7 @@ fn positions(resume_facts: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
         );
         return gap(confirmed, resume_facts.missing_rows(reason));
     }
-    if let Some(diagnosis) = publication_change(resume_facts) {
+    if let Some(diagnosis) = publication_change(resume_facts, Repair::Pending) {
         return ResumeVerdict::PublicationChanged(diagnosis);
     }
     let end = now.flush_lsn;
@@ -352,7 +352,14 @@ fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<Str
     (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
-fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
+/// Whether `walpost setup` has repaired the publication since its change was found.
+#[derive(Clone, Copy)]
+enum Repair {
+    Pending,
+    Done,
+}
+
+fn publication_change(resume_facts: &ResumeFacts<'_>, repair: Repair) -> Option<Diagnosis> {
     let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = resume_facts.checkpoint?;
     let what = difference(recorded, resume_facts.fingerprint.filter(|now| *now != &**recorded)?);
     let name = resume_facts.slot_name;
@@ -371,35 +378,45 @@ fn publication_change(resume_facts: &ResumeFacts<'_>) -> Option<Diagnosis> {
         ));
     }
     let reason = format!("the publication or its table has changed: {what}; {rows} may not be in the stream");
-    Some(Diagnosis::new(reason, remedy_for(&what.0)))
+    Some(Diagnosis::new(reason, remaining_steps(&what.0, repair)))
 }
 
 /// Returns the remedy for the state `publication_changed`. `recover` refuses a publication that does not send the
 /// table's rows.
 pub(crate) fn remedy_for(changes: &[PublicationChange]) -> String {
+    remaining_steps(changes, Repair::Pending)
+}
+
+fn remaining_steps(changes: &[PublicationChange], repair: Repair) -> String {
     use PublicationChange::{
         Ancestor, Children, NoTables, OtherTable, Persistence, PublicationDropped, TableDropped, TableReplaced, Undone,
+    };
+    let unless_repaired = |step| match repair {
+        Repair::Pending => step,
+        Repair::Done => "",
     };
     let first = match changes {
         [OtherTable] => return format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
         [.., TableDropped] => return format!("once the table exists again, {RECOVER_ALL}"),
         _ if changes.contains(&TableReplaced) => return RECOVER_ALL.to_owned(),
-        [PublicationDropped | NoTables, ..] => REPAIR_FIRST,
+        [PublicationDropped | NoTables, ..] => {
+            unless_repaired("first fix the publication with `walpost setup`, as its owner; then ")
+        }
         [Children, ..] => "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then ",
         [Ancestor, ..] => "first remove that table from the publication; then ",
         [OtherTable | Persistence | Undone, ..] => "",
-        _ => REPAIR_FIRST_IF_NEEDED,
+        _ => unless_repaired("if the publication omits the table's rows, first fix it with `walpost setup`; then "),
     };
     format!("{first}{RECOVER}")
 }
 
-const REPAIR_FIRST: &str = "first fix the publication with `walpost setup`, as its owner; then ";
-const REPAIR_FIRST_IF_NEEDED: &str =
-    "if the publication omits the table's rows, first fix it with `walpost setup`; then ";
-
-/// Returns the steps of [`remedy_for`] that remain when `setup` has repaired the publication.
-pub(crate) fn remedy_after_repair(remedy: &str) -> String {
-    remedy.replace(REPAIR_FIRST, "").replace(REPAIR_FIRST_IF_NEEDED, "")
+/// Returns the remedy that remains once `setup` has repaired the publication, or `None` if the verdict on these facts is
+/// not a change of the publication.
+pub(crate) fn remedy_after_repair(resume_facts: &ResumeFacts<'_>) -> Option<String> {
+    match judge(resume_facts) {
+        ResumeVerdict::PublicationChanged(_) => Some(publication_change(resume_facts, Repair::Done)?.remedy),
+        _ => None,
+    }
 }
 
 fn at_risk(confirmed: Option<Lsn>) -> String {

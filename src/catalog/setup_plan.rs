@@ -163,9 +163,18 @@ pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> Stri
 pub struct SetupPlan {
     pub steps: Vec<SetupStep>,
     pub notes: Vec<String>,
+    /// The index of the note that the relay's role needs the replication privilege.
+    pub replication_note_index: Option<usize>,
 }
 
 impl SetupPlan {
+    /// Removes the note about the replication privilege, for a role that is known to have it.
+    pub fn omit_replication_note(&mut self) {
+        if let Some(index) = self.replication_note_index.take() {
+            self.notes.remove(index);
+        }
+    }
+
     /// Returns the SQL that fixes the publication. It is empty if nothing is missing.
     pub fn publication_script(&self) -> String {
         let missing = self.steps.iter().filter(|step| step.kind == SetupObjectKind::Publication && !step.done);
@@ -224,6 +233,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let moves = [unmarked_moves(table, columns), default_partition(table), table.unpublished_partitions()];
         notes.extend(moves.iter().flatten().map(ToString::to_string));
     }
+    let mut replication_note_index = None;
     if let Some(role) = wanted.grants {
         let schema = present.table.map(|table| table.schema.as_str()).or(wanted.table.schema.as_deref());
         let schema = quote_ident(schema.unwrap_or(present.current_schema));
@@ -253,6 +263,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             format!("relay privileges for role {role}{on_table}"),
             sql,
         ));
+        replication_note_index = Some(notes.len());
         notes.push(replication_note(&role));
     }
     let title = format!("slot {}", wanted.slot);
@@ -260,7 +271,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         Some(_) => SetupStep::done(SetupObjectKind::Slot, title),
         None => SetupStep::todo(SetupObjectKind::Slot, title, slot::creation(present.version, wanted.slot)),
     });
-    SetupPlan { steps, notes }
+    SetupPlan { steps, notes, replication_note_index }
 }
 
 /// Returns whether the table can have daily partitions when the plan runs.
@@ -396,9 +407,8 @@ pub fn whole_schema() -> String {
     [without_comments(schema), without_comments(shards), added_tables()].join("\n")
 }
 
-/// Returns the note for the quoted role that `--grants` names. It is unnecessary if the role is known to have the
-/// attribute.
-pub fn replication_note(role: &str) -> String {
+/// Returns the note for the quoted role that `--grants` names.
+fn replication_note(role: &str) -> String {
     format!(
         "role {role} also needs the replication privilege; if it lacks it, run this as a superuser: ALTER ROLE {role} \
          LOGIN REPLICATION (Amazon RDS: GRANT rds_replication TO {role})"

@@ -298,6 +298,7 @@ impl Setup<'_> {
             refuse_if(database.row_filter_mismatch(self.client, &outbox.reference_table()).await?)?;
         }
         let gap = self.find_gap(outbox, &mut database).await?;
+        let remaining_remedy = remedy_after_repair(&database.slot_history(outbox, None));
         let created = self.create_objects(outbox, &mut database, shard_filter, gap == GapDecision::None).await;
         if let GapDecision::Undecided(mut diagnosis) = gap {
             let repaired =
@@ -307,7 +308,7 @@ impl Setup<'_> {
             } else if inspect(self.client, outbox).await?.fingerprint != database.fingerprint {
                 let repaired = "the publication was repaired, and the next step is `walpost recover`";
                 diagnosis.reason = format!("{repaired}. Before the repair, {}", diagnosis.reason);
-                diagnosis.remedy = remedy_after_repair(&diagnosis.remedy);
+                diagnosis.remedy = remaining_remedy.unwrap_or(diagnosis.remedy);
             }
             return Err(gap::decision_required(diagnosis));
         }
@@ -407,7 +408,7 @@ impl Setup<'_> {
         if let Some(role) = &self.args.grants
             && server::role_replicates(self.client, role).await?
         {
-            plan.notes.retain(|note| *note != setup_plan::replication_note(&quote_ident(role)));
+            plan.omit_replication_note();
         }
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =

@@ -27,6 +27,11 @@ const TEMPORARY_REFUSALS: [(&str, &str); 3] = [
     ("Internal error", "it could not check the credentials"),
 ];
 
+/// librdkafka has one code for all failed logins, and distinguishes these two only by their texts. The direct producer
+/// reports its errors in librdkafka's form.
+pub(super) const TOKEN_FAILED: &str = "Failed to acquire";
+pub(super) const MECHANISM_REFUSED: &str = "mechanism handshake failed";
+
 /// Turns connection errors into diagnoses, using the Kafka settings.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionDiagnoser(config::Kafka);
@@ -46,12 +51,12 @@ impl ConnectionDiagnoser {
                  the broker's host"
                     .to_owned(),
             ),
-            Code::Authentication if error.contains("Failed to acquire") => self.token_request(),
+            Code::Authentication if error.contains(TOKEN_FAILED) => self.token_request(),
             // A connection that breaks during the login has the same code as a refusal.
             _ if error.contains("Local: Broker transport failure") || error.contains("Local: Timed out") => {
                 return Diagnosis::new(self.with_origin(error), "");
             }
-            Code::Authentication if error.contains("mechanism handshake failed") => (
+            Code::Authentication if error.contains(MECHANISM_REFUSED) => (
                 format!("the broker does not accept sasl.mechanism {}", self.get("sasl.mechanism").unwrap_or_default()),
                 "set sasl.mechanism to one that the broker offers, and check that kafka.brokers has the port of a SASL \
                  listener"

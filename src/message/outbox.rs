@@ -35,7 +35,6 @@ pub use reader::FieldReader;
 pub(crate) use field::plain as plain_name;
 pub(crate) use filters::{base64, last_part};
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
-pub(crate) use poison::REPLACE_ROW;
 
 /// The fields of one outbox row. The values are slices of the row's frame, unless they had to be decoded, as a `bytea`
 /// does.

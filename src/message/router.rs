@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{ConnectFormat, OnNullKey, OnNullPayload, Outbox, Partitioner, Settings, Table};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW,
-    column_names, nearest_name, table_name,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, column_names,
+    nearest_name, table_name,
 };
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, oid};
@@ -459,13 +459,12 @@ fn partition_number(text: &[u8]) -> Result<u32, PoisonError> {
 
 fn null_key(column: &str, empty: bool) -> PoisonError {
     let what = if empty { "empty" } else { "NULL" };
-    PoisonError::new(
-        PoisonReason::NullKey,
+    PoisonError::invalid_value(PoisonReason::NullKey, |fix| {
         format!(
-            "column \"{column}\" is {what}, and a record without a key is not ordered; {REPLACE_ROW}, or allow it with \
+            "column \"{column}\" is {what}, and a record without a key is not ordered; {fix}, or allow it with \
              on_null_key = \"allow\""
-        ),
-    )
+        )
+    })
 }
 
 fn null_payload(column: &str) -> PoisonError {

@@ -111,7 +111,11 @@ mod tests {
         let step =
             SetupStep { kind: SetupObjectKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
         let mut out = Vec::new();
-        write_plan(&SetupPlan { steps: vec![step], notes: vec!["x\ny".into()] }, &mut out).unwrap();
+        write_plan(
+            &SetupPlan { steps: vec![step], notes: vec!["x\ny".into()], replication_note_index: None },
+            &mut out,
+        )
+        .unwrap();
         let text = String::from_utf8(out).unwrap();
         let code: Vec<&str> = text.lines().filter(|line| !line.starts_with("--") && !line.is_empty()).collect();
         assert_eq!(code, ["SELECT 1;"]);

@@ -28,6 +28,7 @@ struct OptionEntry {
     name: String,
     value: String,
     is_taken: bool,
+    is_of_worker: bool,
 }
 
 impl ConnectorOptions {
@@ -42,7 +43,7 @@ impl ConnectorOptions {
             let key = if is_server { renamed.unwrap_or_else(|| plain.to_owned()) } else { name.clone() };
             // The server's file doubles a dollar sign that does not begin a reference.
             let value = if is_server { value.replace("$$", "$").replace("\\$", "$") } else { value };
-            (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false })
+            (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false, is_of_worker: false })
         };
         ConnectorOptions { entries: others.into_iter().chain(of_profile).map(entry).collect(), is_server }
     }
@@ -50,7 +51,7 @@ impl ConnectorOptions {
     pub(crate) fn of_worker(properties: Properties) -> ConnectorOptions {
         let entry = |(key, value): (String, String)| {
             let name = format!("the worker's {key}");
-            (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false })
+            (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false, is_of_worker: true })
         };
         ConnectorOptions { entries: properties.into_iter().map(entry).collect(), is_server: false }
     }
@@ -82,6 +83,10 @@ impl ConnectorOptions {
 
     pub(crate) fn has(&self, key: &str) -> bool {
         self.peek(key).is_some()
+    }
+
+    pub(crate) fn is_of_worker(&self, key: &str) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.is_of_worker)
     }
 
     /// Returns the name that an option has in the file, in a form that is safe to print.

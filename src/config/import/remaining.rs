@@ -73,10 +73,8 @@ impl ConnectorTranslator<'_> {
             let unnecessary = UNNECESSARY.iter().find(|(_, names)| names.split_ascii_whitespace().any(matches));
             let name = self.options.name(&key);
             // A stray line in a properties file may be part of a secret.
-            let name = if name.starts_with("the worker's")
-                || name.contains('.') && word(&name) == name
-                || unnecessary.is_some()
-            {
+            let looks_like_option = name.contains('.') && word(&name) == name;
+            let name = if self.options.is_of_worker(&key) || looks_like_option || unnecessary.is_some() {
                 name
             } else {
                 "(a name that is not shown)".to_owned()

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, UnresolvedField, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
-use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark, REPLACE_ROW};
+use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark};
 use crate::config::{ColumnDescription, Columns, Preset, Table, TableDescription};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -404,13 +404,12 @@ impl Mapping {
             [one] => (format!("column {one}"), "is"),
             all => (format!("columns {}", all.join(" and ")), "are"),
         };
-        PoisonError::new(
-            PoisonReason::NoMessageId,
+        PoisonError::invalid_value(PoisonReason::NoMessageId, |fix| {
             format!(
                 "{columns} {verb} NULL, so the message has no id by which a duplicate could be recognized; give the \
-                 column a default, such as gen_random_uuid(), then {REPLACE_ROW}"
-            ),
-        )
+                 column a default, such as gen_random_uuid(), then {fix}"
+            )
+        })
     }
 }
 

@@ -4,7 +4,9 @@
 use std::fmt;
 
 /// The remedy for an invalid value. An UPDATE does not help, because walpost keeps the row as it was inserted.
-pub(crate) const REPLACE_ROW: &str = "insert a corrected row (and discard this message if it is parked)";
+const REPLACE_ROW: &str = "insert a corrected row (and discard this message if it is parked)";
+/// The remedy for an invalid value if the row will be read from the table again.
+const CORRECT_VALUE: &str = "correct the value";
 
 /// An error that is caused by the message itself, whether walpost or the broker has detected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,11 +14,27 @@ pub struct PoisonError {
     pub reason: PoisonReason,
     /// One sentence that names the column and says what to do.
     pub sentence: String,
+    /// The form of the sentence for a row that an UPDATE can correct, if it differs.
+    sentence_for_table: Option<Box<str>>,
 }
 
 impl PoisonError {
     pub fn new(reason: PoisonReason, sentence: impl Into<String>) -> Self {
-        PoisonError { reason, sentence: sentence.into() }
+        PoisonError { reason, sentence: sentence.into(), sentence_for_table: None }
+    }
+
+    /// Describes a value that the user must correct. `sentence` is given the words that say how.
+    pub(crate) fn invalid_value(reason: PoisonReason, sentence: impl Fn(&str) -> String) -> Self {
+        PoisonError {
+            reason,
+            sentence: sentence(REPLACE_ROW),
+            sentence_for_table: Some(sentence(CORRECT_VALUE).into()),
+        }
+    }
+
+    /// Returns the sentence for a row that will be read from the table again.
+    pub(crate) fn sentence_for_table(&self) -> &str {
+        self.sentence_for_table.as_deref().unwrap_or(&self.sentence)
     }
 }
 

@@ -8,8 +8,8 @@ use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes,
-    last_part, table_name,
+    Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, column_bytes, last_part,
+    table_name,
 };
 use crate::pgoutput::Row;
 
@@ -101,16 +101,16 @@ pub(super) fn topic_name(
     match topic::check(name) {
         Ok(text) => Ok(topics.intern(text)),
         Err(why) => {
-            let setting =
-                if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
-            let remedy = match qualified_part(binding, row).filter(|_| setting == "route.topic") {
-                Some(column) => {
-                    format!("write {{{column}|last}} in route.topic to use only the last part of that name")
-                }
-                None => format!("{REPLACE_ROW}, or change {setting}"),
-            };
-            let sentence = format!("{} is not a valid topic name: {why}; {remedy}", QuotedBytes(name));
-            Err(PoisonError::new(PoisonReason::BadTopic, sentence))
+            let is_from_row = message.topic.is_some() && binding.uses_row_topic;
+            let problem = format!("{} is not a valid topic name: {why}", QuotedBytes(name));
+            if !is_from_row && let Some(column) = qualified_part(binding, row) {
+                let remedy = format!("write {{{column}|last}} in route.topic to use only the last part of that name");
+                return Err(PoisonError::new(PoisonReason::BadTopic, format!("{problem}; {remedy}")));
+            }
+            let setting = if is_from_row { "columns.topic" } else { "route.topic" };
+            Err(PoisonError::invalid_value(PoisonReason::BadTopic, |fix| {
+                format!("{problem}; {fix}, or change {setting}")
+            }))
         }
     }
 }
@@ -127,21 +127,19 @@ fn qualified_part<'a>(binding: &'a RelationRouting, row: &Row) -> Option<&'a str
 
 fn no_topic_part(template: &Template, column: &str, empty: bool) -> PoisonError {
     let what = if empty { "empty" } else { "NULL" };
-    PoisonError::new(
-        PoisonReason::BadTopic,
+    PoisonError::invalid_value(PoisonReason::BadTopic, |fix| {
         format!(
-            "column \"{column}\" is {what}, but the topic template {template} needs it; {REPLACE_ROW}, or change \
+            "column \"{column}\" is {what}, but the topic template {template} needs it; {fix}, or change \
              route.topic"
-        ),
-    )
+        )
+    })
 }
 
 fn absent_topic_part(template: &Template, field: &str) -> PoisonError {
-    PoisonError::new(
-        PoisonReason::BadTopic,
+    PoisonError::invalid_value(PoisonReason::BadTopic, |fix| {
         format!(
             "the row names no topic, and the topic template {template} needs {field}, for which it has no column; \
-             {REPLACE_ROW}, or change route.topic"
-        ),
-    )
+             {fix}, or change route.topic"
+        )
+    })
 }

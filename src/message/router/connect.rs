@@ -17,8 +17,7 @@ use super::Record;
 use super::own_headers::OwnHeaders;
 use crate::config::{ConnectFormat, Converter};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, REPLACE_ROW, column_names,
-    table_name,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, column_names, table_name,
 };
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, oid};
@@ -209,7 +208,7 @@ fn convert(converter: Converter, column: &TypedColumn, row: &Row) -> Result<Opti
 }
 
 fn poison(reason: PoisonReason, problem: &str) -> PoisonError {
-    PoisonError::new(reason, format!("{problem}, so the settings connect.* cannot convert it; {REPLACE_ROW}"))
+    PoisonError::invalid_value(reason, |fix| format!("{problem}, so the settings connect.* cannot convert it; {fix}"))
 }
 
 /// Finds the columns that the settings name, and their types.

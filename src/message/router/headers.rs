@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::Header;
 use super::intern::InternedNames;
 use crate::message::outbox::json::{for_each_member, value_bytes};
-use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, base64};
+use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes, base64};
 
 /// The name of the headers column, and how its contents are interpreted.
 #[derive(Clone, Copy)]
@@ -46,7 +46,9 @@ pub(super) fn append(
         None => Some("empty"),
     };
     let poison = |problem: String| {
-        PoisonError::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", column.name))
+        PoisonError::invalid_value(PoisonReason::BadHeaders, |fix| {
+            format!("column \"{}\" {problem}; {fix}", column.name)
+        })
     };
     if let Some(kind) = kind {
         return Err(poison(format!(
@@ -92,16 +94,15 @@ fn header_value(
     name: &str,
     value: &RawValue,
 ) -> Result<Option<Bytes>, PoisonError> {
-    let poison = |reason, problem: &str| {
-        let column = column.name;
-        let name = QuotedBytes(name.as_bytes());
-        PoisonError::new(reason, format!("column \"{column}\" has a field {name}, {problem}"))
+    let describe =
+        |problem: &str| format!("column \"{}\" has a field {}, {problem}", column.name, QuotedBytes(name.as_bytes()));
+    let bad = |problem: &str| {
+        PoisonError::invalid_value(PoisonReason::BadHeaders, |fix| format!("{}; {fix}", describe(problem)))
     };
-    let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
     if reserved.iter().any(|reserved| **reserved == *name) {
         let problem =
             "which is the name of a header that walpost writes itself; rename walpost's header with headers.*";
-        return Err(poison(PoisonReason::ReservedHeader, problem));
+        return Err(PoisonError::new(PoisonReason::ReservedHeader, describe(problem)));
     }
     // librdkafka takes header names as C strings.
     if name.contains('\0') {

@@ -9,8 +9,7 @@ use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::kafka::admin::commands::AdminCommands;
-use crate::message::outbox::REPLACE_ROW;
-use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, row_json};
+use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, PoisonReason, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
@@ -105,7 +104,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                  this row with WALPOST_ON_POISON=skip walpost run --until-caught-up, and start it again as before",
             )),
             (OnPoison::Stop, RowSource::Table(_)) => self.stop(Diagnosis::new(
-                bad.to_string().replace(REPLACE_ROW, "correct the value"),
+                format!("a row cannot be published: {description}: {}", poison.sentence_for_table()),
                 "correct the row in the table, or change the setting that the reason names; or skip the row by \
                  running this command with WALPOST_ON_POISON=skip",
             )),
@@ -155,7 +154,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             // This includes a dead letter that is itself rejected.
             OnPoison::Stop | OnPoison::DeadLetter => {
                 self.sink.freeze(ticket);
-                let fix = if reason == "too_large" {
+                let fix = if reason == PoisonReason::TooLarge.as_str() {
                     let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
                     let (advice, command) = AdminCommands::new(self.outbox).raise_limit(&record.topic, bytes);
                     format!("{advice} ({command})")

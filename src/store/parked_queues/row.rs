@@ -131,6 +131,29 @@ mod tests {
     }
 
     #[test]
+    fn the_statement_groups_recognizes_a_deferred_record_by_the_end_of_its_json() {
+        // The statement compares text, because Postgres would parse every row, and refuses JSON that contains U+0000.
+        const END: &str = r#","deferred":true}"#;
+        assert!(statement!(parked, groups).contains(&format!("right(row::text, {}) = '{END}'", END.len())));
+        let reference = r#"{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}"#;
+        for deferred in [true, false] {
+            // Every field is named and set, so that a new one cannot follow `deferred` unnoticed.
+            let full = RecordDetails {
+                partition_hash: Some(3),
+                timestamp: NonZeroI64::new(5),
+                in_table: serde_json::from_str(reference).unwrap(),
+                source: Some(SourceRow { row: serde_json::json!({ "a": 1, "deferred": true }), value_column: None }),
+                deferred,
+            };
+            let least = RecordDetails { partition_hash: Some(3), deferred, ..RecordDetails::default() };
+            for details in [full, least] {
+                let json = details.into_row().unwrap().to_json();
+                assert_eq!(json.ends_with(END), deferred, "{json}");
+            }
+        }
+    }
+
+    #[test]
     fn a_source_row_does_not_repeat_the_value_of_its_record() {
         let row = Row::from_json(r#"[["type",25,"order"],["payload",25,"the payload"]]"#).unwrap();
         let source = SourceRow::of(row.clone(), Some(&"the payload".into())).unwrap();

@@ -27,18 +27,20 @@ pub(super) struct RecordDifference {
     old_relay: String,
     walpost: String,
     remedy: &'static str,
+    #[serde(skip)]
+    is_spelling: bool,
 }
 
 impl RecordDifference {
     /// Returns whether the records differ only in the formatting of the same JSON.
     pub(crate) fn is_spelling(&self) -> bool {
-        self.remedy == SAME_JSON
+        self.is_spelling
     }
 }
 
 impl fmt::Display for RecordDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RecordDifference { message_id, topic, partition, offset, part, old_relay, walpost, remedy } = self;
+        let RecordDifference { message_id, topic, partition, offset, part, old_relay, walpost, remedy, .. } = self;
         let message_id = EscapedText(message_id);
         let part = EscapedText(part);
         writeln!(
@@ -88,7 +90,9 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     });
     let timestamp = theirs.timestamp.zip(ours.timestamp).and_then(|(theirs, ours)| numbers(theirs, ours.get()));
     let timestamp = timestamp.map(|it| ("timestamp".to_owned(), it, "Check connect.timestamp."));
-    let (part, (old_relay, walpost), remedy) = key.or(partition).or(value).or(header).or(timestamp).or(spelling)?;
+    let significant = key.or(partition).or(value).or(header).or(timestamp);
+    let is_spelling = significant.is_none();
+    let (part, (old_relay, walpost), remedy) = significant.or(spelling)?;
     let message_id = String::from_utf8_lossy(&row.message_id).into_owned();
     let topic = theirs.topic.clone();
     Some(RecordDifference {
@@ -100,6 +104,7 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
         old_relay,
         walpost,
         remedy,
+        is_spelling,
     })
 }
 

@@ -12,6 +12,7 @@ use crate::config::Secret;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::direct::protocol::Api;
 use crate::kafka::direct::protocol::responses::SaslStep;
+use crate::kafka::login::{MECHANISM_REFUSED, TOKEN_FAILED};
 
 /// The interval at which a login checks whether the first token has arrived.
 const TOKEN_POLL_EVERY: Duration = Duration::from_millis(20);
@@ -45,7 +46,7 @@ impl Login {
         let (code, offered) = handshake.await?;
         if code != Code::NoError {
             let offered = offered.join(",");
-            let text = format!("SASL {mechanism} mechanism handshake failed: {code}; the broker offers: {offered}");
+            let text = format!("SASL {mechanism} {MECHANISM_REFUSED}: {code}; the broker offers: {offered}");
             return Err(ConnectionError::Login(text));
         }
         let last = match mechanism {
@@ -61,7 +62,7 @@ impl Login {
             match self.credentials.token() {
                 Some(Ok(token)) => break token,
                 Some(Err(failure)) => {
-                    return Err(ConnectionError::Login(format!("Failed to acquire a token: {}", failure.reason)));
+                    return Err(ConnectionError::Login(format!("{TOKEN_FAILED} a token: {}", failure.reason)));
                 }
                 None => tokio::time::sleep(TOKEN_POLL_EVERY).await,
             }
