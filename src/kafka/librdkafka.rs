@@ -68,7 +68,10 @@ impl RunningProducer {
             wanted.upgrade()?;
             // Only a request shows that a cluster without an id has responded.
             let has_responded = client.fetch_metadata(None, RESPONSE_TIMEOUT).is_ok();
-            reached = cluster::reported_id(client, Duration::ZERO).or_else(|| has_responded.then(String::new));
+            reached = cluster::reported_id(client, Duration::ZERO);
+            if reached.is_none() && has_responded {
+                reached = Some(String::new());
+            }
             if reached.is_none() {
                 std::thread::sleep(RETRY_EVERY);
             }
@@ -117,9 +120,10 @@ impl Producer {
         let (cluster, reports, is_wanted) = (cluster.clone(), mailbox.clone(), Arc::downgrade(&wanted));
         worker::spawn("kafka-start", move || match create() {
             Ok(poller) => {
-                // If the producer was closed meanwhile, this drops it.
-                let _ =
-                    RunningProducer::connect(poller, &cluster, &is_wanted).map(|running| started.send(running).is_ok());
+                if let Some(running) = RunningProducer::connect(poller, &cluster, &is_wanted) {
+                    // If the producer was closed meanwhile, this drops it.
+                    let _ = started.send(running);
+                }
                 reports.put(|_| {});
             }
             Err(error) => {
@@ -187,7 +191,8 @@ impl RecordProducer for Producer {
         match self.running() {
             Ok(running) if running.has_changed_cluster() => Some(OTHER_CLUSTER),
             Ok(running) => running.poller.producer().client().fatal_error().map(|(code, _)| code),
-            Err(error) => (error == TryRecvError::Disconnected).then_some(Code::Fail),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => Some(Code::Fail),
         }
     }
 

@@ -90,7 +90,10 @@ impl Mailbox {
         if offset >= 0 || injected_bug!(TrustsNoOffset) {
             let now = Instant::now();
             return self.put(|inbox| {
-                let at = inbox.delivered.last().map(|last| last.at).filter(|at| now - *at < SAME_TIME).unwrap_or(now);
+                let at = match inbox.delivered.last() {
+                    Some(last) if now - last.at < SAME_TIME => last.at,
+                    _ => now,
+                };
                 inbox.delivered.push(DeliveredReport { generation, ticket, offset, broker, at });
             });
         }

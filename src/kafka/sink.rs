@@ -197,8 +197,9 @@ impl KafkaSink {
     /// A producer without records in flight does not notice an outage. If records are held because of its connection
     /// error, a heartbeat would only hide that error.
     fn needs_heartbeats(&self) -> bool {
-        self.pending.is_idle()
-            && (self.pending.held.is_empty() || self.brokers.error.is_none() || self.topics.blocked().is_some())
+        let is_held_by_connection_error =
+            || !self.pending.held.is_empty() && self.brokers.error.is_some() && self.topics.blocked().is_none();
+        self.pending.is_idle() && !is_held_by_connection_error()
     }
 
     /// Whether a broker has recently delayed records because of a quota.
@@ -228,14 +229,15 @@ impl KafkaSink {
 
     /// Returns advice while partitions keep waiting for the connections of librdkafka's producers.
     pub fn connection_shortage(&self, now: Instant) -> Option<Diagnosis> {
-        self.producers.is_pool_exhausted(now).then(|| {
-            Diagnosis::new(
-                "partitions keep waiting for a connection to their broker, because librdkafka sends a request for each \
+        if !self.producers.is_pool_exhausted(now) {
+            return None;
+        }
+        Some(Diagnosis::new(
+            "partitions keep waiting for a connection to their broker, because librdkafka sends a request for each \
                  partition and the pool of producers cannot grow; this delays their events",
-                "set kafka.producer = \"direct\" (WALPOST_KAFKA_PRODUCER), which sends a broker's partitions together, \
+            "set kafka.producer = \"direct\" (WALPOST_KAFKA_PRODUCER), which sends a broker's partitions together, \
                  and restart walpost; `walpost bench --compare-producers` measures the difference",
-            )
-        })
+        ))
     }
 
     /// Returns why the sink is waiting, unless it only waits for the brokers.
@@ -314,7 +316,7 @@ impl KafkaSink {
         self.mailbox.take(&mut inbox);
         self.brokers.on_error(inbox.error.take(), now);
         if inbox.all_brokers_down {
-            self.brokers.on_all_connections_lost(self.pending.iter().next().is_none(), now);
+            self.brokers.on_all_connections_lost(self.pending.is_empty(), now);
         }
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
@@ -344,20 +346,7 @@ impl KafkaSink {
             self.on_failed(report, now, deliveries);
         }
         for response in inbox.metadata.drain(..) {
-            match response {
-                MetadataWorkerReply::Cluster(identity) => {
-                    if let Ok(cluster) = &identity {
-                        self.producers.require_cluster(&cluster.id);
-                    }
-                    self.brokers.on_cluster(identity, now);
-                }
-                MetadataWorkerReply::Probe(result) => self.on_probe(result, now),
-                MetadataWorkerReply::Topic { name, info } => {
-                    let topic = self.topics.id(&name);
-                    self.topics.on_response(topic, info, self.pending.is_idle(), now);
-                    self.pending.held.wake(HoldQueueId::Topic(topic));
-                }
-            }
+            self.on_metadata(response, now);
         }
         for response in inbox.tails.drain(..) {
             let topic = self.topics.id(&response.topic);
@@ -373,8 +362,8 @@ impl KafkaSink {
             self.client.request(MetadataRequest::Cluster);
         }
         if matches!(self.mode, SinkPhase::Producing { .. }) {
-            let is_backlog = self.gathering.update_backlog(self.pending.iter().next().is_some(), now);
-            self.producers.set_backlog(is_backlog.then(|| self.pending.held.queue_count()));
+            let is_backlog = self.gathering.update_backlog(!self.pending.is_empty(), now);
+            self.producers.set_backlog(is_backlog, self.pending.held.queue_count());
             self.producers.resize_pool(self.brokers.is_throttled(now), &*self.client, now);
         }
         self.produce_held(now);
@@ -383,10 +372,26 @@ impl KafkaSink {
 
     /// Whether a timer is running, so that [`KafkaSink::run_iteration`] must be called without a wake-up.
     pub fn needs_iterations(&self) -> bool {
-        !matches!(self.mode, SinkPhase::Producing { not_before: None })
-            || !self.pending.held.is_empty()
-            || !self.pending.duplicates.is_empty()
-            || self.topics.has_unresolved()
+        let is_interrupted = !matches!(self.mode, SinkPhase::Producing { not_before: None });
+        let has_waiting_records = !self.pending.held.is_empty() || !self.pending.duplicates.is_empty();
+        is_interrupted || has_waiting_records || self.topics.has_unresolved()
+    }
+
+    fn on_metadata(&mut self, response: MetadataWorkerReply, now: Instant) {
+        match response {
+            MetadataWorkerReply::Cluster(identity) => {
+                if let Ok(cluster) = &identity {
+                    self.producers.require_cluster(&cluster.id);
+                }
+                self.brokers.on_cluster(identity, now);
+            }
+            MetadataWorkerReply::Probe(result) => self.on_probe(result, now),
+            MetadataWorkerReply::Topic { name, info } => {
+                let topic = self.topics.id(&name);
+                self.topics.on_response(topic, info, self.pending.is_idle(), now);
+                self.pending.held.wake(HoldQueueId::Topic(topic));
+            }
+        }
     }
 
     fn on_delivered(&mut self, report: DeliveredReport, now: Instant, deliveries: &mut Vec<Delivery>) {

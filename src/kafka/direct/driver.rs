@@ -234,7 +234,7 @@ impl Driver {
 /// Closes the idle connections that have expired or that their broker has closed, and returns their links.
 fn close_unusable(idle: &mut BTreeMap<Link, Connection<'_>>, now: Instant) -> Vec<Link> {
     let unusable = idle.iter().filter(|(_, connection)| !connection.is_usable(now));
-    let links = Vec::from_iter(unusable.map(|(link, _)| *link));
+    let links: Vec<_> = unusable.map(|(link, _)| *link).collect();
     links.iter().filter_map(|link| idle.remove(link)).for_each(|connection| connection.close_gracefully());
     links
 }

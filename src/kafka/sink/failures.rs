@@ -55,12 +55,14 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duratio
 impl KafkaSink {
     pub(super) fn on_failed(&mut self, mut report: FailedReport, now: Instant, deliveries: &mut Vec<Delivery>) {
         let Some(entry) = self.pending.on_report(report.ticket, report.generation) else { return };
-        (report.record.partition_hash, report.record.timestamp) = (entry.partition_hash, entry.timestamp);
+        report.record.partition_hash = entry.partition_hash;
+        report.record.timestamp = entry.timestamp;
         if report.code == Code::InvalidTimestamp && entry.timestamp.is_some() {
             // The timestamp comes from the row, so every retry would be refused too.
             report.code = Code::InvalidRecord;
         }
-        if self.producers.on_oversize_report(report.ticket, report.generation)
+        let is_oversize = self.producers.on_oversize_report(report.ticket, report.generation);
+        if is_oversize
             && matches!(self.mode, SinkPhase::Producing { .. })
             && let FailureCause::Poison(reason) = classify(report.code, true, report.detail.as_deref())
         {
@@ -76,7 +78,9 @@ impl KafkaSink {
     fn mark_poison(&mut self, report: &FailedReport, reason: &'static str) -> Delivery {
         let mut sentence = report.text();
         let topic = self.topics.id(&report.record.topic);
-        if let (TOO_LARGE, Some(limit)) = (reason, self.topics.max_message_bytes(topic)) {
+        if reason == TOO_LARGE
+            && let Some(limit) = self.topics.max_message_bytes(topic)
+        {
             sentence = format!("{sentence}; max.message.bytes of the topic is {limit}");
         }
         self.pending.undecided.insert(report.ticket);
@@ -99,9 +103,10 @@ impl KafkaSink {
                 self.producers.spare_first(now);
             }
             // A record has failed during a planned restart. Without a purge, the records behind it may never return.
-            SinkPhase::Draining { purge_at, .. } => {
-                *purge_at = Some(purge_at.map_or(now, |at| at.min(now + PURGE_EVERY)))
-            }
+            SinkPhase::Draining { purge_at, .. } => match purge_at {
+                Some(at) => *at = (*at).min(now + PURGE_EVERY),
+                None => *purge_at = Some(now),
+            },
             SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
         let concerns_all = !matches!(cause, FailureCause::Transient | FailureCause::NotAtFault);
@@ -155,7 +160,8 @@ impl KafkaSink {
                 if now > *since + SPARE_TIMEOUT {
                     self.producers.stop_waiting_for_first();
                 }
-                if self.producers.is_open() && purge_at.is_some_and(|at| now >= at) {
+                let is_purge_due = purge_at.is_some_and(|at| now >= at);
+                if is_purge_due && self.producers.is_open() {
                     self.producers.purge_queues();
                     *purge_at = Some(now + PURGE_EVERY);
                 }
@@ -164,7 +170,9 @@ impl KafkaSink {
                 }
             }
             SinkPhase::Producing { not_before } => {
-                not_before.take_if(|at| now >= *at);
+                if not_before.is_some_and(|at| now >= at) {
+                    *not_before = None;
+                }
                 if !self.producers.is_open() && not_before.is_none() {
                     self.restart_producer(now);
                 }
@@ -180,7 +188,8 @@ impl KafkaSink {
         self.producers.on_drained();
         let mut failed = std::mem::take(&mut self.pending.failed);
         failed.sort_by_key(|report| report.ticket);
-        if let Some(report) = failed.iter().find(|it| it.without_offset && self.pending.was_overtaken(it.ticket)) {
+        let overtaken = failed.iter().find(|report| report.without_offset && self.pending.was_overtaken(report.ticket));
+        if let Some(report) = overtaken {
             // A retry would make this record the newest of its key. Republishing it together with the later records
             // restores the order.
             self.mode = SinkPhase::Broken(format!(
@@ -189,12 +198,7 @@ impl KafkaSink {
             ));
             return;
         }
-        let uncertain = failed.iter().filter(|report| report.possibly_persisted);
-        let partitions =
-            uncertain.filter_map(|it| Some((&it.record.topic, self.pending.get_mut(it.ticket)?.partition)));
-        for (name, partition) in BTreeSet::from_iter(partitions) {
-            self.deduplication.request_tails(self.topics.id(name), name, vec![partition], None, &*self.client);
-        }
+        self.read_back_uncertain(&failed);
         if injected_bug!(LosesTheRestOfADrain) {
             failed.truncate(1);
         }
@@ -217,8 +221,8 @@ impl KafkaSink {
                 }
                 FailureCause::PoisonInBatch => {
                     self.producers.isolation.begin();
-                    self.topics
-                        .on_batch_rejected(topic, classify(report.code, true, None) == FailureCause::Poison(TOO_LARGE));
+                    let is_too_large = classify(report.code, true, None) == FailureCause::Poison(TOO_LARGE);
+                    self.topics.on_batch_rejected(topic, is_too_large);
                 }
                 FailureCause::Route | FailureCause::Clock => {
                     let problem = || TopicProblem::new(report.code, report.text());
@@ -240,10 +244,28 @@ impl KafkaSink {
         if transient {
             self.back_off(now);
         }
+        if self.producers.keep_first(now) {
+            return;
+        }
         // A producer that has failed is kept only after poison, and never after a stall.
-        let is_kept = self.producers.keep_first(now) || (poison > 0 && !transient && self.producers.survives_poison());
+        let is_kept = poison > 0 && !transient && self.producers.survives_poison();
         if !is_kept {
             self.restart_producer(now);
+        }
+    }
+
+    /// Requests the newest records of each partition that may have stored a failed record.
+    fn read_back_uncertain(&mut self, failed: &[Box<FailedReport>]) {
+        let mut partitions = BTreeSet::new();
+        for report in failed {
+            if report.possibly_persisted
+                && let Some(entry) = self.pending.get_mut(report.ticket)
+            {
+                partitions.insert((&report.record.topic, entry.partition));
+            }
+        }
+        for (name, partition) in partitions {
+            self.deduplication.request_tails(self.topics.id(name), name, vec![partition], None, &*self.client);
         }
     }
 
@@ -269,12 +291,15 @@ impl KafkaSink {
         match self.producers.check_connecting(now) {
             None => {}
             Some(Ok(())) => self.brokers.other_cluster = None,
-            Some(Err(failure)) => {
-                let other = if let FailedProof::OtherCluster(other) = failure { Some(other) } else { None };
-                if let Some(other) = other.as_ref().filter(|_| self.brokers.other_cluster.is_none()) {
+            Some(Err(FailedProof::NotConnected)) => {
+                self.brokers.other_cluster = None;
+                self.back_off(now);
+            }
+            Some(Err(FailedProof::OtherCluster(other))) => {
+                if self.brokers.other_cluster.is_none() {
                     tracing::warn!("{other}");
                 }
-                self.brokers.other_cluster = other;
+                self.brokers.other_cluster = Some(other);
                 self.back_off(now);
             }
         }

@@ -105,11 +105,12 @@ impl HeldRecords {
 
     /// Returns the queues that should be retried now. The partition queues come first, and the oldest of them first.
     pub(crate) fn take_woken(&mut self, now: Instant) -> Vec<HoldQueueId> {
-        if !self.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
+        let is_retry_due = self.retry_at.is_none_or(|at| now >= at);
+        if is_retry_due && !self.is_empty() {
             self.retry_at = Some(now + RETRY_EVERY);
             self.woken.extend(self.queues.keys().filter(|queue| **queue != HoldQueueId::Main));
         }
-        let mut woken = Vec::from_iter(std::mem::take(&mut self.woken));
+        let mut woken: Vec<HoldQueueId> = std::mem::take(&mut self.woken).into_iter().collect();
         let partitions = woken.partition_point(|queue| !matches!(queue, HoldQueueId::Topic(_)));
         woken[..partitions].sort_by_cached_key(|queue| self.first(*queue));
         woken
@@ -118,8 +119,12 @@ impl HeldRecords {
     /// Notes the topic's current number of partitions. If it has changed, keys have moved, so the records in the
     /// topic's partition queues return to its topic queue. Returns whether any record did.
     pub(crate) fn update_partition_count(&mut self, topic: TopicIndex, count: u32) -> bool {
-        let has_changed = self.partition_counts.insert(topic, count).is_some_and(|before| before != count);
-        has_changed && self.move_partitions(topic, HoldQueueId::Topic(topic)) > 0
+        let before = self.partition_counts.insert(topic, count);
+        let has_changed = before.is_some_and(|before| before != count);
+        if !has_changed {
+            return false;
+        }
+        self.move_partitions(topic, HoldQueueId::Topic(topic)) > 0
     }
 
     /// Moves all records of the topic's partition queues, and returns their number.
@@ -142,8 +147,8 @@ impl HeldRecords {
     }
 
     fn move_queues(&mut self, first: HoldQueueId, last: HoldQueueId, to: HoldQueueId) -> usize {
-        let sources = Vec::from_iter(self.queues.range(first..=last).map(|(queue, _)| *queue));
-        let moved = Vec::from_iter(sources.iter().filter_map(|queue| self.queues.remove(queue)).flatten());
+        let sources: Vec<HoldQueueId> = self.queues.range(first..=last).map(|(queue, _)| *queue).collect();
+        let moved: Vec<usize> = sources.iter().filter_map(|queue| self.queues.remove(queue)).flatten().collect();
         for &ticket in &moved {
             self.queues.entry(to).or_default().insert(ticket);
             if let Some(held) = self.records.get_mut(ticket) {

@@ -131,6 +131,11 @@ impl PendingRecords {
         self.entries.iter().any(|entry| entry.state == RecordState::InFlight(generation))
     }
 
+    /// Whether every record is settled.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Whether no record is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight == 0
@@ -149,7 +154,9 @@ impl PendingRecords {
 
     /// Notes that the record waits for acknowledgements of other records before it can be sent.
     pub(crate) fn on_queued(&mut self, ticket: usize, now: Instant) {
-        if let Some(entry) = self.get_mut(ticket).filter(|entry| entry.state == RecordState::Unsent) {
+        if let Some(entry) = self.get_mut(ticket)
+            && entry.state == RecordState::Unsent
+        {
             entry.state = RecordState::Queued;
             entry.sent_at = now;
         }
@@ -157,7 +164,10 @@ impl PendingRecords {
 
     /// Notes that the record is no longer in flight. Returns `None` if the report is from an earlier producer.
     pub(crate) fn on_report(&mut self, ticket: usize, generation: u32) -> Option<PendingRecord> {
-        let entry = self.get_mut(ticket).filter(|entry| entry.state == RecordState::InFlight(generation))?;
+        let entry = self.get_mut(ticket)?;
+        if entry.state != RecordState::InFlight(generation) {
+            return None;
+        }
         entry.state = RecordState::Unsent;
         let entry = *entry;
         self.in_flight -= 1;

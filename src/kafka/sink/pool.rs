@@ -100,7 +100,9 @@ impl ProducerPool {
 
     /// Closes all producers. Their remaining records are reported as failed.
     pub(crate) fn close(&mut self) {
-        self.members.drain(..).for_each(|member| member.producer.close());
+        for member in self.members.drain(..) {
+            member.producer.close();
+        }
         self.partitions.close_all();
     }
 
@@ -159,9 +161,9 @@ impl ProducerPool {
         let Some((first, additional)) = self.members.split_first() else { return false };
         let is_overdue = |connection: &ConnectionPartitions| connection.busy_since().is_some_and(|since| since < limit);
         additional.iter().flat_map(|member| &member.connections).any(|(broker, connection)| {
-            !connection.has_delivered
-                && is_overdue(connection)
-                && !first.connections.get(broker).is_some_and(is_overdue)
+            let awaits_first_response = !connection.has_delivered && is_overdue(connection);
+            let first_waits_too = first.connections.get(broker).is_some_and(is_overdue);
+            awaits_first_response && !first_waits_too
         })
     }
 
@@ -176,7 +178,8 @@ impl ProducerPool {
         destination: Destination,
         now: Instant,
     ) -> Result<Placement, NotSent> {
-        if !self.members.first().is_some_and(|first| self.cluster.is_reached_by(&*first.producer)) {
+        let is_proven = self.members.first().is_some_and(|first| self.cluster.is_reached_by(&*first.producer));
+        if !is_proven {
             return Err(NotSent::Producer(Code::QueueFull));
         }
         let id = (destination.topic, destination.partition);
@@ -198,18 +201,22 @@ impl ProducerPool {
             let is_opening = owner.is_opening && !injected_bug!(ForgetsTheFirstRecord);
             // A partition that is continuously busy would otherwise never get another producer.
             let is_moving = owner.assignment != assignment;
-            let has_used_its_turn = takes_turns
-                && (owner.in_flight >= PIPELINED_RECORDS || connection.has_waiting())
-                && !owner.burst.accepts(bytes, limits, now);
+            let may_only_fill_batch = takes_turns && (owner.in_flight >= PIPELINED_RECORDS || connection.has_waiting());
+            let has_used_its_turn = may_only_fill_batch && !owner.burst.accepts(bytes, limits, now);
             if is_opening || is_moving || has_used_its_turn {
-                member.has_full_batch |= has_used_its_turn && owner.burst.is_lingering(limits, now);
+                if has_used_its_turn && owner.burst.is_lingering(limits, now) {
+                    member.has_full_batch = true;
+                }
                 partition.next_owner = Some(owner.assignment);
                 return Err(NotSent::PartitionBusy);
             }
-        } else if takes_turns && broker.is_some() && connection.is_full(member.settings.turns, now) {
-            connection.wait(id, ticket);
-            partition.next_owner = Some(assignment);
-            return Err(NotSent::PartitionBusy);
+        } else {
+            let must_wait_for_turn = takes_turns && broker.is_some() && connection.is_full(member.settings.turns, now);
+            if must_wait_for_turn {
+                connection.wait(id, ticket);
+                partition.next_owner = Some(assignment);
+                return Err(NotSent::PartitionBusy);
+            }
         }
         debug_assert!(self.cluster.is_reached_by(&*member.producer), "only a proven producer gets records");
         debug_assert!(
@@ -218,10 +225,13 @@ impl ProducerPool {
         );
         member.producer.send(ticket, record, destination.partition).map_err(NotSent::Producer)?;
 
-        let mut owner = partition.owner.unwrap_or_else(|| {
-            connection.begin_turn(id, ticket, now);
-            partition.ownership_for(assignment, now)
-        });
+        let mut owner = match partition.owner {
+            Some(owner) => owner,
+            None => {
+                connection.begin_turn(id, ticket, now);
+                partition.ownership_for(assignment, now)
+            }
+        };
         debug_assert!(owner.last_ticket <= ticket, "a record never overtakes an earlier record of its partition");
         owner.last_ticket = ticket;
         owner.in_flight += 1;
@@ -241,8 +251,10 @@ impl ProducerPool {
         partition: u32,
         now: Instant,
     ) -> Result<u32, Code> {
-        let proven = self.members.first_mut().filter(|first| self.cluster.is_reached_by(&*first.producer));
-        let member = proven.ok_or(Code::QueueFull)?;
+        let member = self.members.first_mut().ok_or(Code::QueueFull)?;
+        if !self.cluster.is_reached_by(&*member.producer) {
+            return Err(Code::QueueFull);
+        }
         member.producer.send(ticket, record, partition)?;
         member.on_send(now);
         Ok(member.generation)
@@ -281,7 +293,9 @@ impl ProducerPool {
         member.connection(report.broker).has_delivered = true;
         partition.leader = report.broker.or(partition.leader);
         let mut next_turn = None;
-        if let Some(owner) = partition.owner.as_mut().filter(|owner| owner.assignment.generation == report.generation) {
+        if let Some(owner) = &mut partition.owner
+            && owner.assignment.generation == report.generation
+        {
             owner.in_flight -= 1;
             if owner.in_flight == 0 {
                 next_turn = member.connection(owner.broker).end_turn(id, owner.since);
@@ -314,11 +328,19 @@ impl ProducerPool {
         let mut failure = None;
         let has_failed = |member: &mut PoolMember| {
             let MemberState::Starting(since) = member.state else { return false };
-            let unproven = self.cluster.failure(&*member.producer, since, CONNECT_WITHIN, now);
-            let own = unproven.or_else(|| member.producer.fatal_error().map(|_| FailedProof::NotConnected));
-            own.map(|own| failure = Some(own)).is_some()
+            if let Some(unproven) = self.cluster.failure(&*member.producer, since, CONNECT_WITHIN, now) {
+                failure = Some(unproven);
+                return true;
+            }
+            if member.producer.fatal_error().is_some() {
+                failure = Some(FailedProof::NotConnected);
+                return true;
+            }
+            false
         };
-        self.members.extract_if(.., has_failed).for_each(|member| member.producer.close());
+        for member in self.members.extract_if(.., has_failed) {
+            member.producer.close();
+        }
         if failure.is_some() {
             self.failed_start_at = Some(now);
         }
@@ -328,7 +350,8 @@ impl ProducerPool {
     /// Retires the producers beyond `size`, closes the retired ones that are idle, and activates the new ones.
     pub(crate) fn resize(&mut self, size: usize, now: Instant) {
         let was_active = self.active_count();
-        if self.members.len() == size && was_active == size {
+        let has_wanted_size = self.members.len() == size && was_active == size;
+        if has_wanted_size {
             if self.failed_start_at.is_some_and(|at| now < at + KEEP_AFTER_FAILURE) {
                 return;
             }
@@ -352,7 +375,9 @@ impl ProducerPool {
             MemberState::Retiring => false,
         };
         if self.members.iter_mut().filter(is_ready).count() == size {
-            self.members.iter_mut().filter(is_ready).for_each(|member| member.state = MemberState::Active);
+            for member in self.members.iter_mut().filter(is_ready) {
+                member.state = MemberState::Active;
+            }
         }
         if self.active_count() != was_active {
             self.resizes = self.resizes.wrapping_add(1);

@@ -86,11 +86,12 @@ pub(crate) enum SendResult {
 impl Producers {
     pub(crate) fn new(settings: &Settings, now: Instant) -> Producers {
         let is_direct = settings.kafka.producer == ProducerKind::Direct;
+        let has_own_linger = settings.kafka.properties.contains_key("linger.ms");
         Producers {
             pool: ProducerPool::default(),
             is_direct,
             sizer: PoolSizer::new(settings.kafka.max_producers, now),
-            flushes: (!settings.kafka.properties.contains_key("linger.ms")).then(FlushLimiter::default),
+            flushes: if has_own_linger { None } else { Some(FlushLimiter::default()) },
             first_settings: MemberSettings::new(settings, PoolRole::First),
             additional_settings: MemberSettings::new(settings, PoolRole::Additional),
             backlog_settings: MemberSettings::new(settings, PoolRole::Backlog),
@@ -138,6 +139,10 @@ impl Producers {
         self.spares_first = false;
         self.pool.close();
         self.oversize_in_flight = None;
+        self.close_oversize();
+    }
+
+    fn close_oversize(&mut self) {
         if let Some((producer, _)) = self.oversize.take() {
             producer.close();
         }
@@ -158,15 +163,20 @@ impl Producers {
         let unproven = essential.find(|(_, producer)| !cluster.is_reached_by(*producer));
         drop(essential);
         let Some((index, producer)) = unproven else {
-            (self.connecting_since, self.connect_timeouts) = (None, 0);
+            self.connecting_since = None;
+            self.connect_timeouts = 0;
             return Some(Ok(()));
         };
         let failure = cluster.failure(producer, since, backoff(CONNECT_WITHIN, self.connect_timeouts), now)?;
-        self.connect_timeouts = self.connect_timeouts.saturating_add((failure == FailedProof::NotConnected).into());
+        if failure == FailedProof::NotConnected {
+            self.connect_timeouts = self.connect_timeouts.saturating_add(1);
+        }
         self.connecting_since = None;
-        match self.oversize.take_if(|_| index > 0) {
-            Some((producer, _)) => producer.close(),
-            None => self.close(),
+        let is_first_producer = index == 0;
+        if is_first_producer {
+            self.close();
+        } else {
+            self.close_oversize();
         }
         Some(Err(failure))
     }
@@ -177,17 +187,17 @@ impl Producers {
     }
 
     /// Notes whether there is a backlog, and for how many partitions it has records waiting.
-    pub(crate) fn set_backlog(&mut self, partitions: Option<usize>) {
-        let partitions = partitions.filter(|_| self.has_default_linger());
-        self.pool.is_backlog = partitions.is_some();
-        self.sizer.set_backlog(partitions.unwrap_or(0));
+    pub(crate) fn set_backlog(&mut self, is_backlog: bool, partitions: usize) {
+        self.pool.is_backlog = is_backlog && self.has_default_linger();
+        self.sizer.set_backlog(if self.pool.is_backlog { partitions } else { 0 });
     }
 
     /// Takes the next step towards the size that the pool should have. The sink must be producing.
     pub(crate) fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
-        let (Some(ProducerFailureMode::Gapless { batch_size, .. }), false) = (self.kind, self.is_direct) else {
+        if self.is_direct {
             return;
-        };
+        }
+        let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
         if let Some(failure) = self.pool.close_failed_starts(now) {
             let why = match failure {
                 FailedProof::OtherCluster(other) => other.reason,
@@ -227,16 +237,24 @@ impl Producers {
 
     pub(crate) fn purge_queues(&self) {
         // A purge leaves a gap in a producer's sequence numbers, so a spared producer delivers its queue.
-        self.pool.producers().skip(self.spares_first.into()).for_each(RecordProducer::purge_queue);
-        self.oversize.iter().for_each(|(producer, _)| producer.purge_queue());
+        let spared = if self.spares_first { 1 } else { 0 };
+        for producer in self.pool.producers().skip(spared) {
+            producer.purge_queue();
+        }
+        if let Some((producer, _)) = &self.oversize {
+            producer.purge_queue();
+        }
     }
 
     /// Whether there are additional producers, and the first one works.
     pub(crate) fn can_spare_first(&self, now: Instant) -> bool {
-        self.pool.producers().count() > 1
-            && self.pool.producers().next().is_some_and(|first| first.fatal_error().is_none())
-            && self.pool.first_silent_since().is_none_or(|since| now < since + WORKING_WITHIN)
-            && self.oversize_in_flight.is_none()
+        let has_additional = self.pool.producers().count() > 1;
+        if !has_additional || self.oversize_in_flight.is_some() {
+            return false;
+        }
+        let has_failed = self.pool.producers().next().is_some_and(|first| first.fatal_error().is_some());
+        let is_silent = self.pool.first_silent_since().is_some_and(|since| now >= since + WORKING_WITHIN);
+        !has_failed && !is_silent
     }
 
     /// Lowers the pool's maximum if an additional producer seems to be refused by a broker, and returns the new one.
@@ -244,7 +262,7 @@ impl Producers {
         let is_refused = now > oldest_sent_at + WORKING_WITHIN
             && self.can_spare_first(now)
             && self.pool.lacks_connection(now - WORKING_WITHIN);
-        is_refused.then(|| self.sizer.halve_limit(now))
+        if is_refused { Some(self.sizer.halve_limit(now)) } else { None }
     }
 
     /// Decides whether the drain that begins now leaves the first producer running.
@@ -254,7 +272,9 @@ impl Producers {
 
     /// Notes a failed record. The first producer is not spared if it was its own, or if the cause concerns all producers.
     pub(crate) fn on_failure(&mut self, generation: u32, concerns_all: bool) {
-        self.spares_first &= !concerns_all && !self.pool.is_first(generation);
+        if concerns_all || self.pool.is_first(generation) {
+            self.spares_first = false;
+        }
     }
 
     pub(crate) fn stop_sparing_first(&mut self) {
@@ -263,7 +283,9 @@ impl Producers {
 
     /// Stops sparing the first producer if it still has records in flight, because all other records wait for them.
     pub(crate) fn stop_waiting_for_first(&mut self) {
-        self.spares_first &= self.pool.first_silent_since().is_none();
+        if self.pool.first_silent_since().is_some() {
+            self.spares_first = false;
+        }
     }
 
     /// Closes the producers that a drain replaces.
@@ -273,14 +295,15 @@ impl Producers {
 
     /// Ends a drain by reducing the pool to its first producer. Returns false if that one must be replaced, too.
     pub(crate) fn keep_first(&mut self, now: Instant) -> bool {
-        let is_spared = std::mem::take(&mut self.spares_first);
-        if is_spared {
-            self.pool.close_additional();
-            self.sizer.shrink_to(1, now);
-            // The drain has purged this producer, too.
-            self.oversize.take().into_iter().for_each(|(producer, _)| producer.close());
+        if !self.spares_first {
+            return false;
         }
-        is_spared && self.fatal_error().is_none()
+        self.spares_first = false;
+        self.pool.close_additional();
+        self.sizer.shrink_to(1, now);
+        // The drain has purged the oversize producer, too.
+        self.close_oversize();
+        self.fatal_error().is_none()
     }
 
     pub(crate) fn with_generations(&self) -> impl Iterator<Item = (&dyn RecordProducer, u32)> {
@@ -312,7 +335,8 @@ impl Producers {
 
     /// Returns false while a record that must be alone is in flight. `idle` means that no record is in flight.
     pub(crate) fn accept_records(&self, idle: bool) -> bool {
-        (idle || !self.isolation.is_on()) && self.oversize_in_flight.is_none()
+        let has_isolated_in_flight = !idle && self.isolation.is_on();
+        !has_isolated_in_flight && self.oversize_in_flight.is_none()
     }
 
     /// Whether a record for this destination would begin its partition's turn on a connection.
@@ -329,8 +353,10 @@ impl Producers {
     ) -> SendResult {
         let Destination { topic, partition, is_replicated } = destination;
         if self.is_direct {
-            let sent = self.pool.send_without_turns(ticket, record, partition, now);
-            return sent.map_or_else(result_of_error, |generation| SendResult::InFlight { partition, generation });
+            return match self.pool.send_without_turns(ticket, record, partition, now) {
+                Ok(generation) => SendResult::InFlight { partition, generation },
+                Err(code) => result_of_error(code),
+            };
         }
         match self.pool.send(ticket, record, destination, now) {
             Ok(placement) => {
@@ -361,22 +387,32 @@ impl Producers {
         partition: u32,
         client: &dyn Client,
     ) -> KafkaResult<SendResult> {
-        if self.oversize.is_none() {
-            self.connecting_since.get_or_insert_with(Instant::now);
-        }
-        let oversize = self.oversize.take().map_or_else(|| self.create(ProducerFailureMode::Isolating, client), Ok)?;
+        let oversize = match self.oversize.take() {
+            Some(existing) => existing,
+            None => {
+                self.connecting_since.get_or_insert_with(Instant::now);
+                self.create(ProducerFailureMode::Isolating, client)?
+            }
+        };
         let (producer, generation) = self.oversize.insert(oversize);
         if !self.pool.cluster.is_reached_by(&**producer) {
             return Ok(SendResult::Wait(HoldQueueId::Main));
         }
-        let sent = producer.send(ticket, record, partition);
-        self.oversize_in_flight = sent.is_ok().then_some((ticket, *generation));
-        Ok(sent.map_or_else(result_of_error, |()| SendResult::InFlight { partition, generation: *generation }))
+        if let Err(code) = producer.send(ticket, record, partition) {
+            self.oversize_in_flight = None;
+            return Ok(result_of_error(code));
+        }
+        self.oversize_in_flight = Some((ticket, *generation));
+        Ok(SendResult::InFlight { partition, generation: *generation })
     }
 
     /// Returns false if the report is about another record.
     pub(crate) fn on_oversize_report(&mut self, ticket: usize, generation: u32) -> bool {
-        self.oversize_in_flight.take_if(|own| *own == (ticket, generation)).is_some()
+        let is_oversize = self.oversize_in_flight == Some((ticket, generation));
+        if is_oversize {
+            self.oversize_in_flight = None;
+        }
+        is_oversize
     }
 
     /// Notes an acknowledgement, and returns a partition that has been waiting for the connection.

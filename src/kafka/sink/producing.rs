@@ -36,7 +36,8 @@ impl KafkaSink {
         let bytes = wire_size(&record);
         self.rate.on_record(now);
         // At a low rate, waiting would hardly enlarge a batch. A record without a commit time is not from the stream.
-        let lag = if committed.is_some() && self.rate.is_high(now) { self.lag } else { Duration::ZERO };
+        let may_gather = committed.is_some() && self.rate.is_high(now);
+        let lag = if may_gather { self.lag } else { Duration::ZERO };
         #[cfg(feature = "simulation")]
         let lag = self.scripted_lag.as_ref().map_or(lag, |scripted| scripted(now));
         self.gathering.on_record(ticket.0, bytes, lag, now);
@@ -62,9 +63,9 @@ impl KafkaSink {
 
     fn may_produce(&self, now: Instant) -> bool {
         let SinkPhase::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
-        self.producers.accept_records(self.pending.is_idle())
-            && self.pending.undecided.is_empty()
-            && not_before.is_none_or(|at| now >= at)
+        let is_backing_off = not_before.is_some_and(|at| now < at);
+        let awaits_decision = !self.pending.undecided.is_empty();
+        !is_backing_off && !awaits_decision && self.producers.accept_records(self.pending.is_idle())
     }
 
     /// Tries to produce a record. The caller must ensure that no earlier record of the same topic is in the main queue
@@ -93,26 +94,37 @@ impl KafkaSink {
         }
         let partition = record.partition_hash % info.partitions.max(1);
         let queue = HoldQueueId::Partition(topic, partition);
-        if held.first(queue).is_some_and(|first| first < ticket) && !injected_bug!(OvertakesItsPartition) {
+        let would_overtake = held.first(queue).is_some_and(|first| first < ticket);
+        if would_overtake && !injected_bug!(OvertakesItsPartition) {
             return SendResult::Wait(queue);
         }
         match self.deduplication.lookup(topic, partition, info.partitions, record, committed, &*self.client) {
-            DuplicateLookup::Loading => SendResult::Wait(HoldQueueId::Topic(topic)),
-            DuplicateLookup::NoLeader => SendResult::Wait(queue),
-            DuplicateLookup::Duplicate => SendResult::Duplicate,
-            DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
-                let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
-                if self.waits_for_larger_batch(ticket, destination, now) {
-                    return SendResult::Wait(queue);
-                }
-                // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
-                self.producers.send(ticket, record, destination, now.max(Instant::now()))
-            }
-            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Wait(HoldQueueId::Main),
-            DuplicateLookup::New => {
-                let sent = self.producers.send_oversize(ticket, record, partition, &*self.client);
-                sent.inspect_err(|error| self.on_creation_error(error, now))
-                    .unwrap_or(SendResult::Wait(HoldQueueId::Main))
+            DuplicateLookup::Loading => return SendResult::Wait(HoldQueueId::Topic(topic)),
+            DuplicateLookup::NoLeader => return SendResult::Wait(queue),
+            DuplicateLookup::Duplicate => return SendResult::Duplicate,
+            DuplicateLookup::New => {}
+        }
+        if is_oversize(wire_size(record), info.max_message_bytes) {
+            return self.produce_oversize(ticket, record, partition, now);
+        }
+        let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
+        if self.waits_for_larger_batch(ticket, destination, now) {
+            return SendResult::Wait(queue);
+        }
+        // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
+        self.producers.send(ticket, record, destination, now.max(Instant::now()))
+    }
+
+    /// An oversize record has its own producer, so it stays in order only if nothing else is in flight.
+    fn produce_oversize(&mut self, ticket: usize, record: &Record, partition: u32, now: Instant) -> SendResult {
+        if !self.pending.is_idle() {
+            return SendResult::Wait(HoldQueueId::Main);
+        }
+        match self.producers.send_oversize(ticket, record, partition, &*self.client) {
+            Ok(result) => result,
+            Err(error) => {
+                self.on_creation_error(&error, now);
+                SendResult::Wait(HoldQueueId::Main)
             }
         }
     }
@@ -194,8 +206,11 @@ impl KafkaSink {
     /// Removes the first record of the queue, if it may be produced now.
     fn take_first(&mut self, queue: HoldQueueId, now: Instant) -> Option<(usize, TopicIndex, Record)> {
         let ticket = self.pending.held.first(queue)?;
-        let is_allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
-        let (topic, record) = is_allowed.then(|| self.pending.held.remove(ticket))??;
+        let is_frozen = self.pending.frozen_at().is_some_and(|frozen| ticket >= frozen);
+        if is_frozen || !self.may_produce(now) {
+            return None;
+        }
+        let (topic, record) = self.pending.held.remove(ticket)?;
         Some((ticket, topic, record))
     }
 }

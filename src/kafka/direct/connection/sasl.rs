@@ -41,8 +41,11 @@ impl Login {
     /// Returns the lifetime of the session, if the broker limits it.
     pub(super) async fn perform(&self, connection: &mut Connection<'_>) -> Result<Option<Duration>, ConnectionError> {
         let mechanism = self.mechanism.as_str();
-        let handshake =
-            connection.call(Api::SaslHandshake, |frame| frame.put_sasl_handshake(mechanism), |it| it.sasl_handshake());
+        let handshake = connection.call(
+            Api::SaslHandshake,
+            |frame| frame.put_sasl_handshake(mechanism),
+            |response| response.sasl_handshake(),
+        );
         let (code, offered) = handshake.await?;
         if code != Code::NoError {
             let offered = offered.join(",");
@@ -99,7 +102,7 @@ impl Login {
 
 async fn step(connection: &mut Connection<'_>, message: &[u8]) -> Result<SaslStep, ConnectionError> {
     let response = connection
-        .call(Api::SaslAuthenticate, |frame| frame.put_sasl_authenticate(message), |it| it.sasl_step())
+        .call(Api::SaslAuthenticate, |frame| frame.put_sasl_authenticate(message), |response| response.sasl_step())
         .await?;
     match response.code {
         Code::NoError => Ok(response),

@@ -39,7 +39,8 @@ impl Tls {
         // The final dot of an absolute name concerns only the resolver. Neither SNI nor a certificate may contain it.
         let host = host.strip_suffix('.').unwrap_or(host);
         let failed = |why: String| ConnectionError::Transport(format!("SSL handshake failed: {why}"));
-        let session = self.connector.configure().and_then(|it| it.verify_hostname(self.verifies_host).into_ssl(host));
+        let session =
+            self.connector.configure().and_then(|session| session.verify_hostname(self.verifies_host).into_ssl(host));
         let stream = session.and_then(|session| SslStream::new(session, socket));
         let mut stream = stream.map_err(|error| failed(error.to_string()))?;
         let Err(error) = Pin::new(&mut stream).connect().await else { return Ok(stream) };
@@ -58,8 +59,11 @@ fn trust(builder: &mut SslConnectorBuilder, properties: &ClientConfig) -> Result
     if path.is_none() && pem.is_none() {
         // The builder has OpenSSL's default paths, which a library that is compiled in does not know on every system.
         let has_variable = ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some());
-        let bundle = system_ca_bundle().filter(|_| location.is_some() || !has_variable);
-        return bundle.map_or(Ok(()), |bundle| builder.set_ca_file(bundle));
+        let wants_bundle = location.is_some() || !has_variable;
+        if wants_bundle && let Some(bundle) = system_ca_bundle() {
+            builder.set_ca_file(bundle)?;
+        }
+        return Ok(());
     }
     let mut store = X509StoreBuilder::new()?;
     for certificate in pem.map(|pem| X509::stack_from_pem(pem.as_bytes())).transpose()?.unwrap_or_default() {
@@ -77,7 +81,9 @@ fn trust(builder: &mut SslConnectorBuilder, properties: &ClientConfig) -> Result
 fn identify(builder: &mut SslConnectorBuilder, properties: &ClientConfig) -> Result<(), ErrorStack> {
     if let Some(pem) = properties.get("ssl.certificate.pem") {
         let mut chain = X509::stack_from_pem(pem.as_bytes())?.into_iter();
-        chain.next().map_or(Ok(()), |own| builder.set_certificate(&own))?;
+        if let Some(own) = chain.next() {
+            builder.set_certificate(&own)?;
+        }
         chain.try_for_each(|issuer| builder.add_extra_chain_cert(issuer))?;
     } else if let Some(path) = properties.get("ssl.certificate.location") {
         builder.set_certificate_chain_file(path)?;

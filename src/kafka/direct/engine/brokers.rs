@@ -104,7 +104,7 @@ impl Brokers {
 
     /// Replaces the advertised brokers. One that is no longer listed stays while it has a connection.
     pub(super) fn update(&mut self, advertised: Vec<(BrokerId, String)>) {
-        let advertised = BTreeMap::from_iter(advertised.into_iter().filter(|(id, _)| *id >= 0));
+        let advertised: BTreeMap<_, _> = advertised.into_iter().filter(|(id, _)| *id >= 0).collect();
         let is_in_use = |broker: &Broker| broker.slots.iter().any(|slot| slot.state != LinkState::Closed);
         self.all.retain(|id, broker| *id < 0 || advertised.contains_key(id) || is_in_use(broker));
         for (id, address) in advertised {
@@ -186,7 +186,7 @@ impl Brokers {
     pub(super) fn is_unreachable(&self, id: BrokerId, now: Instant) -> bool {
         let Some(broker) = self.all.get(&id) else { return true };
         let is_slow = matches!(broker.slots[0].state, LinkState::Connecting(since) if now >= since + CONNECTS_WITHIN);
-        broker.has_failed() || is_slow && !broker.is_connected()
+        broker.has_failed() || (is_slow && !broker.is_connected())
     }
 
     /// Whether every connection to the broker has a request in flight.

@@ -52,11 +52,13 @@ impl Lookups {
 
     /// Notes that no lookup is needed.
     pub(super) fn reset(&mut self) {
-        (self.turn, self.responses) = (None, 0);
+        self.turn = None;
+        self.responses = 0;
     }
 
     pub(super) fn on_response(&mut self, now: Instant) {
-        (self.turn, self.failed_turns) = (None, 0);
+        self.turn = None;
+        self.failed_turns = 0;
         self.not_before = Some(now + backoff(self.backoff, self.responses));
         self.responses = self.responses.saturating_add(1);
     }
@@ -72,19 +74,25 @@ impl Lookups {
             None if !self.is_urgent && self.not_before.is_some_and(|at| now < at) => return None,
             None => {
                 // A seed that has just provided the id is also asked for the brokers.
-                let connected_seed = brokers.any_idle_link().filter(|_| !brokers.are_known()).map(|link| link.broker);
-                let with_seeds = self.failed_turns >= brokers.advertised_count();
-                let broker = connected_seed
-                    .filter(|_| self.is_urgent)
-                    .or_else(|| brokers.next_available(self.previous, with_seeds, now))?;
+                let prefers_connected_seed = self.is_urgent && !brokers.are_known();
+                let broker = if prefers_connected_seed && let Some(link) = brokers.any_idle_link() {
+                    link.broker
+                } else {
+                    let with_seeds = self.failed_turns >= brokers.advertised_count();
+                    brokers.next_available(self.previous, with_seeds, now)?
+                };
                 self.previous = Some(broker);
                 self.turn.insert(Turn { broker, ends_at: now + TURN, has_asked: false })
             }
         };
         // If connecting takes longer than a turn, the connection of an earlier turn is ready first.
-        let link = brokers.idle_link(turn.broker).or_else(|| brokers.any_idle_link().filter(|_| self.failed_turns > 0));
+        let mut link = brokers.idle_link(turn.broker);
+        if link.is_none() && self.failed_turns > 0 {
+            link = brokers.any_idle_link();
+        }
         if link.is_some() {
-            (turn.has_asked, self.is_urgent) = (true, false);
+            turn.has_asked = true;
+            self.is_urgent = false;
         } else {
             brokers.connect(turn.broker, now, actions);
         }

@@ -191,7 +191,7 @@ impl Engine {
     fn update_leaders(&mut self, metadata: TopicMetadata, now: Instant) -> Vec<(PartitionKey, Code)> {
         let Some(topic) = self.queues.position(&metadata.name) else { return Vec::new() };
         let is_complete = metadata.code == Code::NoError || is_missing(metadata.code);
-        let leaders = BTreeMap::from_iter(metadata.leaders);
+        let leaders: BTreeMap<_, _> = metadata.leaders.into_iter().collect();
         let mut unusable = Vec::new();
         for (partition, queue) in (0..).zip(self.queues.partitions_mut(topic, leaders.len())) {
             let leader = leaders.get(&u32::cast_signed(partition));
@@ -278,12 +278,15 @@ impl Engine {
         let Some(mut batch) = self.queues.take_first(key) else { return };
         let code = result.code;
         let is_duplicate = code == Code::DuplicateSequenceNumber;
-        if code == Code::NoError && result.offset >= 0 || is_duplicate && injected_bug!(SettlesADuplicateWithoutOffset)
-        {
+        let is_stored = code == Code::NoError && result.offset >= 0;
+        if is_stored || (is_duplicate && injected_bug!(SettlesADuplicateWithoutOffset)) {
             let stored = Outcome::Stored { tickets: batch.tickets, offset: result.offset, broker: link.broker };
             return self.outcomes.push(stored);
         }
-        if let Some(producer_id) = self.producer_id.as_mut().filter(|_| is_duplicate && injected_bug!(RaisesTheEpoch)) {
+        if is_duplicate
+            && injected_bug!(RaisesTheEpoch)
+            && let Some(producer_id) = &mut self.producer_id
+        {
             producer_id.epoch += 1;
             return self.queues.put_back(key, batch);
         }
@@ -315,7 +318,8 @@ impl Engine {
                     let position = usize::try_from(position).ok().filter(|position| *position < batch.tickets.len())?;
                     Some((position, text.unwrap_or_else(|| code.to_string())))
                 });
-                Cause { code, detail: None, culprits: BTreeMap::from_iter(named).into_iter().collect() }
+                let sorted: BTreeMap<_, _> = named.collect();
+                Cause { code, detail: None, culprits: sorted.into_iter().collect() }
             }
             Code::NoError => {
                 let detail = "it was acknowledged without an offset, so it may not be stored".to_owned();

@@ -81,7 +81,8 @@ impl Gathering {
 
     /// Returns whether a backlog is in progress. It outlasts an interruption of Kafka, in which records stay pending.
     pub(crate) fn update_backlog(&mut self, has_pending: bool, now: Instant) -> bool {
-        if let Some(until) = self.backlog_until.as_mut().filter(|_| has_pending && self.lag >= LATE) {
+        let has_late_records = has_pending && self.lag >= LATE;
+        if has_late_records && let Some(until) = &mut self.backlog_until {
             *until = now + CAUGHT_UP_FOR;
         }
         self.backlog_until.take_if(|until| now >= *until);

@@ -110,7 +110,7 @@ pub(super) fn choose_member(
     now: Instant,
 ) -> Option<usize> {
     let position =
-        |assignment: ProducerAssignment| members.iter().position(|it| it.generation == assignment.generation);
+        |assignment: ProducerAssignment| members.iter().position(|member| member.generation == assignment.generation);
     if let Some(owner) = &partition.owner {
         return position(owner.assignment);
     }
