@@ -310,11 +310,11 @@ fn positions(resume_facts: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
     }
     let end = now.flush_lsn;
     // The checkpoint travels in the WAL, so its position is in the history of a promoted server, however old the slot is.
-    let checkpoint = resume_facts
-        .checkpoint
-        .map(|checkpoint| checkpoint.confirmed_lsn)
-        .filter(|_| !injected_bug!(ResumesAtAStaleSlot));
-    let start_lsn = checkpoint.filter(|at| switch.is_some() && *at <= end).unwrap_or(Lsn::INVALID);
+    let resumes_at_checkpoint = switch.is_some() && !injected_bug!(ResumesAtAStaleSlot);
+    let start_lsn = match resume_facts.checkpoint {
+        Some(checkpoint) if resumes_at_checkpoint && checkpoint.confirmed_lsn <= end => checkpoint.confirmed_lsn,
+        _ => Lsn::INVALID,
+    };
     let reuses = "and will reuse the same positions for other rows";
     let why = if let Some(switch) = switch {
         format!("{switch}, which indicates a failover or a restore")
@@ -441,9 +441,12 @@ pub fn is_streamed_wal(
     recorded: Lsn,
     found: Option<Lsn>,
 ) -> bool {
-    let same = now.same_database(streamed) && now.timeline == streamed.timeline;
-    let whole = now.flush_lsn >= told && found.is_none_or(|found| found >= recorded);
-    now.same_database(streamed) && now.timeline.is_none() || same && whole
+    if !now.same_database(streamed) {
+        return false;
+    }
+    let is_standby = now.timeline.is_none();
+    let has_whole_wal = now.flush_lsn >= told && found.is_none_or(|found| found >= recorded);
+    is_standby || (now.timeline == streamed.timeline && has_whole_wal)
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub(crate) fn has_stable_tables(
     xid: u32,
 ) -> String {
     let words = [
-        ("table_oids", &*format!("'{{{}}}'", Vec::from_iter(tables.map(|oid| oid.to_string())).join(","))),
+        ("table_oids", &*format!("'{{{}}}'", tables.map(|oid| oid.to_string()).collect::<Vec<_>>().join(","))),
         ("own_publication", &quote_literal(&settings.postgres.publication)),
         ("further_changes", if tables_can_join { statement!(subtransactions, dropped_tables) } else { "" }),
         ("is_unused_day", statement!(subtransactions, is_unused_day)),

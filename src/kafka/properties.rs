@@ -158,7 +158,7 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
         // A timeout would fail a record that may have been stored, and let the next one overtake it. The sink detects
         // stalls.
         .set("message.timeout.ms", "0")
-        // Otherwise a producer recreates a deleted topic, with the broker's defaults.
+        // With automatic creation, a producer would recreate a deleted topic, with the broker's defaults.
         .set("allow.auto.create.topics", "false");
     match kind {
         ProducerFailureMode::Gapless { batch_size, .. } => {

@@ -122,8 +122,11 @@ impl Recovery<'_> {
                 while !reader.is_at_end() && found.digests.len() < DIGESTS_MAX {
                     reader.fetch().await?;
                     while let Some(read) = reader.row().await? {
-                        let digest = found.digest(&read.row).filter(|_| found.digests.len() < DIGESTS_MAX);
-                        found.digests.extend(digest);
+                        if found.digests.len() < DIGESTS_MAX
+                            && let Some(digest) = found.digest(&read.row)
+                        {
+                            found.digests.push(digest);
+                        }
                     }
                 }
                 Ok(())

@@ -78,8 +78,9 @@ fn value(row: &Row, name: &str) -> Option<Bytes> {
 /// A row that was inserted with its mark may have been moved or restored, which only the stream's mapper can decide.
 fn may_be_skipped(table: &TableRowSelection, row: &Row) -> bool {
     let is_marked =
-        table.mapping.mark().is_some_and(|mark| value(row, &mark.column).is_some_and(|it| mark.is_set(&it)));
-    is_marked && table.table.skip_marked_rows || value(row, MARK).is_some() && !table.facts.moving_columns.is_empty()
+        table.mapping.mark().is_some_and(|mark| value(row, &mark.column).is_some_and(|text| mark.is_set(&text)));
+    let may_have_moved = value(row, MARK).is_some() && !table.facts.moving_columns.is_empty();
+    (is_marked && table.table.skip_marked_rows) || may_have_moved
 }
 
 /// Selects the lowest row at risk if it is newer than the highest deleted one, as after a restart of the sequence. An
@@ -116,7 +117,7 @@ impl Recovery<'_> {
                 || watch.may_hide_truncation(&self.control).await?;
             let by_age = if may_be_restarted { &format!("age(xmin) > age('{xid}'::xid)") } else { "true" };
             // A row that has taken the position of a deleted one is newer.
-            let deleted = Vec::from_iter(rows.positions().map(|position| position.to_string())).join(",");
+            let deleted = rows.positions().map(|position| position.to_string()).collect::<Vec<_>>().join(",");
             let is_original = format!("({sequence}::int8 = ANY ('{{{deleted}}}'::int8[])) IS FALSE");
             // IS TRUE keeps the planner from reading all older rows through the index of the sequence.
             let is_older = format!("({sequence} < {position} AND {by_age} AND {is_original}) IS TRUE");

@@ -244,7 +244,8 @@ impl Recovery<'_> {
             let is_in_doubt = were_rewritten || self.may_lack_rows(&watch).await?;
             table.lookup = self.lookup(&rows.table, &watch, is_in_doubt).await?;
             if let Some(lookup) = &mut table.lookup {
-                // The table does not send a row whose value in that column is false.
+                // The recovery selects rows by their column `inserted_by`. It misses a row with a wrong value there, so
+                // such a row must count as deleted and come from the slot.
                 lookup.condition = rows.inserted_by.as_ref().map(TrustedColumn::condition);
                 continue;
             }

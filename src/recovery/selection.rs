@@ -114,7 +114,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
     if let RowRange::AtRisk(_) = range {
         let is_not_at_risk = not(&all(&wanted));
         if let (AfterPublish::Mark, Some(mark), Some(order)) = (table.own.after_publish, mapping.mark(), given.order) {
-            // Marking has renewed the xmin of such a row, which precedes a settled one and so needs no duplicate.
+            // Marking renews the xmin of a row. A marked row that precedes a settled one needs no duplicate.
             let last_settled = format!("SELECT max({}) FROM {} WHERE {is_not_at_risk}", order.name, table_facts.sql());
             wanted.push(not(&format!("{} IS NOT NULL AND {} < ({last_settled})", mark.value, order.name)));
         }

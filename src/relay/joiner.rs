@@ -41,12 +41,17 @@ pub(crate) struct JoinAttempts(BTreeMap<u32, Failure>);
 impl JoinAttempts {
     /// Makes one attempt for each waiting table that is due.
     pub(crate) async fn run(&mut self, connector: &Connector, outbox: &Outbox) {
-        self.0.retain(|oid, _| outbox.list.with_oid(*oid).is_some_and(|it| matches!(it.state, TableState::Waiting(_))));
+        self.0.retain(|oid, _| {
+            outbox.list.with_oid(*oid).is_some_and(|table| matches!(table.state, TableState::Waiting(_)))
+        });
         let mut session = None;
         for table in outbox.list.tables() {
             let TableState::Waiting(origin) = table.state else { continue };
             let is_due = self.0.get(&table.oid).is_none_or(|failure| failure.retry_at <= Instant::now());
-            let Some(rows) = RowRange::of(origin, outbox).filter(|_| is_due) else { continue };
+            if !is_due {
+                continue;
+            }
+            let Some(rows) = RowRange::of(origin, outbox) else { continue };
             let connected = match session.take() {
                 Some(connected) => connected,
                 None => connector.sql(APPLICATION_NAME).await,
@@ -74,17 +79,21 @@ impl JoinAttempts {
     /// Describes the tables that need attention. Unless it `is_final`, it omits failures that may soon pass.
     pub(crate) fn problem(&self, outbox: &Outbox, is_final: bool) -> TableProblem {
         let failure = |table: &ListedTable| {
-            let Failure { error, attempts, .. } =
-                self.0.get(&table.oid).filter(|_| matches!(table.state, TableState::Waiting(_)))?;
+            if !matches!(table.state, TableState::Waiting(_)) {
+                return None;
+            }
+            let Failure { error, attempts, .. } = self.0.get(&table.oid)?;
             (is_final || *attempts > QUIET_ATTEMPTS || matches!(error, JoinError::NotPermitted(_))).then_some(error)
         };
         let names = |wanted: &dyn Fn(&ListedTable) -> bool| {
-            let names =
-                Vec::from_iter(outbox.list.tables().iter().filter(|it| wanted(it)).map(|it| it.name.to_string()));
+            let names: Vec<String> =
+                outbox.list.tables().iter().filter(|table| wanted(table)).map(|table| table.name.to_string()).collect();
             (!names.is_empty()).then(|| some_of(&names))
         };
-        let is_replaced = |it: &ListedTable| matches!(it.state, TableState::Waiting(TableOrigin::Replaces(_)));
-        if let Some(tables) = names(&is_replaced).filter(|_| !outbox.is_development) {
+        let is_replaced = |table: &ListedTable| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_)));
+        if !outbox.is_development
+            && let Some(tables) = names(&is_replaced)
+        {
             let reason = format!(
                 "the rows of {tables} are not published, because a table that is recreated may hold a restored \
                  history; the other tables continue"
@@ -92,7 +101,8 @@ impl JoinAttempts {
             return Some((State::PublicationChanged, Diagnosis::new(reason, RECOVER_ALL)));
         }
         let why = if let Some(error) = outbox.list.tables().iter().find_map(|table| failure(table)) {
-            let (tables, Diagnosis { reason, remedy }) = (names(&|it| failure(it) == Some(error))?, error.diagnosis());
+            let (tables, Diagnosis { reason, remedy }) =
+                (names(&|table| failure(table) == Some(error))?, error.diagnosis());
             let remedy = match error {
                 JoinError::Temporary(_) if !is_final => "this relay retries automatically, and loses no row",
                 _ => remedy,
@@ -102,7 +112,7 @@ impl JoinAttempts {
                 remedy,
             )
         } else {
-            let tables = names(&|it| it.state == TableState::Missing)?;
+            let tables = names(&|table| table.state == TableState::Missing)?;
             let remedy = "run the migration that creates it, or correct its name in the settings";
             Diagnosis::new(format!("there is no table {tables}; the other tables continue"), remedy)
         };

@@ -43,7 +43,7 @@ pub(crate) struct InsertedBy {
 impl InsertedBy {
     pub(super) async fn read(client: &Client, table: &TableFacts) -> Result<Option<InsertedBy>, QueryError> {
         if !table.children.is_empty()
-            || !table.columns.iter().any(|it| it.has_default && it.type_name == "bigint" && !it.key)
+            || !table.columns.iter().any(|column| column.has_default && column.type_name == "bigint" && !column.key)
         {
             return Ok(None);
         }
@@ -143,9 +143,10 @@ impl TrustedColumn {
             last_id: watch.integer_key(last_row).filter(|(name, _)| ascends(name)),
             savepoints_end: stored_by.max(horizon),
             rewritten_by,
-            is_protected: is_covered
-                .filter(|_| !uses_index)
-                .map(|is_covered| format!("{is_covered} AND {mark} IS NULL")),
+            is_protected: match is_covered {
+                Some(is_covered) if !uses_index => Some(format!("{is_covered} AND {mark} IS NULL")),
+                _ => None,
+            },
         }))
     }
 
@@ -281,9 +282,10 @@ fn statements(table: &TableFacts, mapping: &Mapping, existing: Option<InsertedBy
     let time = time.map(|time| format!(", {}", quote_ident(time))).unwrap_or_default();
     let index =
         format!("USING brin ({column} int8_minmax_multi_ops (values_per_range = 8){time}) WITH (autosummarize = on)");
-    let mut steps = Vec::from_iter(existing.is_none().then(|| {
-        format!("`ALTER TABLE {name} ADD {column} bigint NOT NULL DEFAULT 1, ALTER {column} SET DEFAULT pg_current_xact_id()::text::bigint`")
-    }));
+    let mut steps = Vec::new();
+    if existing.is_none() {
+        steps.push(format!("`ALTER TABLE {name} ADD {column} bigint NOT NULL DEFAULT 1, ALTER {column} SET DEFAULT pg_current_xact_id()::text::bigint`"));
+    }
     steps.push(scans::index_creation(table, &index));
     format!("as the table's owner, run {}", steps.join(", and then "))
 }

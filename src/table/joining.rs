@@ -72,8 +72,9 @@ impl RowRange {
 
     pub(crate) fn conditions(self, table: &Table, facts: &TableFacts, mapping: &Mapping) -> RowConditions {
         // A column that every new row has set is no mark.
-        let mark = mapping.mark().filter(|it| it.column != MARK || !catalog::row_moves::new_rows_are_marked(facts));
-        let mark = mark.filter(|_| self != RowRange::All || table.skip_marked_rows);
+        let mark = mapping.mark().filter(|mark| mark.column != MARK || !catalog::row_moves::new_rows_are_marked(facts));
+        let skips_marked_rows = self != RowRange::All || table.skip_marked_rows;
+        let mark = if skips_marked_rows { mark } else { None };
         let filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).unwrap_or("true");
         RowConditions {
             is_unpublished: format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value)),
@@ -116,7 +117,7 @@ impl RowConditions {
 /// Returns an SQL condition for the rows that a table did not bring when it joined.
 pub(crate) fn was_left(joined: &JoinRecord, table: &Table, facts: &TableFacts, mapping: &Mapping) -> String {
     let RowConditions { is_unpublished, is_wanted } = joined.rows.conditions(table, facts, mapping);
-    let recent = Vec::from_iter(joined.recent.iter().map(u32::to_string)).join(",");
+    let recent = joined.recent.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let is_recent = recovery::written_since(joined.oldest_open);
     format!(
         "(NOT ({is_recent}) OR xmin = ANY ('{{{recent}}}'::xid[])) AND ({is_unpublished} AND {is_wanted}) IS NOT TRUE"
@@ -212,8 +213,9 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
     let InspectedTable { table, facts, publication } = inspected;
     let unsuitable =
         |reason: String| JoinError::Unsuitable(Diagnosis::new(reason, "correct the table or the settings"));
-    let is_ahead = |it: &&Arc<ListedTable>| {
-        it.state == TableState::Served || matches!(it.state, TableState::Waiting(_)) && it.oid < facts.oid
+    let is_ahead = |other: &&Arc<ListedTable>| {
+        let joins_earlier = matches!(other.state, TableState::Waiting(_)) && other.oid < facts.oid;
+        other.state == TableState::Served || joins_earlier
     };
     if table.outbox.list.tables().iter().filter(is_ahead).count() >= TABLES_MAX {
         return Err(unsuitable(QueryError::TooManyTables.to_string()));
@@ -223,14 +225,17 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
         return Err(unsuitable(format!("Postgres does not replicate the generated column {column}")));
     }
     let joined = InspectedTable {
-        publication: publication.clone().map(|it| PublicationFacts { in_itself: true, ..it }),
+        publication: publication.clone().map(|current| PublicationFacts { in_itself: true, ..current }),
         ..inspected.clone()
     };
     columns::without_own_ids(table, facts)
         .or(joined.problem())
         .map_or(Ok(()), |why| Err(JoinError::Unsuitable(why)))?;
     let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
-    if !owns_table || publication.as_ref().is_some_and(|it| !it.owned) || !catalog::has_current_format(client).await? {
+    if !owns_table
+        || publication.as_ref().is_some_and(|publication| !publication.owned)
+        || !catalog::has_current_format(client).await?
+    {
         return Err(JoinError::NotPermitted(Diagnosis::new(
             "only an owner can add a table to the publication",
             as_owner(),
@@ -290,20 +295,21 @@ impl Joining<'_> {
         let described = recovery::columns(client, facts.oid).await?;
         let ordering = order::of_old_rows(client, facts, &self.mapping, &described, "true").await?;
         let mapped = columns::mapped_columns(table, facts).unwrap_or_default();
-        let sent = Vec::from_iter(
-            described.iter().filter(|it| it.generated == catalog::GeneratedKind::No || mapped.contains(&it.name)),
-        );
-        let values = sent.iter().map(|it| {
+        let sent: Vec<_> = described
+            .iter()
+            .filter(|column| column.generated == catalog::GeneratedKind::No || mapped.contains(&column.name))
+            .collect();
+        let values = sent.iter().map(|column| {
             let words = [
-                ("column_name", &*quote_literal(&it.name)),
-                ("column_type", &it.announced_type_oid.to_string()),
-                ("column_value", &quote_ident(&it.name)),
+                ("column_name", &*quote_literal(&column.name)),
+                ("column_type", &column.announced_type_oid.to_string()),
+                ("column_value", &quote_ident(&column.name)),
             ];
             fill(statement!(joining, value), &words)
         });
         let source = conditions.fill(statement!(joining, source), facts, &[]);
         let words = [
-            ("row_values", &*Vec::from_iter(values).join(", ")),
+            ("row_values", &*values.collect::<Vec<_>>().join(", ")),
             ("row_source", &source),
             ("ordering", ordering.as_deref().unwrap_or(recovery::BY_AGE)),
         ];
@@ -324,8 +330,8 @@ impl Joining<'_> {
             self.alter("DROP TABLE walpost.joining_rows").await?;
         }
         // A column list would make Postgres refuse the later steps of the table's migration.
-        let listed =
-            columns::has_generated(facts, &mapped).then(|| Vec::from_iter(sent.iter().map(|it| it.name.clone())));
+        let listed = columns::has_generated(facts, &mapped)
+            .then(|| sent.iter().map(|column| column.name.clone()).collect::<Vec<_>>());
         let filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty()).map(filter_clause);
         self.alter(&format!(
             "ADD TABLE {}{}",

@@ -34,7 +34,10 @@ impl MergedRows {
         let (old, new) = self.relation.columns.split_at_checked(streamed.len())?;
         let fits = old.iter().zip(streamed).all(|(a, b)| a.name == b.name && a.type_oid == b.type_oid)
             && !new.iter().any(|column| mapped.contains(&column.name));
-        let position = self.position(row).filter(|_| fits)?;
+        if !fits {
+            return None;
+        }
+        let position = self.position(row)?;
         let values = row.values.iter().cloned().chain(new.iter().map(|_| Value::Null)).collect();
         // The original frame would retain the connection's whole buffer.
         let frame = Bytes::copy_from_slice(&row.frame);

@@ -46,7 +46,7 @@ fn refusal(name: &str, value: &str, codec: Option<&str>) -> Option<String> {
     let is_listed = |list: &str| list.split_ascii_whitespace().any(|listed| listed == name);
     let remedy = match WITH_VALUE.iter().find(|(restricted, _)| *restricted == name) {
         Some((_, honored)) if value == *honored => return None,
-        _ if name.contains("sasl.oauthbearer.") && !is_listed(HONORED) || name.starts_with("https.ca.") => {
+        _ if (name.contains("sasl.oauthbearer.") && !is_listed(HONORED)) || name.starts_with("https.ca.") => {
             "remove the property and let kafka.token_command or kafka.token_file provide the tokens".to_owned()
         }
         Some((_, honored)) => format!("set the property to {honored}"),

@@ -218,7 +218,7 @@ impl SessionHandshake for ReplicationLogin<'_> {
         let first = after_login(connection.server_version(), statement!(session, end_if_silent));
         connection.wire.query(&first).await.map_err(options_lost)?;
         if connection.parameter("server_encoding") == Some("SQL_ASCII") {
-            // Such a database does not validate text. If asked for UTF-8, the server would always fail at the first
+            // SQL_ASCII does not validate text. If asked for UTF-8, the server would always fail at the first
             // invalid row. Kafka's values are bytes, so they need no conversion.
             connection.wire.query("SET client_encoding = 'SQL_ASCII'").await?;
         }

@@ -54,10 +54,10 @@ impl RowLookup {
         });
         format!(
             "NOT EXISTS (SELECT FROM (SELECT {} FROM {} WHERE ({}) IS TRUE) walpost_row WHERE {} OFFSET 0)",
-            Vec::from_iter(operands.iter().map(|operand| quote_ident(&operand.column.name))).join(", "),
+            operands.iter().map(|operand| quote_ident(&operand.column.name)).collect::<Vec<_>>().join(", "),
             table.sql(),
             self.condition.as_deref().unwrap_or("true"),
-            Vec::from_iter(terms).join(" AND ")
+            terms.collect::<Vec<_>>().join(" AND ")
         )
     }
 }

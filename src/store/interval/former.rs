@@ -26,7 +26,8 @@ pub(super) async fn extend(
     id: &str,
     current: String,
 ) -> Result<String, QueryError> {
-    let [list, read] = [&*list(), statement!(interval, read)].map(|it| of_table(it, outbox_name, table_oid, &[]));
+    let [list, read] =
+        [&*list(), statement!(interval, read)].map(|statement| of_table(statement, outbox_name, table_oid, &[]));
     if receipts::access(client).await? != ReceiptAccess::Writable
         || !query::read(client, WHAT).one::<bool>(&format!("SELECT EXISTS ({list})"), &[]).await?
     {

@@ -206,7 +206,7 @@ impl PhantomSearch {
         let since = Offset::Offset(query.period_ms.start.saturating_sub(CLOCK_ERROR_MS).max(0));
         let since = if has_row_times { Offset::Beginning } else { since };
         let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);
-        // These have no record since that time.
+        // The offset `i64::MAX` means that the partition has no record at or after `since`.
         partitions.retain(|partition| starts[partition] != Ok(i64::MAX));
         let ends = offsets::fetch(consumer, &partitions, Offset::End, Instant::now() + TIMEOUT);
         let mut unread = PartitionRanges::new();

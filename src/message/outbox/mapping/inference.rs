@@ -75,7 +75,7 @@ impl Mapping {
     /// Looks for the remaining fields under their other common names. Returns the fields that have several candidates.
     pub(super) fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
         let is_mapped = |mapping: &Mapping, field| mapping.found(field).is_some();
-        // An older release could read such a table, and must be upgradable without new settings.
+        // An older release could read any table with a key and a payload, and must be upgradable without new settings.
         let was_readable = is_mapped(self, Field::AggregateId) && is_mapped(self, Field::Payload);
         let has_topic = is_mapped(self, Field::Topic);
         let mut unclear = Vec::new();
