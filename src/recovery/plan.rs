@@ -8,20 +8,24 @@ use tokio::time::{Instant, sleep};
 use super::decision::{SlotContents, SlotSituation};
 use super::old_slot::SearchedTable;
 use super::rows::{Occasion, TableRowSelection};
-use super::{RELEASE_TIMEOUT, Recovery, RecoveryKind, SlotHandling, Work, former_tables};
+use super::{RELEASE_TIMEOUT, Recovery, SlotHandling, Work, former_tables};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, columns, fingerprint};
-use crate::config::Outbox;
+use crate::config::{Outbox, Table};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::store::checkpoint::{Checkpoint, HoldingCommand};
 use crate::store::definition::JoinRecord;
-use crate::store::table_list::{self, Moment, RowRange, Watches};
+use crate::store::table_list::{self, Moment, Watches};
 use crate::store::{definition, owner, pre_slot_rows, shard_layout};
 use crate::table::joining;
 use crate::table::recovery::{self, HorizonError};
+
+mod rules;
+
+use rules::{Attempt, TableHandling, TableTraits};
 
 /// Describes which rows a recovery publishes, and why.
 pub(crate) struct RecoveryPlan {
@@ -57,7 +61,7 @@ impl RecoveryPlan {
 
     /// Returns whether the slot's own events are published first, after which the slot is kept.
     pub(crate) fn drains_slot(&self) -> bool {
-        self.continues_kept_slot || self.only_copies.is_some() && self.database.has_readable_slot()
+        self.continues_kept_slot || (self.only_copies.is_some() && self.database.has_readable_slot())
     }
 
     pub(crate) fn warn_about_lost_tables(&self) {
@@ -113,7 +117,8 @@ impl Recovery<'_> {
                 Work::Rows(reason) => reason,
             };
             // After an interrupted recovery, the step that drops the slot waits for that recovery's session.
-            let Err(held) = require_free(database.slot.as_ref().filter(|_| !situation.was_interrupted())) else {
+            let must_be_free = if situation.was_interrupted() { None } else { database.slot.as_ref() };
+            let Err(held) = require_free(must_be_free) else {
                 return self.select_rows(database, reason, &situation).await.map(Work::Rows);
             };
             if Instant::now() >= deadline {
@@ -177,119 +182,136 @@ impl Recovery<'_> {
             super::rows::require_publication(only, &database)?;
         }
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
-        let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
-        if changes.contains(&PublicationChange::Children)
-            && let Some(children) = database
-                .publication
-                .as_ref()
-                .zip(database.table())
-                .and_then(|(it, table)| it.unpublished_children(table))
-        {
-            let reason = format!(
-                "tables that inherit from the outbox are {}, so their new rows would be missed too",
-                children.reason
-            );
-            return refuse(reason, format!("run this SQL as their owner, and then recover: {}", children.remedy));
-        }
-        let is_late = situation.is_late_backfill;
+        require_published_children(&checkpoint, &database)?;
         // A table that has become a partition of its successor passes on its horizon.
         let table_oid = if database.was_partitioned { checkpoint.table_oid } else { database.recorded.oid };
-        let horizon = if self.kind.reads_all_rows() {
-            None
-        } else {
-            let next = recovery::next_transaction(&self.control).await?;
-            let horizon = recovery::usable_horizon(
-                &checkpoint,
-                &database.identity,
-                table_oid,
-                next,
-                self.kind.is_after_upgrade(),
-            );
-            Some(horizon.map_err(|cause| rows_unknown(&reason, &cause))?)
-        };
         let is_other_table = only_table.is_some() && table_oid != checkpoint.table_oid;
-        let mut inspected_tables = match only_table.zip(database.table()) {
-            Some((only, table)) => {
-                if !is_replaced {
-                    refuse_if(database.row_filter_mismatch(&self.control, &only).await?)?;
-                }
-                vec![InspectedTable { table: only, facts: table.clone(), publication: database.publication.clone() }]
-            }
-            None => database.all_tables(&self.control, outbox).await?.or_else(|why| refuse(why.reason, why.remedy))?,
+        let horizon = self.horizon_of_plan(&checkpoint, &database, table_oid, &reason).await?;
+
+        let mut candidates = self.current_tables(outbox, only_table, &database, is_replaced).await?;
+        candidates.extend(former_tables::renamed(&self.control, outbox, &database).await?);
+        let lost = former_tables::lost(&self.control, outbox, &candidates).await?;
+        let dropped: Vec<TableFacts> =
+            lost.iter().filter(|table| outbox.list.with_oid(table.oid).is_some()).cloned().collect();
+
+        let attempt = Attempt::after(self.stored_progress(&database).await?.as_ref());
+        let only_copies = if attempt.searches_old_slot(situation, self.kind) {
+            self.only_copies(&database, &candidates, &dropped, is_other_table).await?
+        } else {
+            None
         };
-        inspected_tables.extend(former_tables::renamed(&self.control, outbox, &database).await?);
-        let lost = former_tables::lost(&self.control, outbox, &inspected_tables).await?;
-        let slot = situation.handling(self.kind);
-        let progress = self.stored_progress(&database).await?;
-        let dropped = Vec::from_iter(lost.iter().filter(|it| outbox.list.with_oid(it.oid).is_some()).cloned());
-        let continues_kept_slot = progress.as_ref().is_some_and(|progress| progress.kept_slot().is_some());
-        let mut only_copies = None;
-        if situation.drops_readable_events(self.kind) && progress.is_none() {
-            only_copies = self.only_copies(&database, &inspected_tables, &dropped, is_other_table).await?;
-        }
         if self.can_leave_gaps {
-            // An open gap has an older horizon, and no end.
-            let gaps = self.gaps().await?.into_iter().filter(|gap| gap.details.lost_slot().is_some());
-            let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
-            inspected_tables.retain(|table| !with_gap.contains(&table.facts.oid));
+            self.omit_tables_with_open_gaps(&mut candidates).await?;
         }
-        // Otherwise, the recovery must wait for the transaction that holds the lock in any case. A kept slot
-        // waits too, because that transaction may truncate the table.
-        if self.limits_lock_waits() && !continues_kept_slot && progress.is_some_and(|progress| progress.is_visible()) {
-            self.skip_locked_tables(&inspected_tables).await?;
+        if self.limits_lock_waits() && attempt.can_skip_locked_tables() {
+            self.skip_locked_tables(&candidates).await?;
         }
-        let joined = JoinRecord::read_all(&self.control, outbox).await?;
-        let range = match self.kind {
-            RecoveryKind::FirstRows(range) => range,
-            _ => horizon.map_or(RowRange::All, RowRange::AtRisk),
-        };
-        let occasion = Occasion::Slot { slot, is_late_backfill: is_late };
-        let undecided = if is_late { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
-        let mut tables = Vec::new();
-        for inspected in inspected_tables.iter().filter(|inspected| !self.has_obstacle(&inspected.facts)) {
-            if let Some(horizon) = horizon
-                && !self.knows(inspected, &checkpoint, &database, horizon).await?
-            {
-                return Err(Failure::new(
-                    FailureKind::Decision,
-                    format!(
-                        "{reason}. The checkpoint does not include {}, so its rows at risk are unknown",
-                        inspected.facts.sql()
-                    ),
-                    RECOVER_ALL,
-                ));
-            }
-            // The rows that a table has left when it joined can be told from the others without a mark.
-            let is_undecided = undecided.iter().any(|(oid, _)| *oid == inspected.facts.oid);
-            let has_mark = pre_slot_rows::mark(&inspected.table, &inspected.facts).is_some();
-            let is_first_backfill = matches!(self.kind, RecoveryKind::Backfill) && situation.is_unused;
-            let is_left_by_poller = is_first_backfill && pre_slot_rows::is_queue(&inspected.table, &inspected.facts);
-            if has_mark || is_undecided || is_left_by_poller || !self.kind.skips_marked_rows() {
-                let rows =
-                    self.table_rows(inspected, &database, range, occasion, joined.get(&inspected.facts.oid)).await;
-                tables.extend(self.tolerate(&inspected.table, &inspected.facts, rows)?);
-            } else if undecided.is_empty() {
-                return Err(self.missing_mark(inspected, situation));
-            }
-        }
-        self.require_a_table(&tables)?;
-        let lost_tables = lost.iter().map(|table| table.table_name().to_string()).collect();
-        let doubts_older_rows = checkpoint.fingerprint != database.fingerprint
-            && (horizon.is_none() || !self.has_sent_older_rows(&checkpoint, &database, &tables, &lost).await?);
-        Ok(RecoveryPlan {
+
+        let mut plan = RecoveryPlan {
             reason,
-            slot,
-            lost_tables,
+            slot: situation.handling(self.kind),
+            lost_tables: lost.iter().map(|table| table.table_name().to_string()).collect(),
             database,
             checkpoint,
             horizon,
-            doubts_older_rows,
-            tables,
+            doubts_older_rows: false,
+            tables: Vec::new(),
             dropped,
-            continues_kept_slot,
+            continues_kept_slot: attempt == Attempt::WithKeptSlot,
             is_other_table,
             only_copies,
-        })
+        };
+        plan.tables = self.rows_of_tables(&plan, outbox, &candidates, situation).await?;
+        self.require_a_table(&plan.tables)?;
+        if plan.publication_changed() {
+            plan.doubts_older_rows = !self.has_sent_older_rows(&plan, &lost).await?;
+        }
+        Ok(plan)
+    }
+
+    /// Returns [`RecoveryPlan::horizon`]. Fails if the recovery needs one, and that of the checkpoint does not apply.
+    async fn horizon_of_plan(
+        &self,
+        checkpoint: &Checkpoint,
+        database: &Inspection,
+        table_oid: u32,
+        reason: &str,
+    ) -> Fallible<Option<u64>> {
+        if self.kind.reads_all_rows() {
+            return Ok(None);
+        }
+        let next = recovery::next_transaction(&self.control).await?;
+        match recovery::usable_horizon(checkpoint, &database.identity, table_oid, next, self.kind.is_after_upgrade()) {
+            Ok(horizon) => Ok(Some(horizon)),
+            Err(cause) => Err(rows_unknown(reason, &cause)),
+        }
+    }
+
+    /// Returns the tables that the settings select. Fails if the publication does not match them.
+    async fn current_tables(
+        &self,
+        outbox: &Outbox,
+        only_table: Option<Table>,
+        database: &Inspection,
+        is_replaced: bool,
+    ) -> Fallible<Vec<InspectedTable>> {
+        let (Some(table), Some(facts)) = (only_table, database.table()) else {
+            return database.all_tables(&self.control, outbox).await?.or_else(|why| refuse(why.reason, why.remedy));
+        };
+        if !is_replaced {
+            refuse_if(database.row_filter_mismatch(&self.control, &table).await?)?;
+        }
+        Ok(vec![InspectedTable { table, facts: facts.clone(), publication: database.publication.clone() }])
+    }
+
+    /// An open gap already covers the rows at risk, because it has an older horizon and no end.
+    async fn omit_tables_with_open_gaps(&self, tables: &mut Vec<InspectedTable>) -> Fallible {
+        let gaps = self.gaps().await?.into_iter().filter(|gap| gap.details.lost_slot().is_some());
+        let with_gap: HashSet<u32> = gaps.map(|gap| gap.details.table_oid).collect();
+        tables.retain(|table| !with_gap.contains(&table.facts.oid));
+        Ok(())
+    }
+
+    async fn rows_of_tables(
+        &self,
+        plan: &RecoveryPlan,
+        outbox: &Outbox,
+        candidates: &[InspectedTable],
+        situation: &SlotSituation<'_>,
+    ) -> Fallible<Vec<TableRowSelection>> {
+        let joined = JoinRecord::read_all(&self.control, outbox).await?;
+        let is_late_backfill = situation.is_late_backfill;
+        let undecided = if is_late_backfill { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
+        let range = rules::row_range(self.kind, plan.horizon);
+        let occasion = Occasion::Slot { slot: plan.slot, is_late_backfill };
+        let mut tables = Vec::new();
+        for inspected in candidates {
+            let InspectedTable { table, facts, .. } = inspected;
+            if self.has_obstacle(facts) {
+                continue;
+            }
+            if let Some(horizon) = plan.horizon
+                && !self.knows(inspected, &plan.checkpoint, &plan.database, horizon).await?
+            {
+                return Err(table_unknown(&plan.reason, facts));
+            }
+            let traits = TableTraits {
+                has_mark: pre_slot_rows::mark(table, facts).is_some(),
+                is_queue: pre_slot_rows::is_queue(table, facts),
+                is_undecided: undecided.iter().any(|(oid, _)| *oid == facts.oid),
+                is_any_undecided: !undecided.is_empty(),
+            };
+            match traits.handling(situation, self.kind) {
+                TableHandling::Read => {
+                    let rows =
+                        self.table_rows(inspected, &plan.database, range, occasion, joined.get(&facts.oid)).await;
+                    tables.extend(self.tolerate(table, facts, rows)?);
+                }
+                TableHandling::Skip => {}
+                TableHandling::NeedsMark => return Err(self.missing_mark(inspected, situation)),
+            }
+        }
+        Ok(tables)
     }
 
     fn missing_mark(&self, inspected: &InspectedTable, situation: &SlotSituation<'_>) -> Failure {
@@ -309,14 +331,12 @@ impl Recovery<'_> {
 
     /// Returns whether the horizon can remain evidence after a change of the publication. It has stopped at that change,
     /// but it may have passed rows that a former row filter excluded, and it will pass those of a table that has left.
-    async fn has_sent_older_rows(
-        &self,
-        checkpoint: &Checkpoint,
-        database: &Inspection,
-        tables: &[TableRowSelection],
-        lost: &[TableFacts],
-    ) -> Fallible<bool> {
-        let lost = Vec::from_iter(lost.iter().map(|table| table.oid));
+    async fn has_sent_older_rows(&self, plan: &RecoveryPlan, lost: &[TableFacts]) -> Fallible<bool> {
+        let RecoveryPlan { checkpoint, database, .. } = plan;
+        if plan.horizon.is_none() {
+            return Ok(false);
+        }
+        let lost: Vec<u32> = lost.iter().map(|table| table.oid).collect();
         if checkpoint.fingerprint.newer_than_slot().is_some()
             || !catalog::tables_with_oids(&self.control, &lost).await?.is_empty()
         {
@@ -324,9 +344,13 @@ impl Recovery<'_> {
         }
         let has_same_filters = checkpoint.system_identifier == database.identity.system_identifier
             && fingerprint::agree(&checkpoint.fingerprint, &database.fingerprint, &["tables"]);
-        Ok(has_same_filters
-            || tables.iter().all(|rows| rows.row_filter.is_none())
-                && owner::sent_every_row(&self.control, &checkpoint.slot_name).await?)
+        if has_same_filters {
+            return Ok(true);
+        }
+        if plan.tables().any(|rows| rows.row_filter.is_some()) {
+            return Ok(false);
+        }
+        Ok(owner::sent_every_row(&self.control, &checkpoint.slot_name).await?)
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
@@ -350,6 +374,24 @@ impl Recovery<'_> {
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
             || !joining::has_history(&self.control, facts, &columns::mapping(table, facts)?).await?)
     }
+}
+
+fn require_published_children(checkpoint: &Checkpoint, database: &Inspection) -> Fallible {
+    let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
+    if !changes.contains(&PublicationChange::Children) {
+        return Ok(());
+    }
+    let (Some(publication), Some(table)) = (&database.publication, database.table()) else { return Ok(()) };
+    let Some(children) = publication.unpublished_children(table) else { return Ok(()) };
+    refuse(
+        format!("tables that inherit from the outbox are {}, so their new rows would be missed too", children.reason),
+        format!("run this SQL as their owner, and then recover: {}", children.remedy),
+    )
+}
+
+fn table_unknown(reason: &str, table: &TableFacts) -> Failure {
+    let reason = format!("{reason}. The checkpoint does not include {}, so its rows at risk are unknown", table.sql());
+    Failure::new(FailureKind::Decision, reason, RECOVER_ALL)
 }
 
 pub(super) fn rows_unknown(reason: &str, cause: &HorizonError) -> Failure {
