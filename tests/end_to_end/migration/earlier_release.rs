@@ -1,6 +1,6 @@
 //! A database that an earlier release has set up works with this one, and with the earlier one again afterwards.
 
-mod latest_state;
+mod state_of_0_4;
 mod stored_state;
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The states that only the latest release has stored keep their meaning for this one.
+//! The states that release 0.4.0 introduced keep their meaning for this one.
 
 use super::release;
 use crate::recovery::table_gaps::{add, create_tenant, rows_of_a};
@@ -6,7 +6,7 @@ use kit::*;
 
 const UUID: &str = "message_id uuid not null default gen_random_uuid()";
 
-fn use_latest(outbox: &mut ShortPayloadOutbox) -> &mut ShortPayloadOutbox {
+fn use_0_4(outbox: &mut ShortPayloadOutbox) -> &mut ShortPayloadOutbox {
     outbox.use_program(Some(release("8452a37")));
     outbox
 }
@@ -21,10 +21,10 @@ fn parked(outbox: &ShortPayloadOutbox) -> i64 {
     outbox.sql.number("select count(*) from walpost.parked_messages")
 }
 
-/// Returns an outbox beside the table `billing`, of which the latest release holds the rows, and then this one.
+/// Returns an outbox beside the table `billing`, of which release 0.4.0 holds the rows, and then this one.
 fn with_held_table(postgres: &Postgres) -> ShortPayloadOutbox {
     let mut outbox = ShortPayloadOutbox::new(postgres, UUID);
-    use_latest(&mut outbox).run("setup");
+    use_0_4(&mut outbox).run("setup");
     outbox.sql.execute(&format!(
         "create table billing (id bigserial primary key, {UUID}, {EVENT_COLUMNS});
          alter publication walpost add table billing; insert into billing (payload) values ('held'), ('deleted')"
@@ -75,8 +75,8 @@ fn a_held_table_is_given_up_with_the_printed_commands() {
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn either_release_closes_the_gap_that_the_other_has_opened() {
     let postgres = Postgres::start_major(MAJOR);
-    let latest = Some(release("8452a37"));
-    for (opens, closes) in [(latest.clone(), None), (None, latest)] {
+    let earlier = Some(release("8452a37"));
+    for (opens, closes) in [(earlier.clone(), None), (None, earlier)] {
         let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "z"].map(create_tenant).join(";"));
         let (role, url) = outbox.role(&postgres);
         outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "90d");
@@ -113,7 +113,7 @@ fn cleanup_keeps_the_row_that_a_recovery_with_the_shortcut_has_missed() {
         "insert into outbox_messages (payload) select repeat('h', 1500) from generate_series(1, 12000);
          analyze outbox_messages",
     );
-    use_latest(&mut outbox).set("AUTO_RECOVER", "always").run("setup");
+    use_0_4(&mut outbox).set("AUTO_RECOVER", "always").run("setup");
     outbox.add("1");
     outbox.catch_up();
     outbox.sql.execute("select nextval('outbox_messages_id_seq')");
@@ -139,7 +139,7 @@ fn cleanup_keeps_the_row_that_a_recovery_with_the_shortcut_has_missed() {
 fn the_evidence_from_before_a_new_owner_is_kept() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
-    use_latest(&mut outbox).run("setup");
+    use_0_4(&mut outbox).run("setup");
     outbox.add("1");
     pass_horizon(&outbox);
     outbox.alter_publications("set (publish = 'truncate')");
