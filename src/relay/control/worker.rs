@@ -402,3 +402,6 @@ fn reconnect_delays() -> ExponentialBackoff {
     let builder = ExponentialBuilder::default().with_min_delay(RECONNECT_DELAY_MIN).with_max_delay(RECONNECT_DELAY_MAX);
     builder.without_max_times().build()
 }
+
+#[cfg(all(test, feature = "simulation"))]
+mod tests;
