@@ -1,5 +1,6 @@
 //! Schedules checkpoints, without I/O. A position is confirmed to Postgres only after it is recorded in
-//! `walpost.checkpoint`.
+//! `walpost.checkpoint`. There are two exceptions. If that table does not exist, the control connection only checks the
+//! publication. If a write is overdue and retains too much WAL, positions are confirmed without it.
 
 use std::time::Duration;
 
@@ -56,7 +57,8 @@ impl CheckpointTracker {
         }
     }
 
-    /// Records that rows were delivered, parked or skipped.
+    /// Records that rows have left the window. A row that is skipped as it is read never enters the window, and counts
+    /// only as WAL.
     pub(super) fn on_rows_settled(&mut self) {
         self.owed = CHECKPOINTS_AFTER_ROWS;
     }
@@ -128,6 +130,8 @@ impl CheckpointTracker {
         self.confirmed <= self.start.max(self.recorded).max(self.unrecorded)
     }
 
+    /// Returns whether nothing is left to confirm. The loop calls [`CheckpointTracker::begin_if_due`] first, which records
+    /// a position that was confirmed without a checkpoint.
     pub(super) fn is_up_to_date(&self, confirmable: Lsn) -> bool {
         self.writing.is_none() && confirmable <= self.confirmed
     }

@@ -41,7 +41,7 @@ impl SessionGoal {
 pub(super) enum Ending {
     /// The relay stops gracefully. If it `may_read`, it reads on until a stop causes no duplicates.
     Drain { deadline: Instant, may_read: bool },
-    /// The relay reconnects with the other protocol version. This begins only between transactions.
+    /// The relay reconnects with the other protocol version. A return to streaming begins only between transactions.
     Switch { request: ProtocolSwitchRequest, deadline: Instant },
     /// The server could not convert a row.
     Fail { error: StreamError, deadline: Instant },

@@ -104,7 +104,7 @@ pub(super) struct Publisher<'a, O> {
     large_rows: BTreeMap<Ticket, LargeRowReference>,
     /// The other rows in flight, if their records may be parked because of a wrong topic.
     source_rows: BTreeMap<Ticket, Row>,
-    /// The reason why no more rows are accepted until the user acts.
+    /// The reason why no more rows are accepted in this session.
     stopped: Option<Diagnosis>,
     last_delivery: Instant,
     /// Whether a row was settled since the last call of [`Publisher::take_rows_settled`].

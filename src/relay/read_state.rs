@@ -69,8 +69,9 @@ impl ReadState {
         matches!(self.ending, Some(Ending::Drain { .. }))
     }
 
-    /// Returns whether the session is about to end, and should begin no new work.
-    pub(super) fn is_ending(&self) -> bool {
+    /// Returns whether the session ends by its own choice, and should begin no new work. An ending that a failure or the
+    /// parking limits have forced does not count.
+    pub(super) fn is_winding_down(&self) -> bool {
         matches!(self.ending, Some(Ending::Drain { .. } | Ending::Switch { .. }))
     }
 

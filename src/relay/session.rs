@@ -285,7 +285,7 @@ impl<'a, S: Transport> Session<'a, S> {
         if !self.server.counts_us_as_standby {
             self.checkpoint_tracker.confirm_if_overdue(confirmable, now);
         }
-        let ending = self.read_state.is_ending()
+        let ending = self.read_state.is_winding_down()
             || self.read_state.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
         let is_last = ending && self.publisher.tracker().is_idle();
         // After a stop, this may be the last checkpoint before the process is replaced.
@@ -394,11 +394,12 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn send_status(&mut self, reply_requested: bool) -> Result<(), StreamError> {
-        debug_assert!(self.checkpoint_tracker.is_backed(), "the confirmed LSN is never ahead of the checkpoint");
+        debug_assert!(self.checkpoint_tracker.is_backed(), "only an overdue checkpoint is ever bypassed");
         let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpoint_tracker.confirmed);
         let update = StandbyStatusUpdate { reply_requested, ..update };
         self.stream.send_status(&update).await?;
         if self.server.counts_us_as_standby {
+            // The slot keeps the confirmed position, but Postgres stops counting the relay as a synchronous standby.
             self.stream.send_status(&update.without_flush()).await?;
         }
         Ok(())

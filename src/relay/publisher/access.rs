@@ -24,7 +24,7 @@ impl<'a, O> Publisher<'a, O> {
         &self.parking
     }
 
-    /// Returns the reason why no more rows are accepted until the user acts, if there is one.
+    /// Returns the reason why no more rows are accepted in this session, if there is one.
     pub(crate) fn stopped(&self) -> Option<&Diagnosis> {
         self.stopped.as_ref()
     }

@@ -123,7 +123,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
         }
-        if read_state.is_ending() {
+        if read_state.is_winding_down() {
             self.retries.waiting.clear();
             // No further round begins, so reading must not wait for one.
             self.deferral.is_draining = false;
@@ -153,7 +153,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     fn is_poll_due(&self, read_state: &ReadState, now: Instant) -> bool {
         let has_messages = !self.parking.queues.is_empty() || self.has_deferred();
-        if !has_messages || self.retries.phase != RetryPhase::Idle || read_state.is_ending() {
+        if !has_messages || self.retries.phase != RetryPhase::Idle || read_state.is_winding_down() {
             return false;
         }
         // Requests of the slot's previous holder may still reach the same keys.

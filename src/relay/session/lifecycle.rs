@@ -55,7 +55,8 @@ pub struct SessionStart<S = Socket> {
     pub tables: KnownTables,
     /// The parked queues, or None if parking is unavailable.
     pub queues: Option<ParkedQueues>,
-    /// Whether parked messages are retried before anything is read, as when the parking limits were reached.
+    /// Whether parked messages are retried before anything is read. That applies after the parking limits were
+    /// reached, and with `--until-caught-up`.
     pub parked_first: bool,
     pub receipts: ReceiptIssuer,
     /// The checks of existing topics, or None if a relay streamed from the slot before this run.

@@ -6,13 +6,13 @@ use crate::postgres::replication::stream::Transport;
 /// Why a session does not read. If several reasons apply, the first of this list is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadPause {
-    /// The window is full. The pause ends when its oldest rows are settled.
+    /// The window is full. The pause ends when enough of its rows are settled.
     WindowFull,
     /// The last record has not been accepted yet, for example because the producers are being replaced.
     RecordPending,
     /// A row cannot be published or parked, and no later row may overtake it.
     Stopped,
-    /// The session is about to end, and only waits for its records in flight.
+    /// The session is about to end, and only waits for its records in flight and its last checkpoint.
     Ending,
     /// The session has read every transaction that its goal includes.
     GoalReached,
@@ -31,8 +31,8 @@ pub(super) enum ReadPause {
     SavepointCheck,
     /// Parked messages are being retried. New rows are parked behind them, so the queues might otherwise never shrink.
     ParkedRetries,
-    /// The socket rests for a few milliseconds during a backlog, so that the next read returns more rows. This is the
-    /// only pause in which buffered frames are still handled.
+    /// The socket rests for a few milliseconds during a backlog or a large transaction, so that the next read returns
+    /// more rows. This is the only pause in which buffered frames are still handled.
     Coalescing,
 }
 

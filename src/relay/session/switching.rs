@@ -42,7 +42,7 @@ impl<S: Transport> Session<'_, S> {
             && self.may_read();
         if is_caught_up
             && self.read_state.next_row.is_none()
-            && !self.read_state.is_ending()
+            && !self.read_state.is_winding_down()
             && protocol::is_past(slot, until)
         {
             tracing::info!(
