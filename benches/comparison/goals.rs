@@ -94,7 +94,7 @@ fn volume(results: &Results, goals: &mut Goals) {
         goals.against_poller(results, &few, figure, Bound::AtMost(1.0));
     }
     for load in [few, many] {
-        for (figure, limit) in [("p50_ms", 0.6), ("p99_ms", 1.0), ("relay_cpu_us", 1.0)] {
+        for (figure, limit) in [("p50_ms", 0.6), ("p99_ms", 0.5), ("relay_cpu_us", 1.0)] {
             goals.against_poller(results, &load.with(Peer::WalpostDirect), figure, Bound::AtMost(limit));
         }
     }

@@ -2,6 +2,7 @@
 //! payload is the server's time of the `INSERT` in microseconds, so a latency includes the commit.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use super::servers::Servers;
@@ -63,8 +64,32 @@ pub fn one_row(servers: &Servers, spec: &Spec) {
     servers.sql.execute(&insert(spec, "1", ""));
 }
 
+/// A running pgbench.
+pub struct Writers {
+    pub process: Process,
+    /// The file in which pgbench notes each transaction.
+    log: PathBuf,
+}
+
+impl Writers {
+    /// Returns the duration of each transaction that began at or after `since_s`. pgbench must have exited.
+    pub fn transaction_ms(&self, since_s: f64) -> Vec<f64> {
+        let mut durations = Vec::new();
+        for line in fs::read_to_string(&self.log).expect("the log of pgbench").lines() {
+            let fields: Vec<f64> = line.split(' ').map(|field| field.parse().expect("a number")).collect();
+            // At a fixed rate, the latency includes the wait for a free client, which the last field gives.
+            let duration_us = fields[2] - fields.get(6).unwrap_or(&0.0);
+            let began_s = fields[4] + (fields[5] - duration_us) / 1e6;
+            if began_s >= since_s {
+                durations.push(duration_us / 1000.0);
+            }
+        }
+        durations
+    }
+}
+
 /// Starts pgbench at the measurement's rate for `duration_s` seconds. Each commit waits until its WAL is flushed.
-pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
+pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Writers {
     let dir = new_dir("pgbench");
     let script = dir.join("script.sql");
     let mut event = match spec.per_commit {
@@ -82,16 +107,18 @@ pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Process {
     let output = fs::File::create(dir.join("output")).expect("a file for pgbench's output");
     let mut command = Command::new("pgbench");
     command.args(["-n", "-M", "prepared", "-j", "1", "-c", &CLIENTS.to_string()]);
+    command.args(["--log", "--log-prefix"]).arg(dir.join("log"));
     if spec.rate > 0 {
         command.args(["-R", &spec.rate.div_ceil(spec.per_commit.max(1)).to_string()]);
     }
     command.args(["-T", &duration_s.to_string(), "-f"]).arg(&script).arg(&servers.url);
     command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
-    Process::spawn("pgbench (package postgresql-client-common or postgresql-contrib)", &mut command)
+    let process = Process::spawn("pgbench (package postgresql-client-common or postgresql-contrib)", &mut command);
+    Writers { log: dir.join(format!("log.{}", process.pid())), process }
 }
 
 /// Waits for pgbench to exit, for at most a minute longer than its planned duration.
-pub fn finish(writer: &Process, duration_s: u64) {
-    let code = writer.wait_exit(seconds(duration_s + 60));
+pub fn finish(writers: &Writers, duration_s: u64) {
+    let code = writers.process.wait_exit(seconds(duration_s + 60));
     assert_eq!(code, 0, "pgbench exited with code {code}, so it did not generate the requested load");
 }

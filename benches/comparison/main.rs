@@ -4,6 +4,7 @@
 //! A `Spec` describes one measurement, and `plan` lists them. `runner` starts the servers and passes each measurement
 //! to `drain`, `steady`, `transaction` or `events`. `results` stores the figures, which `goals` and `report` present.
 
+mod chart;
 mod cli;
 mod cluster;
 mod costs;

@@ -15,7 +15,8 @@ pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
 /// The commits per second of the group `Application`. With 0, the writers are not throttled.
 pub const APPLICATION_RATES: [u64; 2] = [500, 0];
-pub const APPLICATION_PEERS: [Peer; 4] = [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::None];
+pub const APPLICATION_PEERS: [Peer; 5] =
+    [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::Polling, Peer::None];
 
 /// The relays of the published tables.
 pub const RELAYS: [Peer; 4] = [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::DebeziumTuned];
@@ -48,7 +49,7 @@ pub enum Group {
     Visibility,
     /// Events beside a large unrelated transaction
     Transaction,
-    /// The latency and the application's costs, beside walpost and beside a poller that NOTIFY wakes
+    /// The latency and the application's costs, beside walpost, both kinds of poller, and no relay
     Application,
     /// All other loads, with one broker on loopback
     SingleBroker,

@@ -1,4 +1,4 @@
-//! Publishes the results in the repository: all figures, the goals, and the tables of the manual and the README.
+//! Publishes the results in the repository: all figures, the goals, the chart, and the tables of the manual and the README.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -10,7 +10,7 @@ use std::process::Command;
 use super::meter::processor;
 use super::plan::Group;
 use super::results::{Results, Spread};
-use super::{goals, markdown, tables};
+use super::{chart, goals, markdown, tables};
 use kit::{MAJOR, postgres_bindir, repository};
 
 pub const RESULTS_PAGE: &str = "docs/development/benchmark.md";
@@ -29,6 +29,9 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
             continue;
         };
         update_block(page, name, &content)?;
+    }
+    if let Some(chart) = chart::application(results) {
+        fs::write(repository().join("docs/comparison.svg"), chart)?;
     }
     eprintln!("bench: {} results were written to {}", results.all.len(), folder.display());
     Ok(())

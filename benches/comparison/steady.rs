@@ -58,6 +58,9 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
     if let Some(writer) = writer {
         load::finish(&writer, total);
         drop(reader);
+        let mut commits = writer.transaction_ms(start.time_s);
+        figures.insert("commit_p99_ms".to_owned(), latency::percentile(&mut commits, 0.99));
+        figures.insert("commit_max_ms".to_owned(), latency::percentile(&mut commits, 1.0));
         figures.insert("wal_bytes".to_owned(), used.wal_bytes / rows_measured);
         for (name, cpu_s) in [
             ("postgres_cpu_us", used.postgres_cpu_s),

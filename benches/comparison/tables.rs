@@ -27,6 +27,7 @@ type Figure = (&'static str, &'static str);
 
 const P50: Figure = ("p50_ms", "p50, ms");
 const P99: Figure = ("p99_ms", "p99, ms");
+const COMMIT_P99: Figure = ("commit_p99_ms", "p99 of the commit alone, ms");
 const RATE: Figure = ("rate", "Rows per second");
 const WAL: Figure = ("wal_bytes", "WAL per event, bytes");
 const POSTGRES_CPU: Figure = ("postgres_cpu_us", "CPU of Postgres per event, µs");
@@ -38,7 +39,7 @@ const COSTS: [Figure; 3] = [
 
 const NOT_MEASURED: &str = "not measured";
 
-fn heading(peer: Peer) -> &'static str {
+pub fn heading(peer: Peer) -> &'static str {
     match peer {
         Peer::Walpost | Peer::WalpostAdopted => "walpost",
         Peer::WalpostDirect => "walpost, `direct`",
@@ -48,7 +49,8 @@ fn heading(peer: Peer) -> &'static str {
         Peer::Producer => "librdkafka alone",
         Peer::PgRecvlogical => "`pg_recvlogical`",
         Peer::PgRecvlogicalStreaming => "`pg_recvlogical` with streaming",
-        Peer::Polling | Peer::PollingNotify => "Poller",
+        Peer::Polling => "Poller that sleeps",
+        Peer::PollingNotify => "Poller with `NOTIFY`",
         Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest => "Debezium",
         Peer::None => "No relay",
     }
@@ -90,7 +92,7 @@ fn median_with_range(results: &Results, spec: &Spec, figure: &str) -> Option<Str
 fn cells(load: &Spec, peers: &[Peer], show: impl Fn(&Spec) -> Option<String>) -> Option<Vec<String>> {
     let cell = |&peer: &Peer| match show(&plan::for_relay(load, peer)) {
         None if peer == Peer::None => Some(String::new()),
-        None if peer.is_debezium() && (load.old_snapshot || !load.replicated) => Some(NOT_MEASURED.to_owned()),
+        None if peer.is_debezium() && load.old_snapshot => Some(NOT_MEASURED.to_owned()),
         shown => shown,
     };
     peers.iter().map(cell).collect()
@@ -133,7 +135,7 @@ fn replicated_backlogs() -> [Spec; 2] {
     BACKLOG_PARTITIONS.map(|count| plan::replicated_backlog(u64::MAX, count))
 }
 
-fn application_loads() -> [Spec; 2] {
+pub fn application_loads() -> [Spec; 2] {
     plan::APPLICATION_RATES.map(|rate| Spec::steady(Peer::Walpost, rate, 0, 0))
 }
 
@@ -145,8 +147,11 @@ fn latency(results: &Results) -> Option<String> {
 
 fn volume(results: &Results) -> Option<String> {
     let [few, beside_query, many] = measured(results, plan::volumes())?[..] else { return None };
-    let loads: [(&Spec, &[Figure]); 3] =
-        [(few, &[P50, P99, POSTGRES_CPU, WAL]), (beside_query, &[P50, P99, POSTGRES_CPU]), (many, &[P50, P99])];
+    let loads: [(&Spec, &[Figure]); 3] = [
+        (few, &[P50, P99, COMMIT_P99, POSTGRES_CPU, WAL]),
+        (beside_query, &[P50, P99, POSTGRES_CPU]),
+        (many, &[P50, P99]),
+    ];
     let conditions = format!(
         "Each commit has {} events. The runs of the three loads last {}, {} and {} seconds. Published rows are deleted \
          after {} seconds, so a shorter run deletes none.",
@@ -197,14 +202,12 @@ fn application(results: &Results) -> Option<String> {
 }
 
 fn comparison(results: &Results) -> Option<String> {
-    let [_, unthrottled] = application_loads();
     let [few, beside_query, many] = plan::volumes();
     let [backlog, _] = replicated_backlogs();
     let row = |label: &str, load: &Spec, figure: &str| {
         Some([vec![label.to_owned()], cells(load, &RELAYS, |spec| median(results, spec, figure))?].concat())
     };
     let rows = [
-        row("Highest commit rate of the application, per second (one broker)", &unthrottled, "rate_reached")?,
         row("WAL per event, bytes", &few, "wal_bytes")?,
         row("Catching up, rows per second", &backlog, "rate")?,
         row("p99 latency, ms", &few, "p99_ms")?,

@@ -43,7 +43,7 @@ pub fn run(servers: &Servers, spec: &Spec) -> Figures {
         sql.is_true(&format!("select bool_and(sent_lsn >= '{end}') from pg_stat_replication"))
     });
     pace(Instant::now() + seconds(1));
-    assert!(writer.is_running(), "pgbench exited before the large transaction was decoded");
+    assert!(writer.process.is_running(), "pgbench exited before the large transaction was decoded");
     drop(writer);
     wait_for(seconds(30), "the writers to disconnect", || {
         sql.number("select count(*) from pg_stat_activity where application_name = 'pgbench'") == 0
