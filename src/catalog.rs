@@ -22,6 +22,7 @@ pub(crate) mod publication_age;
 pub(crate) mod renaming;
 pub(crate) mod row_filter;
 pub(crate) mod row_moves;
+pub mod scheduled;
 pub mod server;
 pub mod setup_plan;
 pub mod slot;

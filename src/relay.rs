@@ -16,6 +16,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::catalog::scheduled::ScheduledTable;
 use crate::config::Outbox;
 use crate::diagnosis::{Diagnosis, ErrorChainText};
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -100,7 +101,8 @@ pub struct RunOptions {
 pub enum RunOutcome {
     /// The relay was asked to stop. With `until_caught_up`, it had not caught up yet.
     Stopped,
-    CaughtUp,
+    /// If the outbox has a scheduled table, its due rows are left to the caller.
+    CaughtUp(Option<ScheduledTable>),
     /// The outbox is sharded, and this relay's slot does not belong to any shard.
     Divided(ShardLayout),
     /// A new shard layout has taken over, and this relay's slot was dropped.
@@ -248,7 +250,7 @@ impl Relay {
         match self.starter.table_problem.take() {
             Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),
             Some((_, why)) => Err(gave_up(FailureKind::Configuration, why)),
-            None => Ok(ControlFlow::Break(RunOutcome::CaughtUp)),
+            None => Ok(ControlFlow::Break(RunOutcome::CaughtUp(self.starter.scheduled_table.take()))),
         }
     }
 
@@ -447,7 +449,7 @@ impl Relay {
 }
 
 /// Keeps the liveness probe passing during a wait outside a session.
-async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
+pub(crate) async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
     let mut wait = std::pin::pin!(wait);
     loop {
         telemetry.record_iteration();

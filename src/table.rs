@@ -23,5 +23,6 @@ pub mod receipts;
 pub mod recovery;
 pub mod replay;
 pub mod scans;
+pub(crate) mod scheduled;
 pub mod sweep;
 pub(crate) mod unsent;

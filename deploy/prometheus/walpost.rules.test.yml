@@ -443,6 +443,20 @@ tests:
         eval_time: 25m
         exp_samples: [{labels: '{alertname="WalpostOldRelayRunning"}', value: 1}]
 
+  - name: one release of scheduled events fails, and later a row stays overdue
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x30"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="scheduled_rows"}', values: "1x5 0x3 1x14 0x5"}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 5m, exp_samples: []}
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 19m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 21m
+        exp_samples: [{labels: '{alertname="WalpostScheduledRowsLate"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 27m, exp_samples: []}
+
   - name: certificates have three days left, or 23 hours of 24, were just renewed, or do not exist
     interval: 1m
     input_series:

@@ -107,7 +107,7 @@ CROSS JOIN LATERAL (
 c.relname = $2::text AND (n.nspname = $1::text OR $1::text IS NULL AND pg_table_is_visible(c.oid))
 
 -- name: all_tables
--- The application's tables with their columns, without partitions.
+-- The application's tables with their columns, without partitions and the tables of scheduled events.
 SELECT coalesce(jsonb_agg(jsonb_build_object(
            'schema', n.nspname,
            'name', c.relname,
@@ -118,6 +118,7 @@ FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence = 'p'
   AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'walpost')
+  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'release_retry_at')
 
 -- name: table_elsewhere
 -- Lists the tables of that name in any schema and any letter case. This finds a table outside the search path, and one

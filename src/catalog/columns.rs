@@ -220,6 +220,9 @@ pub(crate) fn unchecked_schedule(table: &Table, facts: &TableFacts) -> Option<Di
             quote_ident(column),
             facts.sql()
         ),
-        format!("insert each row when it is due, and set columns.available_at = {column:?} to be warned of early rows"),
+        format!(
+            "write such events to the table that `walpost setup --install scheduled` creates, and set \
+             columns.available_at = {column:?} to be warned of early rows"
+        ),
     ))
 }

@@ -47,6 +47,6 @@ impl TableParts {
     /// A migration may have added or dropped some columns since the row was written.
     fn resemble(&self, relation: &Relation) -> bool {
         let shared = relation.columns.iter().filter(|column| self.columns.contains(&column.name));
-        shared.count() * 2 > self.columns.len()
+        shared.count() * 2 > self.columns.len() && !super::scheduled::is_scheduled(relation)
     }
 }

@@ -60,7 +60,27 @@ pub(crate) async fn survey(
     for table in &mut tables {
         table.entry = entry_of(&outbox.list, &recorded, table.oid, &table.schema, &table.name);
     }
+    exclude_scheduled(client, &outbox.list, &mut tables).await?;
     Ok(Some((digest, tables)))
+}
+
+/// A pattern never selects a table of scheduled events, whose rows would be published before they are due.
+async fn exclude_scheduled(
+    client: &Client,
+    list: &TableList,
+    tables: &mut Vec<SurveyedTable>,
+) -> Result<(), QueryError> {
+    let matches = tables.iter().filter(|table| table.entry.is_some_and(|entry| list.is_pattern(entry)));
+    let oids: Vec<u32> = matches.map(|table| table.oid).collect();
+    if oids.is_empty() {
+        return Ok(());
+    }
+    let scheduled = super::scheduled::among(client, &oids).await?;
+    tables.retain(|table| table.is_published || !scheduled.contains(&table.oid));
+    for table in tables.iter_mut().filter(|table| scheduled.contains(&table.oid)) {
+        table.entry = None;
+    }
+    Ok(())
 }
 
 /// A table's entry in the publication.

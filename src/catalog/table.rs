@@ -333,6 +333,10 @@ pub struct TableProblem {
 pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a TableFacts, TableProblem> {
     let problem = |reason: String, remedy: &str| Err(TableProblem { diagnosis: Diagnosis::new(reason, remedy) });
     let table = match lookup {
+        TableLookup::Found(table) if super::scheduled::is_named_by_mistake(table) => {
+            let reason = format!("{} holds scheduled events, which would be published early", table.sql());
+            return problem(reason, "remove it from the settings, which should name only its outbox");
+        }
         TableLookup::Found(table) => table,
         TableLookup::Missing { search_path } => {
             let reason = format!("there is no table {name} (search path: {search_path})");

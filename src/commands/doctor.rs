@@ -33,6 +33,7 @@ mod rights;
 mod round;
 mod rows;
 mod scope;
+mod scheduled;
 mod server;
 mod slot;
 pub(crate) mod standby;

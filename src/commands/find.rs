@@ -16,6 +16,7 @@ use crate::printable;
 mod database;
 mod event;
 mod records;
+mod scheduled;
 mod topics;
 
 /// The maximum number of events that are shown.

@@ -22,6 +22,7 @@ use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 
 mod fleet;
 mod preparation;
+mod scheduled;
 mod systemd;
 mod to_stdout;
 
@@ -55,7 +56,7 @@ impl RunArgs {
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
             true => to_stdout::run(settings, self, console.out).await,
-            false => run(settings.clone(), self.options(settings), events).await,
+            false => run(settings, self, events).await,
         }
     }
 
@@ -69,7 +70,8 @@ impl RunArgs {
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
-pub(crate) async fn run(mut settings: Settings, options: RunOptions, events: Events) -> Fallible {
+async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible {
+    let options = args.options(settings.clone());
     let limit = settings.shutdown.timeout;
     let until_caught_up = options.until_caught_up;
     let forced_exit = if until_caught_up { exit::code(FailureKind::Temporary) } else { exit::DONE };
@@ -109,7 +111,9 @@ pub(crate) async fn run(mut settings: Settings, options: RunOptions, events: Eve
     );
     let cleanup = CleanupThread::start(&outbox, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;
-    let outcome = fleet::run(&outbox, options, telemetry, &status, shutdown.clone()).await;
+    // A scheduled event must not be used up by a run that only prints it.
+    let releases_scheduled = !args.to_stdout;
+    let outcome = fleet::run(&outbox, options, releases_scheduled, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {
         cleanup.finish().await;
     }

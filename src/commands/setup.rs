@@ -33,6 +33,7 @@ mod migration;
 mod parked;
 mod print;
 mod reshard;
+mod scheduled;
 mod slot;
 mod tables;
 
@@ -135,7 +136,9 @@ impl SetupArgs {
             }
             Err(error) if self.print => {
                 print::comment(out, &error.to_string())?;
-                self.print_offline(settings, out)
+                let scheduled = self.plan_scheduled(None, &Outbox::declared(settings)).await?;
+                self.print_offline(settings, out)?;
+                scheduled.print(out)
             }
             Err(error) => Err(error),
         }
@@ -218,6 +221,7 @@ impl Setup<'_> {
         if !self.args.print {
             refuse_if(server::server(self.client).await?.without_decoding())?;
         }
+        let scheduled = self.args.plan_scheduled(Some(self.client), &Outbox::declared(settings)).await?;
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, settings).await?;
         let outbox = &self.find_tables(settings).await?;
@@ -230,6 +234,7 @@ impl Setup<'_> {
         }
         self.abandon_take_over(outbox).await?;
         self.install(outbox).await?;
+        self.apply_scheduled(outbox, &scheduled).await?;
         if self.args.failover {
             self.enable_failover(outbox).await?;
         }

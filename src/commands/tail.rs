@@ -364,7 +364,7 @@ impl TailSession {
             let scheduled = self.scheduled.iter().map(|(column, rows)| {
                 format!(
                     "{column} lies in the future for {}. The old relay waits for that time, but walpost would publish \
-                     at once. Make the application insert each row when it is due.\n",
+                     at once. Write them to the table that `walpost setup --install scheduled` creates.\n",
                     counted(*rows, "message")
                 )
             });

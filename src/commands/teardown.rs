@@ -6,6 +6,7 @@ use std::io::Write;
 
 use super::Console;
 use crate::catalog::history::ResumeVerdict;
+use crate::catalog::scheduled::ScheduledTable;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::{Outbox, Settings};
@@ -52,6 +53,15 @@ impl TeardownArgs {
                 "warning: the outbox has {}, which Kafka has not received (see `walpost parked list`). A teardown \
                  keeps them in walpost.parked_messages, where no relay publishes them until the next `walpost setup`",
                 counted(messages, "parked message")
+            )?;
+        }
+        if let Some(scheduled) = ScheduledTable::of_outbox(client, outbox).await? {
+            writeln!(
+                console,
+                "warning: {} is kept, but walpost will no longer release its scheduled events. Keep the schema walpost, \
+                 grant USAGE on it to the next relay's role, and let that relay run this every second: {}",
+                scheduled.name,
+                scheduled.call()
             )?;
         }
         if !layout.is_divided() {

@@ -33,6 +33,7 @@ mod list_watch;
 mod postgres;
 mod publication_change;
 mod recovery_notes;
+mod scheduler;
 mod shutdown_watch;
 mod status_writer;
 mod table_watch;
@@ -44,6 +45,7 @@ pub use list_watch::{ListChange, ListWatch, TableNews};
 use postgres::PostgresControl;
 pub use recovery_notes::RecoveryNoteWriter;
 pub use replication_check::ReplicationCheck;
+pub use scheduler::Scheduler;
 pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 pub use transactions::TransactionQuestion;
@@ -89,7 +91,7 @@ pub enum ControlConnectionRequest {
 /// A result or an observation that the control connection reports to the main loop.
 #[derive(Debug)]
 pub enum ControlConnectionEvent {
-    /// This position is committed and may be confirmed.
+    /// This position may be confirmed. It is committed in `walpost.checkpoint`, if that table exists.
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
     PublicationChanged(Diagnosis),
@@ -171,6 +173,8 @@ pub struct ControlContext {
     pub connectors: ConnectorWatch,
     pub status: StatusWriter,
     pub notes: RecoveryNoteWriter,
+    /// None in a run that ends by itself.
+    pub scheduler: Option<Scheduler>,
 }
 
 /// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
+use crate::catalog::scheduled::ScheduledTable;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, InspectedTable, Inspection, publication_age};
 use crate::config::{ListedTable, Outbox, TableState};
@@ -121,6 +122,8 @@ pub(crate) struct SessionStarter {
     pub(super) table_problem: TableProblem,
     /// Whether a table had a gap that this relay can close when the last session began.
     pub(super) has_gaps: bool,
+    /// The scheduled table that a run that ends by itself has found.
+    pub(super) scheduled_table: Option<ScheduledTable>,
     /// The time of the last full inspection, if it found another relay streaming.
     standby_since: Option<Instant>,
 }
@@ -177,6 +180,7 @@ impl SessionStarter {
             joiner: None,
             table_problem: None,
             has_gaps: false,
+            scheduled_table: None,
             standby_since: None,
             leader_status: None,
             telemetry,

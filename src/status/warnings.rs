@@ -29,13 +29,17 @@ label_enum! {
         ConnectionShortage = "connection_shortage",
         /// The daily partitions of a table last for fewer than three days.
         PartitionShortage = "partition_shortage",
+        /// Scheduled events cannot be released, or are overdue.
+        ScheduledRows = "scheduled_rows",
     }
 }
 
 impl WarningKind {
     fn duration(self) -> Duration {
         match self {
-            WarningKind::PollingRelay | WarningKind::ConnectionShortage => Duration::from_secs(300),
+            WarningKind::PollingRelay | WarningKind::ConnectionShortage | WarningKind::ScheduledRows => {
+                Duration::from_secs(300)
+            }
             _ => Duration::from_secs(3600),
         }
     }

@@ -69,16 +69,22 @@ pub(crate) async fn ambiguity(
     readings: Readings,
 ) -> Result<Option<String>, QueryError> {
     let Some(column) = without_zone(table, mapping) else { return Ok(None) };
-    let zone: String = query::read(client, "the time zone").one(&format!("SELECT {DEFAULT_ZONE}"), &[]).await?;
-    let zone = zone.trim_start_matches(':');
-    let reading = match readings {
-        _ if matches!(zone.trim_start_matches("Etc/"), "UTC" | "GMT") => "It is read as UTC".to_owned(),
-        Readings::Either => format!("A row is selected if it matches in UTC or in {zone}"),
-        Readings::Both => format!("A row is selected only if it matches both in UTC and in {zone}"),
+    let reading = match (zone_unless_utc(client).await?, readings) {
+        (None, _) => "It is read as UTC".to_owned(),
+        (Some(zone), Readings::Either) => format!("A row is selected if it matches in UTC or in {zone}"),
+        (Some(zone), Readings::Both) => format!("A row is selected only if it matches both in UTC and in {zone}"),
     };
     Ok(Some(format!(
         "the column {column} of {} has no time zone. {reading}. If the application writes another zone, run ALTER ROLE \
          ... SET timezone for walpost's role",
         table.sql()
     )))
+}
+
+/// Returns the default time zone of the role's sessions.
+pub(crate) async fn zone_unless_utc(client: &Client) -> Result<Option<String>, QueryError> {
+    let zone: String = query::read(client, "the time zone").one(&format!("SELECT {DEFAULT_ZONE}"), &[]).await?;
+    let zone = zone.trim_start_matches(':');
+    let is_utc = matches!(zone.trim_start_matches("Etc/"), "UTC" | "GMT");
+    Ok(if is_utc { None } else { Some(zone.to_owned()) })
 }

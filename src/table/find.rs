@@ -10,7 +10,7 @@ use super::unsent::UnsentKind;
 use super::{order, recovery};
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::{Row, Value};
+use crate::pgoutput::{Relation, Row, Value};
 use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
@@ -51,12 +51,7 @@ pub async fn rows(
     let columns = recovery::columns(client, table.oid).await?;
     let publication = outbox.publications.iter().find_map(|it| it.facts.clone()).unwrap_or_default();
     let relation = Arc::new(recovery::streamed_relation(table, &columns, &publication, version));
-    let values = relation.columns.iter().map(|column| {
-        fill(
-            statement!(find, value),
-            &[("column_name", &quote_ident(&column.name)), ("stream_encoding", statement!(receipts, encoding))],
-        )
-    });
+    let values = relation.columns.iter().map(|column| value_sql(&column.name));
     let is_confirmed = outbox.horizon(client, false).await?.ok().map(|evidence| evidence.is_confirmed);
     let before_slot = pre_slot_rows::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
     let before_interval =
@@ -85,21 +80,29 @@ pub async fn rows(
         ("row_discarded", &outbox.is_discarded()),
         ("row_withheld", &outbox.is_unsent(&[UnsentKind::Withheld])),
     ];
-    let row = |(Json(facts), texts): (_, Vec<Option<Vec<u8>>>)| {
-        let mut frame = Vec::new();
-        let values = texts.into_iter().map(|text| {
-            text.map_or(Value::Null, |text| {
-                let start = frame.len();
-                frame.extend(text);
-                Value::Text(start..frame.len())
-            })
-        });
-        (Row { values: values.collect(), frame: frame.into(), relation: relation.clone() }, facts)
-    };
     Ok(query::read(client, &name)
         .all_with(scan.settings(), &fill(statement!(find, rows), &words), &[&limit])
         .await?
         .into_iter()
-        .map(row)
+        .map(|(Json(facts), texts)| (row_of(&relation, texts), facts))
         .collect())
+}
+
+/// Returns an expression for the bytes that the stream would send for a column.
+pub(super) fn value_sql(column: &str) -> String {
+    let words = [("column_name", &*quote_ident(column)), ("stream_encoding", statement!(receipts, encoding))];
+    fill(statement!(find, value), &words)
+}
+
+/// Builds a row from the results of [`value_sql`].
+pub(super) fn row_of(relation: &Arc<Relation>, texts: Vec<Option<Vec<u8>>>) -> Row {
+    let mut frame = Vec::new();
+    let values = texts.into_iter().map(|text| {
+        text.map_or(Value::Null, |text| {
+            let start = frame.len();
+            frame.extend(text);
+            Value::Text(start..frame.len())
+        })
+    });
+    Row { values: values.collect(), frame: frame.into(), relation: relation.clone() }
 }

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use super::newest_rows;
 use super::poller_marks::{WAITING, status_column};
 use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
+use crate::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
 use crate::config::{AfterPublish, Outbox, Table};
 use crate::diagnosis::Diagnosis;
@@ -285,7 +286,3 @@ impl HeldRows {
         (self.scheduled > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
     }
 }
-
-/// The remedy for scheduled rows.
-pub(crate) const INSERT_WHEN_DUE: &str = "walpost never delays a row, so keep scheduled events elsewhere, such as in \
-                                          a delayed job, and insert each one when it is due";

@@ -13,6 +13,7 @@ mod parking;
 mod postgres;
 mod process;
 mod recovery;
+mod scheduled;
 mod security;
 mod setup;
 mod tables;

@@ -168,7 +168,7 @@ fn series(line: &str) -> String {
 fn stored_data(postgres: &Postgres, offered: &mut BTreeSet<String>) {
     let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), TablePreset::Walpost);
     fixture
-        .walpost("setup --install record --install emit --install payload-limit")
+        .walpost("setup --install record --install emit --install payload-limit --install scheduled")
         .env("WALPOST_MESSAGES_PREFIX", "outbox")
         .succeeds(seconds(30));
     let sql = fixture.sql();

@@ -6,7 +6,7 @@ use super::connection::ReplicationResult;
 use super::scope::{self, Scope};
 use super::{
     CheckResult, CheckSeverity, ServerCheckResults, Subject, after_publish, connection, failover, leader, list,
-    neighbors, partitions, publication, random_ids, rights, server, slot, table, take_over,
+    neighbors, partitions, publication, random_ids, rights, scheduled, server, slot, table, take_over,
 };
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
@@ -117,7 +117,7 @@ impl Round<'_> {
             let why = "walpost may publish the wrong column";
             self.checks.push(CheckResult::of(CheckSeverity::Warn, "table.mapping", why, warning));
         }
-        self.checks.extend(table::schedule(table, facts));
+        self.checks.extend(scheduled::checks(session, table, facts).await?);
         self.checks.extend(random_ids::checks(session, table, facts).await?);
         self.checks.extend(table::updates(table, facts, catalog::row_activity(session, facts.oid).await?));
         Ok(())

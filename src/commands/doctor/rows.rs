@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use super::report::CheckedObject;
 use super::switch::progress::PollerProgress;
 use super::{CheckResult, CheckSeverity};
+use crate::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::catalog::{TableFacts, columns};
 use crate::config::{OnPoison, Settings, Table};
 use crate::diagnosis::Diagnosis;
@@ -21,7 +22,7 @@ use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
 use crate::store::{checkpoint, definition, shard_layout};
 use crate::table::newest_rows;
-use crate::table::polling_relay::{HeldRows, INSERT_WHEN_DUE, RetryColumns};
+use crate::table::polling_relay::{HeldRows, RetryColumns};
 use crate::units::counted;
 
 mod headers;

@@ -91,7 +91,10 @@ pub(crate) fn schedule(table: &Table, facts: &TableFacts) -> Option<CheckResult>
     }
     let mapping = columns::mapping(table, facts).ok()?;
     let column = mapping.found(Field::AvailableAt)?.name();
-    Some(CheckResult::ok(name, format!("walpost never delays a row, and warns if its {column} lies in the future")))
+    Some(CheckResult::ok(
+        name,
+        format!("walpost never delays a row of the outbox, and warns if its {column} lies in the future"),
+    ))
 }
 
 /// Warns about message ids that a promoted standby can assign again.

@@ -8,7 +8,7 @@ use super::EVENTS_MAX;
 use super::event::{Event, Fate, RelayFacts};
 use super::records::Content;
 use crate::catalog::history::ResumeVerdict;
-use crate::catalog::{self, InspectedTable, columns};
+use crate::catalog::{self, InspectedTable, TableFacts, columns};
 use crate::commands::console::warn;
 use crate::commands::selection::{SelectionArgs, ZoneWarning, plan_scan};
 use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
@@ -83,7 +83,10 @@ pub(super) async fn read(
         found.templates.extend(outbox.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
     }
     let tables = selection.tables(outbox, outbox.existing_tables())?;
+    let mut scheduled = Vec::new();
     for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
+        // The outbox is read second, so that a row is not missed if it is released in between.
+        scheduled.extend(found.scheduled_events(session, table).await?);
         let Err(error) = found.add_rows(session, table).await else { continue };
         // A privilege is missing, or a time limit was reached.
         let is_limit = matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03"));
@@ -95,6 +98,7 @@ pub(super) async fn read(
     if let Err(error) = found.add_messages(session, outbox).await {
         found.doubts.insert(error.text());
     }
+    found.events.extend(scheduled);
     Ok(found)
 }
 
@@ -138,6 +142,17 @@ async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFac
 }
 
 impl Findings {
+    /// Returns the SQL condition for the wanted rows. The period does not exclude a row without a creation time.
+    pub(super) fn condition(&self, facts: &TableFacts, mapping: &Mapping) -> Result<String, CriteriaError> {
+        let mut condition = self.criteria.values_sql(facts, mapping)?;
+        if self.criteria.has_period() && created_at(facts, mapping).is_some() {
+            let is_within = self.criteria.period_sql(facts, mapping, Readings::Either)?;
+            let time = mapping.sql(Field::CreatedAt).unwrap_or_default();
+            condition += &format!(" AND ({is_within} OR {time} IS NULL)");
+        }
+        Ok(condition)
+    }
+
     async fn add_rows(&mut self, session: &SqlSession, inspected: &InspectedTable) -> Fallible {
         let InspectedTable { table, facts, .. } = inspected;
         let (name, mapping) = (facts.sql(), columns::mapping(table, facts)?);
@@ -151,12 +166,9 @@ impl Findings {
         self.id_is_message_id |=
             mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
         self.id_is_message_id |= mapping.found(Field::Id).is_none();
-        let mut condition = self.criteria.values_sql(facts, &mapping)?;
+        let condition = self.condition(facts, &mapping)?;
         if self.criteria.has_period() && created_at(facts, &mapping).is_some() {
             self.zone_warning.check(session, facts, &mapping, Readings::Either).await?;
-            let is_within = self.criteria.period_sql(facts, &mapping, Readings::Either)?;
-            let time = mapping.sql(Field::CreatedAt).unwrap_or_default();
-            condition += &format!(" AND ({is_within} OR {time} IS NULL)");
         } else if self.criteria.has_period() {
             warn(&format!("the period does not apply to the rows of {name}, because they have no creation time"));
         }

@@ -19,6 +19,7 @@ pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they h
 pub(super) enum Fate {
     Published,
     Pending,
+    Scheduled,
     Parked,
     BeforeSlot,
     Filtered,
@@ -62,6 +63,8 @@ pub(super) struct Event {
     pub not_before_ms: i64,
     pub places: Vec<Place>,
     pub parked_id: Option<i64>,
+    /// The due time of a row in the scheduled table.
+    pub scheduled_for: Option<String>,
     /// The fate that Postgres shows, which applies unless a record is found.
     pub stated: Option<(Fate, Diagnosis)>,
     /// Whether the row lacks the mark that the relay sets.
@@ -96,6 +99,7 @@ pub(super) struct EventReport {
     partition: Option<i32>,
     offset: Option<i64>,
     published_at: Option<String>,
+    scheduled_for: Option<String>,
     duplicates: usize,
     parked_id: Option<i64>,
     reason: Option<String>,
@@ -192,6 +196,7 @@ impl Event {
             partition: first.map(|place| place.partition),
             offset: first.map(|place| place.offset),
             published_at: time(first.and_then(|place| place.time_ms)),
+            scheduled_for: self.scheduled_for.clone(),
             duplicates: self.places.len().saturating_sub(1),
             parked_id: self.parked_id,
             reason: Some(reason).filter(|it| !it.is_empty()),
@@ -202,6 +207,7 @@ impl Event {
 
 /// Sorts events from the oldest to the newest. The rows of a table must already be in order, and stay so. A row's
 /// creation time and a record's timestamp come from different clocks, so the time of a record is preferred.
+/// Scheduled events come last.
 pub(super) fn sort(events: &mut Vec<Event>) {
     let published = |event: &Event| event.places.iter().map(|place| (place.time_ms.unwrap_or(0), place.offset)).min();
     let last_published = events.iter().filter_map(published).max().unwrap_or_default();
@@ -221,7 +227,7 @@ pub(super) fn sort(events: &mut Vec<Event>) {
         previous = (event.table.clone(), key);
         (key, event)
     }));
-    keyed.sort_by_key(|(key, _)| *key);
+    keyed.sort_by_key(|(key, event)| (event.scheduled_for.is_some(), *key));
     events.extend(keyed.into_iter().map(|(_, event)| event));
 }
 
@@ -234,7 +240,10 @@ impl EventReport {
                 .filter_map(|(name, text)| Some(format!("{name} {}", QuotedBytes(text.as_ref()?.as_bytes())))),
         );
         parts.extend(self.id.as_ref().zip(self.table.as_ref()).map(|(id, table)| format!("row {id} of {table}")));
-        let fate = serde_json::json!(self.fate).as_str().unwrap_or_default().replace('_', " ");
+        let mut fate = serde_json::json!(self.fate).as_str().unwrap_or_default().replace('_', " ");
+        if let Some(time) = &self.scheduled_for {
+            fate += &format!(" for {time}");
+        }
         let mut lines = vec![format!("{}  {fate}: {}", self.time.as_deref().unwrap_or("(no time)"), parts.join(", "))];
         if let (Some(topic), Some(partition), Some(offset)) = (&self.topic, self.partition, self.offset) {
             let at = self.published_at.as_ref().map(|time| format!(", at {time}")).unwrap_or_default();

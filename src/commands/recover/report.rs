@@ -187,7 +187,7 @@ impl RecoveryCommand {
             writeln!(
                 out,
                 "warning: available_at is in the future for {}, but walpost publishes such rows immediately; to delay \
-                 them, move them to another table first, and insert them when they are due",
+                 them, first move them to the table that `walpost setup --install scheduled` creates",
                 counted(tally.early, "row")
             )?;
         }

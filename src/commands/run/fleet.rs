@@ -6,25 +6,54 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use super::{new_relay, telemetry_of};
+use super::{new_relay, scheduled, telemetry_of};
 use crate::config::{Outbox, Settings};
 use crate::failure::Fallible;
 use crate::operations::background;
 use crate::recovery::automatic;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{RunOptions, RunOutcome};
+use crate::relay::{RunOptions, RunOutcome, alive};
 use crate::status::{ProcessStatus, Telemetry, TraceExporter};
 use crate::store::shard_layout::{ShardLayout, ShardState};
 
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
-/// Returns whether they have caught up.
+/// Returns whether they have caught up. If it `releases_scheduled`, that includes the scheduled events that are due.
 pub(super) async fn run(
     outbox: &Outbox,
-    mut options: RunOptions,
+    options: RunOptions,
+    releases_scheduled: bool,
     telemetry: Arc<Telemetry>,
     status: &ProcessStatus,
-    shutdown: Shutdown,
+    mut shutdown: Shutdown,
 ) -> Fallible<bool> {
+    let table = match run_relays(outbox, options, &telemetry, status, &shutdown).await? {
+        RunOutcome::CaughtUp(Some(table)) if releases_scheduled => table,
+        outcome => return Ok(matches!(outcome, RunOutcome::CaughtUp(_))),
+    };
+    let mut released = 0;
+    let release = tokio::select! {
+        biased;
+        () = shutdown.asked() => return Ok(false),
+        release = alive(&telemetry, scheduled::release_due(outbox, &table, &mut released)) => release,
+    };
+    let mut has_caught_up = true;
+    if released > 0 {
+        let options = RunOptions { until_caught_up: true, ..RunOptions::default() };
+        let outcome = run_relays(outbox, options, &telemetry, status, &shutdown).await?;
+        has_caught_up = matches!(outcome, RunOutcome::CaughtUp(_));
+    }
+    release?;
+    Ok(has_caught_up)
+}
+
+/// Follows every resharding, so the outcome is either `Stopped` or `CaughtUp`.
+async fn run_relays(
+    outbox: &Outbox,
+    mut options: RunOptions,
+    telemetry: &Arc<Telemetry>,
+    status: &ProcessStatus,
+    shutdown: &Shutdown,
+) -> Fallible<RunOutcome> {
     let until_caught_up = options.until_caught_up;
     loop {
         status.show(vec![telemetry.clone()]);
@@ -37,14 +66,12 @@ pub(super) async fn run(
             ..RunOptions::default()
         };
         let layout = match new_relay(outbox.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
-            RunOutcome::Stopped => return Ok(false),
-            RunOutcome::CaughtUp => return Ok(true),
+            outcome @ (RunOutcome::Stopped | RunOutcome::CaughtUp(_)) => return Ok(outcome),
             RunOutcome::Closed => continue,
             RunOutcome::Divided(layout) => layout,
         };
-        match shards(outbox, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
-            RunOutcome::Stopped => return Ok(false),
-            RunOutcome::CaughtUp => return Ok(true),
+        match shards(outbox, &layout, until_caught_up, status, shutdown, telemetry.traces()).await? {
+            outcome @ (RunOutcome::Stopped | RunOutcome::CaughtUp(_)) => return Ok(outcome),
             RunOutcome::Closed | RunOutcome::Divided(_) => {}
         }
     }
@@ -112,7 +139,7 @@ async fn shards(
         let Ok(outcome) = end else { continue };
         match (outcome?, &common) {
             (RunOutcome::Stopped, _) => common = RunOutcome::Stopped,
-            (RunOutcome::CaughtUp, RunOutcome::Closed) => common = RunOutcome::CaughtUp,
+            (caught_up @ RunOutcome::CaughtUp(_), RunOutcome::Closed) => common = caught_up,
             _ => {}
         }
     }

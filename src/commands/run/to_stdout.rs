@@ -44,7 +44,7 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
         );
     }
     // The slot may have advanced even if the run fails, so the records are printed in any case.
-    let outcome = super::run(settings.clone(), args.options(settings), Events::default()).await;
+    let outcome = super::run(settings, args, Events::default()).await;
     let read = tokio::task::spawn_blocking(move || consumer::everything(&brokers)).await;
     let mut records = read
         .expect("reading does not panic")

@@ -1,6 +1,6 @@
 //! `walpost setup --install` creates optional SQL objects for the application.
 
-use super::{Setup, step_failed_with};
+use super::{Setup, SetupArgs, step_failed_with};
 use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
 use crate::catalog::{self, ColumnFacts, TableFacts, columns};
 use crate::config::{Outbox, Preset, Settings};
@@ -19,6 +19,15 @@ pub enum OptionalObject {
     Emit,
     /// A constraint on the outbox table that rejects payloads larger than 900,000 bytes
     PayloadLimit,
+    /// A second table, named like the outbox plus _scheduled, whose rows are published when they are due
+    Scheduled,
+}
+
+impl SetupArgs {
+    /// Returns the requested objects that consist of one [`OptionalObject::step`].
+    pub(super) fn single_step_objects(&self) -> Vec<OptionalObject> {
+        self.install.iter().copied().filter(|object| *object != OptionalObject::Scheduled).collect()
+    }
 }
 
 impl OptionalObject {
@@ -50,6 +59,7 @@ impl OptionalObject {
                 let sql = fill(include_str!("../../../sql/123_emit.sql"), &[outbox]);
                 step("function walpost.emit()", sql.replace("'message_prefix'", &quote_literal(prefix)))
             }
+            (OptionalObject::Scheduled, _) => unreachable!("scheduled events have a plan of their own"),
             (OptionalObject::PayloadLimit, _) => {
                 let Some(payload) = payload else {
                     return refuse(
@@ -72,7 +82,7 @@ impl OptionalObject {
 
 impl Setup<'_> {
     pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
-        let objects = &self.args.install;
+        let objects = self.args.single_step_objects();
         if objects.is_empty() {
             return Ok(());
         }
@@ -104,7 +114,7 @@ impl Setup<'_> {
                              sql/124_emit_rights.sql."
                         )?;
                     }
-                    OptionalObject::PayloadLimit => {}
+                    OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
                 }
                 continue;
             }
@@ -129,7 +139,7 @@ impl Setup<'_> {
                      walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
                 )?
             }
-            OptionalObject::Record | OptionalObject::PayloadLimit => {}
+            OptionalObject::Record | OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
             OptionalObject::Emit => {
                 let flush = if catalog::server_version(client).await? >= 170_000 { ", boolean" } else { "" };
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {

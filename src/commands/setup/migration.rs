@@ -19,6 +19,8 @@ impl SetupArgs {
     pub(super) async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
         let session = connect::postgres(settings, APPLICATION_NAME).await.ok();
         let outbox = &Outbox::declared(settings);
+        let client = session.as_ref().map(|(_, session)| &session.client);
+        let scheduled = self.plan_scheduled(client, outbox).await?;
         let first = outbox.reference_table();
         let name = TablePattern::parse(&first.own.name)?.literal();
         let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(&first, &name) };
@@ -50,7 +52,7 @@ impl SetupArgs {
             comment(out, &step.title)?;
             writeln!(out, "{}", step.sql.trim_end())?;
         }
-        Ok(())
+        scheduled.print(out)
     }
 
     fn table_steps(&self, table: &Table, facts: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
@@ -76,7 +78,7 @@ impl SetupArgs {
             let creation = format!("{} {}", step.sql, new_tables::note_statement(table, &name));
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
         }
-        for object in self.install.iter().filter(|_| table.listed.entry == 0) {
+        for object in self.single_step_objects().iter().filter(|_| table.listed.entry == 0) {
             let mapping = columns::mapping(table, facts)?;
             let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
             let mut step = object.step(table, &name, mapping.preset(), payload)?;

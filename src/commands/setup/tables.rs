@@ -21,8 +21,8 @@ use crate::table::days;
 use crate::table::joining::{self, Joined};
 use crate::units::counted;
 
-const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, with that \
-                        role's connection string in WALPOST_DATABASE_URL";
+pub(super) const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, \
+                                   with that role's connection string in WALPOST_DATABASE_URL";
 
 /// A table cannot be added while a relay streams, because that relay's settings do not include it.
 #[derive(Debug, thiserror::Error)]

@@ -276,6 +276,11 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn watch_tables(&mut self, session: &SqlSession) -> Answer<()> {
+        let ControlContext { scheduler, list, outbox, recorded_table, .. } = &mut self.context;
+        if let Some(scheduler) = scheduler {
+            let outbox = list.as_ref().map_or(&**outbox, ListWatch::outbox);
+            within(scheduler.poll(session, outbox, recorded_table)).await?;
+        }
         within(self.context.connectors.poll(session)).await?;
         Ok(within(self.context.tables.poll(session, &self.context.outbox)).await?)
     }

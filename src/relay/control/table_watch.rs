@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
 use crate::diagnosis::Diagnosis;
@@ -15,7 +16,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::status::{Telemetry, WarningKind};
 use crate::store::interval;
 use crate::store::receipts::{self, ReceiptAccess};
-use crate::table::polling_relay::{INSERT_WHEN_DUE, MarkProbe, still_running};
+use crate::table::polling_relay::{MarkProbe, still_running};
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::catalog::lineage::{Lineage, TableParts};
-use crate::catalog::{InspectedTable, TableFacts, row_moves};
+use crate::catalog::{InspectedTable, TableFacts, row_moves, scheduled};
 use crate::config::{Outbox, table_section};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
@@ -122,6 +122,10 @@ impl KnownTables {
     /// name if the table's entry selects it, and otherwise the name in the list.
     pub fn called(&self, relation: &Relation) -> Option<TableName> {
         let Relation { oid, schema, name, .. } = relation;
+        // A pattern may match the name of a scheduled table.
+        if !self.by_oid.contains_key(oid) && scheduled::is_scheduled(relation) {
+            return None;
+        }
         let list = &self.outbox.list;
         let entry = list.entry_of(schema, name);
         let listed = list.with_oid(*oid).or_else(|| list.with_name(schema, name));
@@ -196,9 +200,9 @@ impl KnownTables {
         }
     }
 
-    /// Logs once for each relation that its rows are skipped.
+    /// Logs once for each relation that its rows are skipped. That is expected of scheduled events.
     pub fn warn_of_foreign(&mut self, relation: &Relation) {
-        if self.warned_of.insert(relation.oid) {
+        if self.warned_of.insert(relation.oid) && !scheduled::is_scheduled(relation) {
             let name = some_of(&[TableName::qualified(&relation.schema, &relation.name).to_string()]);
             tracing::warn!(
                 "the rows of {name} are skipped, because that table is not in the settings. If it is an outbox, add the \

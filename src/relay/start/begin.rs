@@ -4,13 +4,14 @@ use tokio::time::Instant;
 
 use super::blocked::{RETRIES, transient};
 use super::{SessionStarter, StartBlocked, StartPlan};
+use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{self, Inspection, TableFacts, synchronous};
 use crate::config::TableState;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{ConnectError, ErrorKind, SqlSession};
 use crate::relay::control::{
     ConnectorWatch, ControlConnection, ControlContext, ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter,
-    ReplicationCheck, StatusWriter, TableWatch,
+    ReplicationCheck, Scheduler, StatusWriter, TableWatch,
 };
 use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::Joiner;
@@ -92,6 +93,13 @@ impl SessionStarter {
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
         let address = self.connector.address_digest().map_err(ConnectError::from)?;
         let topics = TopicNoteWriter::new(&outbox, self.telemetry.clone());
+        let mut scheduler = None;
+        if self.until_caught_up {
+            let outbox_oid = scheduled::streamed_outbox_oid(&outbox, &recorded);
+            self.scheduled_table = ScheduledTable::find(&control, &outbox, outbox_oid).await?;
+        } else {
+            scheduler = Some(Scheduler::new(self.connector.clone(), self.telemetry.clone()));
+        }
         let context = ControlContext {
             outbox,
             server: identity,
@@ -105,6 +113,7 @@ impl SessionStarter {
             connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
             status,
             notes: RecoveryNoteWriter::new(&self.outbox, &plan.tables, address, topics),
+            scheduler,
         };
         // These rows may belong to a history that this server does not have.
         self.receipts.forget_last_rows();

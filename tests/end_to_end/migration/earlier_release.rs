@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use kit::*;
 
 use crate::parking::deferral;
+use crate::scheduled;
 
 const UNMARKED: &str = "published_at is null";
 
@@ -226,4 +227,28 @@ fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
     outbox.use_program(None);
     outbox.catch_up();
     assert_eq!(outbox.published(), "a1 z2 z3 a2 a3");
+}
+
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn after_a_rollback_scheduled_events_wait_for_the_documented_call() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = scheduled::installed(&postgres);
+    scheduled::schedule(&outbox, "1 day", "before called after");
+    scheduled::make_due(&outbox, "before");
+    outbox.catch_up();
+
+    outbox.use_program(Some(release("3dc2f11")));
+    scheduled::make_due(&outbox, "called");
+    outbox.add("ordinary");
+    outbox.run("run --setup --until-caught-up");
+    assert_eq!(outbox.published(), "before ordinary");
+    outbox.sql.execute("SELECT walpost.release_scheduled('outbox_messages')");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "before ordinary called");
+
+    outbox.use_program(None);
+    scheduled::make_due(&outbox, "after");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "before ordinary called after");
 }

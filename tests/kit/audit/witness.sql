@@ -13,8 +13,9 @@ DECLARE
 BEGIN
     RAISE LOG 'cleaned up: %', encode(convert_to(note, charset), 'hex');
 END $$;
+-- The scheduler moves rows into the outbox, which is not cleanup.
 CREATE FUNCTION pg_catalog.audit_is_walpost() RETURNS boolean LANGUAGE sql STABLE
-RETURN current_setting('application_name') ~ '^walpost($| (?!bench|demo))';
+RETURN current_setting('application_name') ~ '^walpost($| (?!bench|demo|scheduler))';
 CREATE FUNCTION pg_catalog.audit_row() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
 BEGIN
     PERFORM audit_note(TG_RELID, OLD::text);

@@ -401,6 +401,22 @@ groups:
           runbook: docs/alerts.md#walpostoldrelayrunning
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostoldrelayrunning'
 
+      - alert: WalpostScheduledRowsLate
+        expr: >-
+          max by (cluster, namespace, job, database, slot) (
+            (walpost_warning{name="scheduled_rows"} == 1)
+            * ignoring (database, slot, name, shard) group_left (database, slot) walpost_relay_info
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled events are late for {{ $labels.slot }} in {{ $labels.database }}"
+          description: >-
+            Due rows remain in the table of scheduled events, because the outbox rejects them or the relay cannot move
+            them. Run `walpost doctor` to see the cause.
+          runbook: docs/alerts.md#walpostscheduledrowslate
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostscheduledrowslate'
+
       # Short-lived certificates are renewed late by design, so less than a fifth of the lifetime must remain too.
       - alert: WalpostCertificateEnds
         expr: >-

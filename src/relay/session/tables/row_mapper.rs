@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::transaction_ids::TransactionIdCheck;
 use super::{KnownTables, StreamMappings};
+use crate::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{PoisonReason, is_ahead, row_id};
@@ -77,7 +78,7 @@ impl RowMapper {
                         self.early_warned_at = Some(now);
                         tracing::warn!(
                             "rows are published although their available_at is more than a minute in the future ({}): \
-                             walpost publishes a row when it commits; write such rows when they are due",
+                             {INSERT_WHEN_DUE}",
                             message.describe()
                         );
                     }

@@ -1,0 +1,235 @@
+-- Scheduled events wait in a second table, and become ordinary inserts into the outbox when they are due:
+--
+--   INSERT INTO outbox_messages_scheduled (aggregate_type, aggregate_id, event_type, payload, available_at)
+--   VALUES ('order', '4711', 'PaymentExpired', '{}', now() + interval '1 day');
+--
+-- `walpost setup --install scheduled` replaces the names of both tables. The statements can run repeatedly, and in a
+-- transaction. The table is in the outbox's schema, so that dropping the schema walpost loses no event.
+DO $walpost_scheduled$
+BEGIN
+    -- Every call reads the index entries of released rows until a vacuum removes them, so autovacuum starts early.
+    CREATE TABLE outbox_messages_scheduled (LIKE outbox_messages INCLUDING ALL) WITH (
+        autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0.004, vacuum_index_cleanup = on);
+    ALTER TABLE outbox_messages_scheduled
+        DROP COLUMN IF EXISTS available_at,
+        ADD COLUMN available_at     timestamptz NOT NULL,
+        ADD COLUMN release_order    bigint GENERATED ALWAYS AS IDENTITY,
+        ADD COLUMN release_error    text,
+        ADD COLUMN release_retry_at timestamptz;
+
+    -- Rejected rows have their own index, so that the search for other rows never has to read them.
+    CREATE INDEX ON outbox_messages_scheduled (available_at, release_order) WHERE release_retry_at IS NULL;
+    CREATE INDEX ON outbox_messages_scheduled (available_at, release_order, release_retry_at)
+        WHERE release_retry_at IS NOT NULL;
+
+    -- Without a primary key, a publication FOR ALL TABLES would make every UPDATE and DELETE fail.
+    IF NOT EXISTS (SELECT FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid
+                   WHERE c.reltype = pg_typeof(NULL::outbox_messages_scheduled) AND i.indisprimary) THEN
+        ALTER TABLE outbox_messages_scheduled ADD PRIMARY KEY (release_order);
+    END IF;
+
+    -- LIKE does not copy row security, and whoever can write this table can publish events.
+    IF (SELECT relrowsecurity FROM pg_class WHERE reltype = pg_typeof(NULL::outbox_messages)) THEN
+        ALTER TABLE outbox_messages_scheduled ENABLE ROW LEVEL SECURITY;
+    END IF;
+EXCEPTION WHEN duplicate_table THEN
+    -- This fails if the name belongs to an unrelated table.
+    PERFORM (NULL::outbox_messages_scheduled).release_retry_at;
+END
+$walpost_scheduled$;
+
+-- Moves up to 1,000 due rows into the outbox, and skips those that another transaction has locked. created_at names the
+-- outbox's column for the creation time. overdue_seconds belongs to the oldest due row that remains, and is NULL if there
+-- is none. Call the function in a transaction of its own.
+--
+-- released omits rejected rows, so it does not show whether more rows are ready. For that purpose, the function sets
+-- walpost.batch_was_full until the end of the transaction.
+CREATE OR REPLACE FUNCTION walpost.release_scheduled(
+    outbox              regclass,
+    created_at          name DEFAULT 'created_at',
+    OUT released        integer,
+    OUT overdue_seconds float8
+)
+LANGUAGE plpgsql VOLATILE SECURITY INVOKER
+-- This is below the default deadlock_timeout, so that the release gives way to a migration.
+SET lock_timeout = '500ms'
+-- A policy must cause an error instead of hiding due rows.
+SET row_security = off
+-- The statistics of a queue are usually outdated, so they must not decide the plans.
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+AS $walpost_release$
+DECLARE
+    batch_size CONSTANT integer := 1000;
+    scheduled CONSTANT regclass := (
+        SELECT format('%s.%I', relnamespace::regnamespace, relname || '_scheduled') FROM pg_class WHERE oid = outbox);
+
+    -- Before Postgres 17, subtracting the timestamps themselves would fail for -infinity.
+    measure_delay CONSTANT text := format($sql$
+        SELECT date_part('epoch', now()) - date_part('epoch', least(
+            (SELECT available_at FROM %1$s WHERE available_at <= now() AND release_retry_at IS NULL
+             ORDER BY available_at LIMIT 1),
+            (SELECT available_at FROM %1$s WHERE available_at <= now() AND release_retry_at IS NOT NULL
+             ORDER BY available_at LIMIT 1)))
+        $sql$, scheduled);
+
+    find_ready_row CONSTANT text := format($sql$
+        SELECT EXISTS (SELECT FROM %1$s WHERE available_at <= now() AND release_retry_at IS NULL)
+            OR EXISTS (SELECT FROM %1$s WHERE available_at <= now() AND release_retry_at <= now())
+        $sql$, scheduled);
+
+    -- Rejected rows get only the part of the batch that the others leave. $1 the size of the batch.
+    lock_batch CONSTANT text := format($sql$
+        WITH untried AS (
+            SELECT ctid, available_at, release_order FROM %1$s WHERE available_at <= now() AND release_retry_at IS NULL
+            ORDER BY available_at, release_order LIMIT $1 FOR UPDATE SKIP LOCKED
+        ), retried AS (
+            SELECT ctid, available_at, release_order FROM %1$s WHERE available_at <= now() AND release_retry_at <= now()
+            ORDER BY available_at, release_order LIMIT $1 - (SELECT count(*) FROM untried) FOR UPDATE SKIP LOCKED
+        )
+        SELECT ARRAY(SELECT ctid FROM (TABLE untried UNION ALL TABLE retried) due ORDER BY available_at, release_order)
+        $sql$, scheduled);
+
+    -- A failed attempt gives up its locks, so a row may since have been cancelled, rescheduled or locked. IS TRUE keeps
+    -- the planner from using an index on available_at. $1 some rows of the batch.
+    is_still_due CONSTANT text := format($sql$
+        ctid = ANY (ARRAY(SELECT ctid FROM %s WHERE ctid = ANY ($1) FOR UPDATE SKIP LOCKED))
+        AND (available_at <= now()) IS TRUE
+        $sql$, scheduled);
+
+    -- The pause is as long as the row is overdue, so it doubles without a counter. $2 the error message.
+    reject_row CONSTANT text := format($sql$
+        UPDATE %s
+        SET release_error = $2,
+            release_retry_at = now() + greatest(interval '5 s', now() - greatest(available_at, now() - interval '5 min'))
+        WHERE %s
+        $sql$, scheduled, is_still_due);
+
+    has_ready_row     boolean;
+    move_rows         text;
+    target_columns    text;
+    source_values     text;
+    only_in_scheduled name;
+    only_in_outbox    name;
+
+    batch        tid[];
+    attempt      tid[];
+    attempt_size integer := batch_size;
+    finished     integer := 0;
+    moved        integer;
+    unrecorded   integer := 0;
+BEGIN
+    released := 0;
+    EXECUTE measure_delay INTO overdue_seconds;
+    IF overdue_seconds IS NULL THEN
+        RETURN;
+    END IF;
+
+    -- All due rows may be waiting for their next attempt.
+    EXECUTE find_ready_row INTO has_ready_row;
+    IF NOT has_ready_row THEN
+        RETURN;
+    END IF;
+
+    -- Concurrent calls, such as those of several shards, could commit their batches out of order.
+    IF NOT pg_try_advisory_xact_lock(hashtext('walpost scheduled'), outbox::oid::integer) THEN
+        RETURN;
+    END IF;
+
+    -- The columns are matched by name. The lock keeps them from changing before the move.
+    EXECUTE format('LOCK TABLE ONLY %s IN ROW EXCLUSIVE MODE', outbox);
+    WITH scheduled_columns AS (
+        SELECT attname FROM pg_attribute WHERE attrelid = scheduled AND attnum > 0 AND NOT attisdropped
+    ), outbox_columns AS (
+        SELECT a.attname,
+               a.attidentity <> '' OR a.attgenerated <> '' AS is_generated,
+               coalesce(nullif(t.typbasetype, 0), t.oid)::regtype AS base_type,
+               pg_get_expr(d.adbin, d.adrelid) AS default_value,
+               a.attnum = ANY (p.partattrs) AS is_partition_key
+        FROM pg_attribute a
+        JOIN pg_type t ON t.oid = a.atttypid
+        LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
+        LEFT JOIN pg_partitioned_table p ON p.partrelid = a.attrelid
+        WHERE a.attrelid = outbox AND a.attnum > 0 AND NOT a.attisdropped
+    ), shared_columns AS (
+        -- Recovery, pruning and partitions expect sequence ids, transaction ids and the creation time to describe the
+        -- insert into the outbox. A column without a source gets its default.
+        SELECT attname, CASE
+            WHEN is_generated THEN NULL
+            WHEN is_number AND default_value ~ '(nextval|pg_current_xact_id|txid_current)[(]' THEN NULL
+            WHEN default_value = 'clock_timestamp()' THEN NULL
+            WHEN attname = created_at AND is_time THEN 'now()'
+            WHEN attname = created_at AND default_value IS NOT NULL THEN NULL
+            WHEN is_partition_key AND is_time AND default_value IS NOT NULL THEN NULL
+            ELSE quote_ident(attname)
+        END AS source
+        FROM outbox_columns JOIN scheduled_columns USING (attname),
+        LATERAL (SELECT base_type = ANY ('{int2, int4, int8, numeric, xid8}'::regtype[]) AS is_number,
+                        base_type = ANY ('{date, timestamp, timestamptz}'::regtype[]) AS is_time) kind
+    )
+    SELECT string_agg(quote_ident(attname), ', ' ORDER BY attname),
+           string_agg(source, ', ' ORDER BY attname),
+           (SELECT min(attname) FROM scheduled_columns
+            WHERE attname NOT IN (SELECT attname FROM outbox_columns)
+              AND attname NOT IN ('available_at', 'release_order', 'release_error', 'release_retry_at')),
+           (SELECT min(attname) FROM outbox_columns WHERE attname NOT IN (SELECT attname FROM scheduled_columns))
+    INTO target_columns, source_values, only_in_scheduled, only_in_outbox
+    FROM shared_columns WHERE source IS NOT NULL;
+
+    -- A column may have been renamed in one table, and its values would then be lost.
+    IF only_in_scheduled IS NOT NULL AND only_in_outbox IS NOT NULL THEN
+        RAISE undefined_column USING MESSAGE = format(
+            'only %s has the column %I, and only %s has %I; apply the migration to both tables',
+            scheduled, only_in_scheduled, outbox, only_in_outbox);
+    END IF;
+
+    move_rows := format($sql$
+        WITH due AS (DELETE FROM %s WHERE %s RETURNING *)
+        INSERT INTO %s (%s) SELECT %s FROM due ORDER BY due.available_at, due.release_order
+        $sql$, scheduled, is_still_due, outbox, target_columns, source_values);
+
+    -- A deferred constraint would fail at the commit, where one row would stop all others.
+    SET CONSTRAINTS ALL IMMEDIATE;
+
+    -- The first attempt moves the whole batch. After a failure, the attempts begin with one row and double in size,
+    -- which finds the rejected rows with few subtransactions.
+    LOOP
+        BEGIN
+            -- Locking a row outside the subtransaction that deletes it would create a multixact.
+            IF batch IS NULL THEN
+                EXECUTE lock_batch INTO batch USING batch_size;
+            END IF;
+            attempt := batch[finished + 1 : finished + attempt_size];
+            EXIT WHEN cardinality(attempt) = 0;
+            EXECUTE move_rows USING attempt;
+            GET DIAGNOSTICS moved = ROW_COUNT;
+            released := released + moved;
+            finished := finished + cardinality(attempt);
+            attempt_size := attempt_size * 2;
+        EXCEPTION
+            -- These classes of errors do not depend on the row. They include missing privileges and lock timeouts.
+            WHEN syntax_error_or_access_rule_violation OR object_not_in_prerequisite_state OR transaction_rollback
+                OR invalid_transaction_state OR insufficient_resources OR system_error OR internal_error THEN
+                RAISE;
+            WHEN OTHERS OR assert_failure THEN
+                IF batch IS NULL THEN
+                    RAISE;
+                END IF;
+                attempt_size := 1;
+                CONTINUE WHEN cardinality(attempt) > 1;
+                finished := finished + 1;
+                BEGIN
+                    EXECUTE reject_row USING attempt, SQLERRM;
+                EXCEPTION WHEN integrity_constraint_violation OR data_exception OR plpgsql_error THEN
+                    -- A NOT VALID constraint or a trigger on both tables also rejects the update. The next call tries
+                    -- the row again.
+                    unrecorded := unrecorded + 1;
+                END;
+        END;
+    END LOOP;
+
+    PERFORM set_config('walpost.batch_was_full', (finished = batch_size AND unrecorded < finished)::text, true);
+    EXECUTE measure_delay INTO overdue_seconds;
+END
+$walpost_release$;

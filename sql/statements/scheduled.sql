@@ -1,0 +1,80 @@
+-- name: find
+-- Finds the scheduled table of the outbox with the oid $1, and locks neither. Returns its oid and the outbox's columns.
+SELECT scheduled.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = $1::oid AND attnum > 0 ORDER BY attnum)
+FROM pg_class scheduled
+WHERE (relname, relnamespace) = (SELECT (relname || '_scheduled')::name, relnamespace FROM pg_class WHERE oid = $1::oid)
+  AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
+
+-- name: among
+-- $1 the oids of some tables.
+SELECT attrelid FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attname = 'release_retry_at'
+
+-- name: is_name_taken
+-- Returns whether a name belongs to anything but a scheduled table. $1 the qualified name.
+SELECT (to_regclass($1::text) IS NOT NULL OR to_regtype($1::text) IS NOT NULL)
+   AND (SELECT count(*) < 4 FROM pg_attribute WHERE attrelid = to_regclass($1::text)
+        AND attname IN ('available_at', 'release_order', 'release_error', 'release_retry_at'))
+
+-- name: grants
+-- Lets the role relay release scheduled events, if the table exists. The outbox need not own the sequence of a default.
+DECLARE sequence regclass;
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(scheduled_text) AND attname = 'release_retry_at') THEN
+        RETURN;
+    END IF;
+    GRANT SELECT, UPDATE, DELETE ON TABLE outbox_messages_scheduled TO relay;
+    GRANT INSERT ON TABLE outbox_messages TO relay;
+    IF NOT has_function_privilege(relay_text, to_regprocedure('walpost.release_scheduled(regclass, name)'), 'EXECUTE') THEN
+        GRANT EXECUTE ON FUNCTION walpost.release_scheduled(regclass, name) TO relay;
+    END IF;
+    FOR sequence IN
+        SELECT seqrelid FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid
+        WHERE refclassid = 'pg_class'::regclass AND refobjid = outbox_text::regclass
+        UNION
+        SELECT seqrelid FROM pg_sequence JOIN pg_depend ON refclassid = 'pg_class'::regclass AND refobjid = seqrelid
+        WHERE classid = 'pg_attrdef'::regclass AND objid IN (SELECT oid FROM pg_attrdef WHERE adrelid = outbox_text::regclass)
+    LOOP
+        EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO ' || quote_ident(relay_text);
+    END LOOP;
+END
+
+-- name: release
+-- $1 the outbox's oid, $2 its creation column, $3 a slot or NULL. Postgres evaluates the condition first, so nothing is
+-- released if the relay has yet to notice that its stream has ended, or if this connection has reached another server.
+SELECT released, overdue_seconds, current_setting('walpost.batch_was_full', true) IS NOT DISTINCT FROM 'true'
+FROM walpost.release_scheduled($1::oid::regclass, $2::text::name)
+WHERE $3::text IS NULL
+   OR EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $3::text AND active)
+
+-- name: has_function
+SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost'))
+
+-- name: access
+-- Returns whether the role $1 has the privileges for a release, and whether row security applies to it. $2 the outbox's
+-- oid, $3 that of the scheduled table.
+SELECT has_table_privilege(r.oid, $2::oid, 'INSERT') AND has_table_privilege(r.oid, $3::oid, 'SELECT')
+       AND has_table_privilege(r.oid, $3::oid, 'UPDATE') AND has_table_privilege(r.oid, $3::oid, 'DELETE'),
+       NOT (r.rolsuper OR r.rolbypassrls) AND EXISTS (
+           SELECT FROM pg_class c WHERE c.oid IN ($2::oid, $3::oid) AND c.relrowsecurity
+           AND (c.relforcerowsecurity OR NOT pg_has_role(r.oid, c.relowner, 'USAGE')))
+FROM pg_roles r WHERE r.rolname = $1::text
+
+-- name: late_rows
+-- Counts the untried rows that are $1 seconds overdue, and the due rows that were rejected, each up to $2.
+SELECT (SELECT count(*) FROM (
+            SELECT FROM outbox_messages_scheduled
+            WHERE release_retry_at IS NULL AND available_at <= now() - make_interval(secs => $1::float8)
+            ORDER BY available_at LIMIT $2::int8) overdue),
+       (SELECT count(*) FROM (
+            SELECT FROM outbox_messages_scheduled WHERE release_retry_at IS NOT NULL AND available_at <= now()
+            ORDER BY available_at LIMIT $2::int8) rejected)
+
+-- name: rows
+-- Lists up to $1 selected rows in the order of their release. `ScheduledRowFacts` describes the fields.
+SELECT json_build_object(
+           'created_ms', CASE WHEN isfinite(row_created_at) THEN (extract(epoch FROM row_created_at) * 1000)::int8 END,
+           'available_at', coalesce(to_char(available_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"'), available_at::text),
+           'is_due', available_at <= now(),
+           'is_rejected', release_retry_at IS NOT NULL)::text,
+       ARRAY[column_values]
+FROM outbox_messages_scheduled WHERE is_selected ORDER BY available_at, release_order LIMIT $1::int8

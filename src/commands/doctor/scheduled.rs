@@ -1,0 +1,102 @@
+//! Checks that scheduled events can be released, and reports those that are overdue or were rejected.
+
+use super::rows::SCHEDULE;
+use super::{CheckResult, CheckSeverity};
+use crate::catalog::scheduled::{self, ScheduledTable};
+use crate::catalog::{self, TableFacts};
+use crate::config::Table;
+use crate::diagnosis::ErrorChainText as _;
+use crate::names::quote_ident;
+use crate::postgres::{Client, QueryError, grants_command_for};
+use crate::table::days;
+use crate::table::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, REINSTALL, has_function};
+use crate::units::counted;
+
+const WHY: &str = "a scheduled event is published only after it has moved into the outbox";
+/// The columns that the outbox need not have.
+const OWN_COLUMNS: [&str; 4] = ["available_at", "release_order", "release_error", "release_retry_at"];
+
+pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
+    let mut checks: Vec<CheckResult> = super::table::schedule(table, facts).into_iter().collect();
+    if !scheduled::is_supported(table) {
+        return Ok(checks);
+    }
+    let Some(scheduled) = ScheduledTable::find(client, &table.outbox, facts.oid).await? else { return Ok(checks) };
+    checks.retain(|check| check.outcome != CheckSeverity::Ok);
+    if !has_function(client).await? {
+        let saw = format!("{} exists, but the function walpost.release_scheduled() does not", scheduled.name);
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, REINSTALL));
+    }
+    for role in days::relay_roles(client, facts).await? {
+        checks.extend(access(client, &scheduled, &role).await?);
+    }
+    if let Some(own) = catalog::tables_with_oids(client, &[scheduled.oid]).await?.first() {
+        checks.extend(columns(facts, own));
+    }
+    match scheduled.late_rows(client).await {
+        Ok(rows) => checks.extend(late_rows(&scheduled, &rows)),
+        Err(error) => checks.push(CheckResult::skip(SCHEDULE, error.text())),
+    }
+    if checks.is_empty() {
+        checks.push(CheckResult::ok(SCHEDULE, format!("no row of {} is late", scheduled.name)));
+    }
+    Ok(checks)
+}
+
+async fn access(client: &Client, scheduled: &ScheduledTable, role: &str) -> Result<Vec<CheckResult>, QueryError> {
+    let access = scheduled.access(client, role).await?;
+    let mut checks = Vec::new();
+    if !access.has_privileges {
+        let saw = format!("role {role} may not release the rows of {}", scheduled.name);
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, format!("run `{}` as the owner", grants_command_for(role))));
+    }
+    if access.has_row_security {
+        let saw = format!("row security keeps role {role} from releasing the rows of {}", scheduled.name);
+        let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", quote_ident(role));
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, remedy));
+    }
+    Ok(checks)
+}
+
+/// Reports a migration that has changed only one of the tables, even if no row is due yet.
+fn columns(outbox: &TableFacts, scheduled: &TableFacts) -> Option<CheckResult> {
+    let (saw, why) = match (extra_columns(outbox, scheduled), extra_columns(scheduled, outbox)) {
+        (None, None) => return None,
+        (Some(extra), None) => (extra, "a released row gets the default there, or is rejected if a value is required"),
+        (None, Some(extra)) => (extra, "these values are discarded when a row is released"),
+        (Some(one), Some(other)) => {
+            (format!("{one}, and {other}"), "no row is released, because a renamed column would lose its values")
+        }
+    };
+    Some(CheckResult::warn(SCHEDULE, saw, why, "apply the migration to both tables"))
+}
+
+fn extra_columns(table: &TableFacts, other: &TableFacts) -> Option<String> {
+    let names = table.columns.iter().map(|column| column.name.as_str());
+    let extra: Vec<String> =
+        names.filter(|name| !other.has_column(name) && !OWN_COLUMNS.contains(name)).map(quote_ident).collect();
+    if extra.is_empty() {
+        return None;
+    }
+    Some(format!("{} lacks {} of {}", other.sql(), extra.join(", "), table.sql()))
+}
+
+fn late_rows(scheduled: &ScheduledTable, rows: &LateRows) -> Vec<CheckResult> {
+    let amount = |rows: i64, noun| {
+        let bound = if rows >= COUNTED_MAX { "at least " } else { "" };
+        format!("{bound}{}", counted(rows.unsigned_abs(), noun))
+    };
+    let name = &scheduled.name;
+    let mut checks = Vec::new();
+    if rows.rejected > 0 {
+        let saw = format!("the outbox has rejected {} of {name}", amount(rows.rejected, "row"));
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, scheduled.rejection_remedy()));
+    }
+    if rows.overdue > 0 {
+        let saw = format!("{name} has {} overdue by more than {LATE_SECONDS} seconds", amount(rows.overdue, "row"));
+        let remedy = "check with `walpost status` that a relay of version 0.6.0 or later is streaming, and see its \
+                      warnings; a row also waits while a transaction has locked it";
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, remedy));
+    }
+    checks
+}

@@ -1,0 +1,90 @@
+//! Collects the wanted events that wait in the scheduled table.
+
+use bytes::Bytes;
+
+use super::EVENTS_MAX;
+use super::database::Findings;
+use super::event::{Event, Fate};
+use crate::catalog::scheduled::{self, ScheduledTable};
+use crate::catalog::{InspectedTable, columns};
+use crate::diagnosis::Diagnosis;
+use crate::failure::Fallible;
+use crate::message::router::Router;
+use crate::postgres::Client;
+use crate::store::interval::integer_id;
+use crate::table::scheduled::ScheduledRowFacts;
+
+/// Scheduled events come last, and must not displace all others.
+const SCHEDULED_MAX: usize = EVENTS_MAX / 2;
+
+impl Findings {
+    /// Returns the events of a table's scheduled table. If that cannot be read, this adds a doubt.
+    pub(super) async fn scheduled_events(
+        &mut self,
+        client: &Client,
+        inspected: &InspectedTable,
+    ) -> Fallible<Vec<Event>> {
+        let InspectedTable { table, facts, .. } = inspected;
+        if !scheduled::is_supported(table) {
+            return Ok(Vec::new());
+        }
+        let Some(scheduled) = ScheduledTable::find(client, &table.outbox, facts.oid).await? else {
+            return Ok(Vec::new());
+        };
+        let mut events = self.read_scheduled(client, inspected, &scheduled).await.unwrap_or_else(|error| {
+            self.doubts.insert(format!("{} was not searched: {error}", scheduled.name));
+            Vec::new()
+        });
+        if events.len() > SCHEDULED_MAX {
+            events.truncate(SCHEDULED_MAX);
+            self.doubts.insert(format!("only the next {SCHEDULED_MAX} events of {} are shown", scheduled.name));
+        }
+        Ok(events)
+    }
+
+    async fn read_scheduled(
+        &self,
+        client: &Client,
+        InspectedTable { table, facts, .. }: &InspectedTable,
+        scheduled: &ScheduledTable,
+    ) -> Fallible<Vec<Event>> {
+        let mapping = columns::mapping(table, facts)?;
+        // A row gets its integer id at the release.
+        if self.criteria.ids.is_some() && integer_id(facts, &mapping).is_some() {
+            return Ok(Vec::new());
+        }
+        let condition = self.condition(facts, &mapping)?;
+        let mut router = Router::of_table(table)?;
+        // A copy does not keep the whole row in memory.
+        let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
+        let mut events = Vec::new();
+        for (row, known) in scheduled.rows(client, &mapping, &condition, SCHEDULED_MAX as i64 + 1).await? {
+            router.bind(&row.relation, &mapping)?;
+            let readable = mapping.readable(&row);
+            events.push(Event {
+                table: Some(scheduled.name.clone()),
+                time_ms: known.created_ms,
+                key: router.key(&readable, &row).map(copy),
+                topic: router.topic(&readable, &row).ok().map(|topic| topic.to_string()),
+                message_id: Some(copy(readable.message_id)),
+                event_type: readable.event_type.map(copy),
+                aggregate_id: readable.aggregate_id.map(copy),
+                stated: Some((Fate::Scheduled, self.why_waiting(scheduled, &known))),
+                scheduled_for: Some(known.available_at),
+                ..Event::default()
+            });
+        }
+        Ok(events)
+    }
+
+    fn why_waiting(&self, scheduled: &ScheduledTable, row: &ScheduledRowFacts) -> Diagnosis {
+        if !row.is_due {
+            return Diagnosis::new(format!("the row waits in {} until it is due", scheduled.name), "");
+        }
+        if row.is_rejected {
+            return Diagnosis::new("the row is due, but the outbox has rejected it", scheduled.rejection_remedy());
+        }
+        let Diagnosis { reason, remedy } = &self.relay.waiting;
+        Diagnosis::new(format!("the row is due, but {reason}"), remedy)
+    }
+}

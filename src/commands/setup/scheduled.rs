@@ -1,0 +1,160 @@
+//! Plans what `setup` does for scheduled events: `--install scheduled`, and the privileges that `--grants` then adds.
+
+use std::io::Write;
+
+use super::print::comment;
+use super::{OptionalObject, Setup, SetupArgs};
+use crate::catalog::scheduled::{self, CatalogEntry};
+use crate::catalog::setup_plan::{SetupObjectKind, SetupStep};
+use crate::catalog::{self, TableFacts};
+use crate::config::Outbox;
+use crate::failure::Fallible;
+use crate::names::{TableName, quote_ident, quote_literal};
+use crate::operations::slot_admin::refuse;
+use crate::pgoutput::oid::TIMES;
+use crate::postgres::Client;
+use crate::sql::{block, fill};
+use crate::table::creation_time;
+
+/// Postgres truncates a longer name.
+const NAME_BYTES_MAX: usize = 63;
+
+/// The steps follow all others, so that the new table copies a payload limit that is installed with it.
+#[derive(Default)]
+pub(super) struct ScheduledPlan {
+    steps: Vec<SetupStep>,
+    warning: Option<String>,
+}
+
+impl ScheduledPlan {
+    pub(super) fn print(&self, out: &mut dyn Write) -> Fallible {
+        for step in &self.steps {
+            writeln!(out)?;
+            comment(out, &step.title)?;
+            writeln!(out, "{}", step.script())?;
+        }
+        if let Some(warning) = &self.warning {
+            comment(out, warning)?;
+        }
+        Ok(())
+    }
+}
+
+impl SetupArgs {
+    /// Fails if the table must not be installed. The outbox need not exist yet, and `--print` may have no client.
+    pub(super) async fn plan_scheduled(&self, client: Option<&Client>, outbox: &Outbox) -> Fallible<ScheduledPlan> {
+        let installs = self.install.contains(&OptionalObject::Scheduled);
+        let mut plan = ScheduledPlan::default();
+        if !installs && self.grants.is_none() {
+            return Ok(plan);
+        }
+        let Some(named) = outbox.list.entries()[0].pattern.exact() else {
+            if installs {
+                let reason = "scheduled events belong to one table, but postgres.table is a pattern";
+                return refuse(reason, "name that table in postgres.table, and move the pattern to a [tables] section");
+            }
+            return Ok(plan);
+        };
+        let mut facts = match client {
+            Some(client) => catalog::recorded_table(client, outbox).await?,
+            None => TableFacts { name: named.name.clone(), ..TableFacts::default() },
+        };
+        // Such a script creates a missing outbox without regard to the search path.
+        let is_portable_script = client.is_none() || self.without_slot;
+        if is_portable_script && facts.oid == 0 {
+            facts.schema = named.schema.clone().unwrap_or_else(|| "public".to_owned());
+        }
+        let name = scheduled::name_for(&facts.table_name());
+        if installs {
+            check(client, outbox, &facts, &name).await?;
+            plan.steps.push(creation(&facts.sql(), &name.to_string()));
+            plan.warning = zone_warning(client).await?;
+        }
+        let may_exist = match client {
+            Some(client) => installs || CatalogEntry::read(client, facts.oid).await?.is_some(),
+            None => true,
+        };
+        if may_exist && let Some(role) = &self.grants {
+            plan.steps.push(grants(&facts.sql(), &name.to_string(), role));
+        }
+        Ok(plan)
+    }
+}
+
+impl Setup<'_> {
+    pub(super) async fn apply_scheduled(&mut self, outbox: &Outbox, plan: &ScheduledPlan) -> Fallible {
+        if self.args.print {
+            return plan.print(self.out);
+        }
+        for step in &plan.steps {
+            if step.kind == SetupObjectKind::Grants {
+                self.run_grants(step, &catalog::recorded_table(self.client, outbox).await?).await?;
+            } else {
+                self.run_step(step, None).await.map_err(|error| error.if_not_permitted(super::tables::AS_OWNER))?;
+            }
+        }
+        if let Some(warning) = &plan.warning {
+            writeln!(self.out, "{warning}")?;
+        }
+        Ok(())
+    }
+}
+
+async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, name: &TableName) -> Fallible {
+    if name.name.len() > NAME_BYTES_MAX {
+        return refuse(
+            format!("the name of the table {name} would exceed the limit of {NAME_BYTES_MAX} bytes"),
+            "give the outbox a shorter name",
+        );
+    }
+    if let Some(entry) = outbox.list.entry_of(&facts.schema, &name.name) {
+        let setting = &outbox.list.entries()[entry].settings.name;
+        let kind = if outbox.list.is_pattern(entry) { "pattern" } else { "section" };
+        return refuse(
+            format!("the {kind} {setting} matches {name}, whose rows an earlier release would publish at once"),
+            format!("change the {kind} so that it does not match that name"),
+        );
+    }
+    if let Some(column) = facts.column("available_at")
+        && !TIMES.contains(&column.value_type_oid)
+    {
+        return refuse(
+            format!("available_at of {} has the type {}, which is not a timestamp", facts.sql(), column.type_name),
+            "rename that column, or change its type to timestamptz",
+        );
+    }
+    if let Some(client) = client
+        && scheduled::is_name_taken(client, name).await?
+    {
+        return refuse(format!("{name} exists, and is not a table of scheduled events"), "rename it");
+    }
+    Ok(())
+}
+
+fn creation(outbox: &str, scheduled: &str) -> SetupStep {
+    let words = [("outbox_messages", outbox), ("outbox_messages_scheduled", scheduled)];
+    let title = format!("table {scheduled} and function walpost.release_scheduled()");
+    SetupStep::todo(SetupObjectKind::Piece, title, fill(include_str!("../../../sql/125_scheduled.sql"), &words))
+}
+
+fn grants(outbox: &str, scheduled: &str, role: &str) -> SetupStep {
+    let words = [
+        ("outbox_messages", outbox),
+        ("outbox_text", &quote_literal(outbox)),
+        ("outbox_messages_scheduled", scheduled),
+        ("scheduled_text", &quote_literal(scheduled)),
+        ("relay", &quote_ident(role)),
+        ("relay_text", &quote_literal(role)),
+    ];
+    let title = format!("relay privileges for role {} on {scheduled}", quote_ident(role));
+    SetupStep::todo(SetupObjectKind::Grants, title, block(statement!(scheduled, grants), &words))
+}
+
+async fn zone_warning(client: Option<&Client>) -> Fallible<Option<String>> {
+    let Some(client) = client else { return Ok(None) };
+    let Some(zone) = creation_time::zone_unless_utc(client).await? else { return Ok(None) };
+    Ok(Some(format!(
+        "warning: an available_at without an offset is read in the time zone of the application's session, which is \
+         {zone} by default; write each time with its offset"
+    )))
+}

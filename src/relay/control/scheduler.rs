@@ -1,0 +1,146 @@
+//! Releases scheduled events, on a connection of its own so that checkpoints never wait for it.
+//!
+//! Rows must be released only while this relay streams, because a first `setup` or an accepted gap skips whatever the
+//! outbox has received before. The task therefore ends with the session.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::catalog::TableFacts;
+use crate::catalog::scheduled::{self, CatalogEntry, ScheduledTable};
+use crate::config::{Outbox, Settings};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::postgres::query::within;
+use crate::postgres::{Client, Connector, ErrorKind, QueryError, SqlSession};
+use crate::status::{State, Telemetry, WarningKind};
+use crate::store::checkpoint;
+use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE};
+
+const RELEASE_EVERY: Duration = Duration::from_secs(1);
+/// After this time, the connection is replaced. It allows for a batch of large payloads.
+const RELEASE_WITHIN: Duration = Duration::from_secs(60);
+
+/// Runs the releasing task while the outbox has a scheduled table. Dropping it ends the task.
+pub struct Scheduler {
+    connector: Connector,
+    telemetry: Arc<Telemetry>,
+    running: Option<RunningTask>,
+}
+
+struct RunningTask {
+    entry: CatalogEntry,
+    table_name: String,
+    handle: JoinHandle<()>,
+}
+
+impl Drop for RunningTask {
+    fn drop(&mut self) {
+        self.handle.abort();
+    }
+}
+
+impl Scheduler {
+    pub fn new(connector: Connector, telemetry: Arc<Telemetry>) -> Scheduler {
+        Scheduler { connector, telemetry, running: None }
+    }
+
+    /// Looks the table up in the catalog, and starts, replaces or ends the task accordingly.
+    pub(super) async fn poll(
+        &mut self,
+        client: &Client,
+        outbox: &Outbox,
+        recorded: &TableFacts,
+    ) -> Result<(), QueryError> {
+        let outbox_oid = scheduled::streamed_outbox_oid(outbox, recorded);
+        let Some(entry) = CatalogEntry::read(client, outbox_oid).await? else {
+            if let Some(ended) = self.running.take() {
+                tracing::warn!(
+                    "scheduled events are no longer released, because {} or its outbox was dropped or renamed",
+                    ended.table_name
+                );
+            }
+            return Ok(());
+        };
+        if self.running.as_ref().is_some_and(|running| running.entry == entry) {
+            return Ok(());
+        }
+        let Some(table) = ScheduledTable::find(client, outbox, outbox_oid).await? else { return Ok(()) };
+        tracing::info!("releasing the scheduled events of {}", table.name);
+        let table_name = table.name.clone();
+        let task = ReleaseTask {
+            connector: self.connector.clone(),
+            telemetry: self.telemetry.clone(),
+            settings: outbox.settings(),
+            table,
+        };
+        self.running = Some(RunningTask { entry, table_name, handle: tokio::spawn(task.run()) });
+        Ok(())
+    }
+}
+
+struct ReleaseTask {
+    connector: Connector,
+    telemetry: Arc<Telemetry>,
+    settings: Arc<Settings>,
+    table: ScheduledTable,
+}
+
+impl ReleaseTask {
+    async fn run(self) {
+        loop {
+            match self.connect().await {
+                Ok(session) => {
+                    while let Some(pause) = self.release(&session).await {
+                        sleep(pause).await;
+                    }
+                }
+                Err(problem) => self.warn(&problem),
+            }
+            sleep(RELEASE_EVERY).await;
+        }
+    }
+
+    async fn connect(&self) -> Result<SqlSession, Diagnosis> {
+        let connected = self.connector.sql(APPLICATION_NAME).await;
+        let session = connected.map_err(|error| self.table.cannot_release(&error.text(), error.remedy()))?;
+        // Postgres streams a transaction only once it is flushed, so an asynchronous commit would delay the events.
+        let durable = within(checkpoint::make_durable(&session, self.settings.postgres.wait_until_visible)).await;
+        durable.map_err(|error| self.table.failed_call(&error))?;
+        Ok(session)
+    }
+
+    /// Releases one batch. Returns the pause before the next one, or `None` if the connection must be replaced.
+    async fn release(&self, session: &SqlSession) -> Option<Duration> {
+        if matches!(self.telemetry.status().state, State::Stopped | State::Draining) {
+            return Some(RELEASE_EVERY);
+        }
+        let call = self.table.release(session, Some(&self.settings.postgres.slot));
+        let Ok(result) = timeout(RELEASE_WITHIN, call).await else {
+            let cause = format!("the call took longer than {} s", RELEASE_WITHIN.as_secs());
+            let remedy = format!("see in pg_stat_activity what the connection {APPLICATION_NAME:?} is waiting for");
+            self.warn(&self.table.cannot_release(&cause, remedy));
+            return None;
+        };
+        match result {
+            Ok(batch) => {
+                if batch.leaves_late_row() {
+                    self.warn(&self.table.late_row());
+                }
+                Some(if batch.was_full { BATCH_PAUSE } else { RELEASE_EVERY })
+            }
+            // A lost connection deserves a warning only if it cannot be replaced.
+            Err(error) if session.is_closed() || error.kind() == Some(ErrorKind::ShuttingDown) => None,
+            Err(error) => {
+                self.warn(&self.table.failed_call(&error));
+                Some(RELEASE_EVERY)
+            }
+        }
+    }
+
+    fn warn(&self, problem: &Diagnosis) {
+        self.telemetry.warn(WarningKind::ScheduledRows, problem);
+    }
+}

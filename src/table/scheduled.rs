@@ -1,0 +1,167 @@
+//! Releases and inspects the rows of a [`ScheduledTable`]. Nothing here may read `release_error`, or report the detail of
+//! an error, because both can quote a row's values.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::evidence::created_at;
+use super::find;
+use crate::catalog;
+use crate::catalog::scheduled::ScheduledTable;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::message::outbox::Mapping;
+use crate::pgoutput::Row;
+use crate::postgres::query::{self, Json, Params};
+use crate::postgres::{Client, QueryError, grants_command, own_role_sql};
+use crate::sql::fill;
+
+/// The name of the releasing connection in `pg_stat_activity`.
+pub(crate) const APPLICATION_NAME: &str = "walpost scheduler";
+/// The pause after a full batch, in which ordinary events do not have to queue behind released ones.
+pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// A row that has been due for this long is reported.
+pub(crate) const LATE_SECONDS: f64 = 60.0;
+/// [`LateRows`] are counted up to this number.
+pub(crate) const COUNTED_MAX: i64 = 10_000;
+pub(crate) const REINSTALL: &str = "run `walpost setup --install scheduled` as the owner";
+
+/// The result of one call of `walpost.release_scheduled()`.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub released: i32,
+    /// The delay of the oldest due row that remains. It can be infinite.
+    overdue_seconds: Option<f64>,
+    /// Whether more rows may be ready. This takes rejected rows into account.
+    pub was_full: bool,
+}
+
+impl Batch {
+    pub(crate) fn leaves_late_row(&self) -> bool {
+        self.overdue_seconds.is_some_and(|seconds| seconds >= LATE_SECONDS)
+    }
+}
+
+/// The numbers of due rows that are still waiting.
+pub(crate) struct LateRows {
+    /// The rows that no call has tried within [`LATE_SECONDS`].
+    pub overdue: i64,
+    pub rejected: i64,
+}
+
+/// What decides whether a role can release rows.
+pub(crate) struct ReleaseAccess {
+    pub has_privileges: bool,
+    pub has_row_security: bool,
+}
+
+/// What Postgres knows about a waiting row.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ScheduledRowFacts {
+    pub created_ms: Option<i64>,
+    /// A time in the format of RFC 3339, `infinity` or `-infinity`.
+    pub available_at: String,
+    pub is_due: bool,
+    pub is_rejected: bool,
+}
+
+impl ScheduledTable {
+    /// Moves one batch into the outbox. If a slot is given, that happens only while it is being streamed.
+    pub(crate) async fn release(&self, client: &Client, slot: Option<&str>) -> Result<Batch, QueryError> {
+        let params: Params<'_> = &[&self.outbox.oid, &self.created_at, &slot];
+        let result = query::to(client, "release", &self.name).first(statement!(scheduled, release), params).await?;
+        let Some((released, overdue_seconds, was_full)) = result else { return Ok(Batch::default()) };
+        Ok(Batch { released, overdue_seconds, was_full })
+    }
+
+    pub(crate) fn cannot_release(&self, cause: &str, remedy: impl Into<String>) -> Diagnosis {
+        Diagnosis::new(format!("cannot release the rows of {}: {cause}", self.name), remedy)
+    }
+
+    /// Describes a failure of [`ScheduledTable::release`].
+    pub(crate) fn failed_call(&self, error: &QueryError) -> Diagnosis {
+        let cause = match error {
+            QueryError::Failed { source, .. } => {
+                source.as_db_error().map_or_else(|| source.text(), |reported| reported.message().to_owned())
+            }
+            _ => error.text(),
+        };
+        let remedy = match error.sqlstate() {
+            // insufficient_privilege
+            Some("42501") => &format!(
+                "run `{}` as the owner. If a table has row security, run `ALTER ROLE {} BYPASSRLS` as a superuser",
+                grants_command(),
+                own_role_sql()
+            ),
+            // undefined_function and invalid_schema_name
+            Some("42883" | "3F000") => REINSTALL,
+            // undefined_column and datatype_mismatch
+            Some("42703" | "42804") => "the rows wait until the columns of both tables match",
+            _ if error.is_lock_timeout() => "the rows wait until the transaction that holds the lock has ended",
+            _ => "the rows wait until the cause is fixed",
+        };
+        self.cannot_release(&cause, remedy)
+    }
+
+    /// Describes the result of [`Batch::leaves_late_row`].
+    pub(crate) fn late_row(&self) -> Diagnosis {
+        Diagnosis::new(
+            format!("a row of {} is more than {LATE_SECONDS} seconds overdue", self.name),
+            "if the outbox has rejected it, its column release_error says why. Otherwise, a transaction has locked it, \
+             or many rows are due at once",
+        )
+    }
+
+    pub(crate) fn rejection_remedy(&self) -> String {
+        format!(
+            "run `SELECT release_error, count(*) FROM {} WHERE release_retry_at IS NOT NULL GROUP BY 1`, and fix the \
+             cause or delete the rows; walpost tries each again within five minutes",
+            self.name
+        )
+    }
+
+    pub(crate) async fn late_rows(&self, client: &Client) -> Result<LateRows, QueryError> {
+        let settings =
+            "SET LOCAL statement_timeout = '5s'; SET LOCAL lock_timeout = '1s'; SET LOCAL row_security = off";
+        let statement = fill(statement!(scheduled, late_rows), &[("outbox_messages_scheduled", &self.name)]);
+        let (overdue, rejected) =
+            query::read(client, &self.name).one_with(settings, &statement, &[&LATE_SECONDS, &COUNTED_MAX]).await?;
+        Ok(LateRows { overdue, rejected })
+    }
+
+    pub(crate) async fn access(&self, client: &Client, role: &str) -> Result<ReleaseAccess, QueryError> {
+        let params: Params<'_> = &[&role, &self.outbox.oid, &self.oid];
+        let (has_privileges, has_row_security) =
+            query::read(client, "the table's privileges").one(statement!(scheduled, access), params).await?;
+        Ok(ReleaseAccess { has_privileges, has_row_security })
+    }
+
+    /// Reads up to `limit` rows that meet a condition, the earliest first. They have the columns of the outbox.
+    pub(crate) async fn rows(
+        &self,
+        client: &Client,
+        mapping: &Mapping,
+        condition: &str,
+        limit: i64,
+    ) -> Result<Vec<(Row, ScheduledRowFacts)>, QueryError> {
+        let own = catalog::tables_with_oids(client, &[self.oid]).await?.pop().unwrap_or_default();
+        let relation = Arc::new(self.outbox.relation());
+        let value = |name: &str| if own.has_column(name) { find::value_sql(name) } else { "NULL".to_owned() };
+        let values: Vec<String> = relation.columns.iter().map(|column| value(&column.name)).collect();
+        let created_at = created_at(&self.outbox, mapping);
+        let words = [
+            ("outbox_messages_scheduled", &*self.name),
+            ("is_selected", condition),
+            ("column_values", &values.join(", ")),
+            ("row_created_at", created_at.as_deref().unwrap_or("NULL::timestamptz")),
+        ];
+        let rows = query::read(client, &self.name).all(&fill(statement!(scheduled, rows), &words), &[&limit]).await?;
+        Ok(rows.into_iter().map(|(Json(facts), texts)| (find::row_of(&relation, texts), facts)).collect())
+    }
+}
+
+/// Returns whether `walpost.release_scheduled()` exists. It is lost if the schema `walpost` is dropped.
+pub(crate) async fn has_function(client: &Client) -> Result<bool, QueryError> {
+    query::read(client, "the functions of schema walpost").one(statement!(scheduled, has_function), &[]).await
+}

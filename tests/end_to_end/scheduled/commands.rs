@@ -1,0 +1,58 @@
+//! What the commands other than a continuous `run` do with scheduled events.
+
+use kit::*;
+
+use super::{MESSAGE_ID, TABLE, installed, make_due, schedule, waiting};
+
+#[test]
+fn find_shows_the_due_time_until_a_single_run_publishes_the_event() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = installed(&postgres);
+    let id = outbox.sql.value(&format!(
+        "insert into {TABLE} (payload, available_at) values ('sound', '2999-01-01 12:00+02') returning message_id"
+    ));
+    assert!(outbox.run("find --key k --since 90d").stdout.contains("scheduled for 2999-01-01T10:00:00.000Z"));
+    let find = || outbox.run(&format!("find --json --message-id {id}")).json();
+    outbox.sql.execute(&format!("update {TABLE} set available_at = 'infinity'"));
+    let event = find();
+    assert!(event["fate"] == "scheduled" && event["scheduled_for"] == "infinity", "{event}");
+
+    // A whole batch of rejected rows must not end the run.
+    outbox.sql.execute("alter table outbox_messages add check (payload <> 'odd')");
+    schedule(&outbox, "-1 hour", &["odd"; 1000].join(" "));
+    make_due(&outbox, "sound");
+    assert!(outbox.catch_up().stderr.contains("overdue"));
+    assert_eq!(find()["fate"], "published");
+}
+
+#[test]
+fn a_run_without_kafka_releases_nothing() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = installed(&postgres);
+    schedule(&outbox, "0", "due");
+    let run = walpost("run --until-caught-up --to-stdout --topic events").postgres(&postgres, &outbox.name);
+    assert_eq!(run.slot(&outbox.name).succeeds(seconds(60)).stdout, "");
+    assert_eq!(waiting(&outbox), "due");
+}
+
+#[test]
+fn the_switch_from_a_polling_relay_and_back_publishes_nothing_early_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = format!("{MESSAGE_ID}, available_at timestamptz, published_at timestamptz, written timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, &columns);
+    outbox.set("AFTER_PUBLISH", "mark").set("COLUMNS_CREATED_AT", "written");
+    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('future', now() + '1 day')");
+    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule");
+    assert!(check.remedy.contains("walpost setup --install scheduled"), "{check:?}");
+    outbox.run("setup --install scheduled");
+    assert!(outbox.refuses("backfill --where-unpublished --yes", 78).contains(TABLE));
+    outbox.sql.execute("delete from outbox_messages");
+    schedule(&outbox, "0", "moved");
+    outbox.run("backfill --where-unpublished --yes");
+
+    let said = outbox.run("hand-back --yes").stdout;
+    assert_eq!((&*outbox.published(), &*waiting(&outbox)), ("", "moved"));
+    let call = said.lines().find_map(|line| line.split_once("every second: ")).expect(&said).1;
+    outbox.sql.execute(call);
+    assert_eq!(outbox.in_table("published_at is null and written is not null"), "moved");
+}
