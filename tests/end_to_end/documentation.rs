@@ -4,4 +4,5 @@ mod examples;
 mod guides;
 mod output;
 mod production;
+mod scheduled;
 mod sql_blocks;

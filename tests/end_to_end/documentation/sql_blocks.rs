@@ -12,7 +12,8 @@ fn sql_in_the_documents_runs() {
     for document in documents() {
         let text = fs::read_to_string(&document).expect("a readable document");
         let blocks = sql_blocks(&text);
-        if blocks.is_empty() {
+        // The guide to scheduled events needs other tables, and has its own tests.
+        if blocks.is_empty() || document.ends_with(super::scheduled::GUIDE) {
             continue;
         }
         let fixture = OutboxFixture::new(&postgres, Kafka::shared(), TablePreset::Walpost);
@@ -72,7 +73,7 @@ fn documents() -> Vec<PathBuf> {
 }
 
 /// Returns the code blocks marked `sql`, each with its first line number.
-fn sql_blocks(text: &str) -> Vec<(usize, String)> {
+pub fn sql_blocks(text: &str) -> Vec<(usize, String)> {
     let (mut blocks, mut open) = (Vec::new(), false);
     for (number, line) in text.lines().enumerate() {
         match line.trim() {
