@@ -1,0 +1,58 @@
+"""Follows the guide to scheduled events in the application of a framework guide, while its relay runs."""
+
+import shlex
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from reader import Block, Reader, expect, psql, sections, wait_for
+
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/scheduled-events.md"
+
+LARAVEL = r"""
+use App\PaymentDeadline;
+(require 'bootstrap/app.php')->make(Illuminate\Contracts\Console\Kernel::class)->bootstrap();
+foreach ([101, 102, 103, 104] as $order) {
+    PaymentDeadline::schedule($order, now()->addMinutes(30));
+}
+echo implode(' ', array_map('json_encode', [
+    PaymentDeadline::reschedule(102, now()->addMinutes(40)),
+    PaymentDeadline::cancel(103),
+    PaymentDeadline::cancel(103),
+    PaymentDeadline::reschedule(103, now()),
+    PaymentDeadline::reschedule(104, now()),
+]));
+"""
+
+DJANGO = """
+from datetime import timedelta
+from django.utils.timezone import now
+from orders.deadlines import cancel, reschedule, schedule
+for order in [101, 102, 103, 104]:
+    schedule(order, now() + timedelta(minutes=30))
+print(
+    reschedule(102, now() + timedelta(minutes=40)),
+    cancel(103),
+    cancel(103),
+    reschedule(103, now()),
+    reschedule(104, now()),
+)
+"""
+
+COMMANDS = {"Laravel": ["php", "-r", LARAVEL], "Django": ["python3", "manage.py", "shell", "-c", DJANGO]}
+
+
+def schedule_events(reader: Reader, framework: str) -> None:
+    """Of four events, the first waits, the second is postponed, the third is cancelled, and the fourth is advanced."""
+    steps = sections(GUIDE)
+    url = reader.environment["OWNER_URL"] = reader.environment["DATABASE_URL"]
+    # In this zone, a time without its offset would be due at once.
+    psql(url, f"ALTER DATABASE {urlsplit(url).path[1:]} SET timezone = 'Europe/Berlin'")
+    [install] = steps["Create the table"]
+    commands = install.text.replace("--grants relay", f"--grants {reader.name}_relay").replace("TO app", "TO CURRENT_USER")
+    reader.follow([Block("sh", commands), *steps[framework]], is_localized=True)
+
+    answers = reader.follow([Block("sh", shlex.join(COMMANDS[framework]) + "\n")], is_localized=True)
+    expect("true true false false true", answers.lower())
+    wait_for("the advanced event in Kafka", lambda: '{"id": 104}' in reader.records())
+    waiting = psql(url, "SELECT aggregate_id FROM outbox_messages_scheduled ORDER BY available_at").split()
+    assert waiting == ["101", "102"], f"these events still wait: {waiting}"
