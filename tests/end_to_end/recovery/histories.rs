@@ -1,6 +1,7 @@
 //! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. Each
 //! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
-//! rows. Only the steps that the manual names may need a command.
+//! rows. Only the steps that the manual names may need a command. A scheduled event must be neither early nor lost,
+//! and must not arrive after its cancellation.
 
 use std::thread;
 
@@ -10,6 +11,7 @@ mod disturbances;
 mod history;
 mod long_jobs;
 mod run;
+mod scheduled;
 
 use history::History;
 

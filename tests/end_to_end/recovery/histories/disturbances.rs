@@ -8,15 +8,15 @@ use super::run::Run;
 impl Run<'_> {
     /// Writes the rows that will be copied later, each with a key of its own, and copies the first. The manual gives no
     /// guarantee for a false value that the stream has never seen.
-    pub fn schedule_rows(&mut self) {
+    pub fn prepare_copies(&mut self) {
         let copies = self.history.steps.iter().filter(|step| matches!(step, Step::CopyRow)).count() as u64;
         if copies == 0 {
             return;
         }
         self.events = copies + 1;
         self.outbox.sql.execute(&format!(
-            "create table scheduled (like tenant_0.outbox including defaults);
-             insert into scheduled ({}, payload) select 'copy' || n, n from generate_series(1, {}) n",
+            "create table drafts (like tenant_0.outbox including defaults);
+             insert into drafts ({}, payload) select 'copy' || n, n from generate_series(1, {}) n",
             self.key_column(),
             self.events
         ));
@@ -26,7 +26,7 @@ impl Run<'_> {
 
     pub fn copy_row(&mut self) {
         let number = self.outbox.sql.value(
-            "with due as (delete from scheduled where payload::int = (select min(payload::int) from scheduled) returning *)
+            "with due as (delete from drafts where payload::int = (select min(payload::int) from drafts) returning *)
              insert into tenant_0.outbox select * from due returning payload",
         );
         self.owed.insert(number.parse().expect("a number"));

@@ -15,6 +15,8 @@ pub struct History {
     pub has_inserted_by: bool,
     /// Whether the first table exceeds 16 MiB and has an index on `inserted_by`.
     pub is_large: bool,
+    /// Whether the application schedules events.
+    pub has_schedule: bool,
     pub steps: Vec<Step>,
 }
 
@@ -65,9 +67,33 @@ pub enum Step {
         in_savepoint: bool,
     },
     CommitJob,
+    Schedule(ScheduleStep),
     Stop,
     Kill,
     Start(Obstacle),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum ScheduleStep {
+    Add(Due),
+    /// The number counts the scheduled events from 0. The event may already be released or cancelled.
+    Change(Change, usize),
+    /// Changes a due event in a transaction that stays open until the relay has released a later one.
+    ChangeDuringRelease(Change),
+    /// Another program releases the due events during an outage, so that a recovery has to find them.
+    Release,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Change {
+    Reschedule(Due),
+    Cancel,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Due {
+    InMilliseconds(u64),
+    Tomorrow,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +158,16 @@ fn activity(random: &mut Random) -> Vec<Step> {
     (0..count).map(step).collect()
 }
 
+fn due_time(random: &mut Random) -> Due {
+    let soon = Due::InMilliseconds(random.below(2000));
+    pick(random, &[Due::InMilliseconds(0), soon, soon, Due::Tomorrow])
+}
+
+fn change(random: &mut Random) -> Change {
+    let reschedule = Change::Reschedule(due_time(random));
+    pick(random, &[reschedule, Change::Cancel])
+}
+
 impl History {
     pub fn new(seed: u64) -> History {
         use OrderFact::{Clock, CommitTimestamp, Id, UnmappedSequence};
@@ -156,6 +192,7 @@ impl History {
             is_debezium: random.below(2) == 0,
             has_inserted_by: random.below(2) == 0,
             is_large: false,
+            has_schedule: false,
             steps,
         };
         // Marks renew commit timestamps, so `doctor` asks for a column in this case.
@@ -166,7 +203,30 @@ impl History {
         if seed.is_multiple_of(3) {
             history.add_long_jobs(random);
         }
+        // With scheduled events, `postgres.table` cannot be a pattern, so some histories do without them.
+        if !seed.is_multiple_of(4) {
+            history.add_schedule(random);
+        }
         history
+    }
+
+    /// Schedules an event before each step, and changes one of the recent events after about every second step.
+    fn add_schedule(&mut self, random: &mut Random) {
+        self.has_schedule = true;
+        for (index, step) in std::mem::take(&mut self.steps).into_iter().enumerate() {
+            // The first event waits until the first outage, by which time its transaction id is behind the horizon.
+            let due = if index == 0 { Due::Tomorrow } else { due_time(random) };
+            self.steps.extend([Step::Schedule(ScheduleStep::Add(due)), step]);
+            if matches!(step, Step::Stop | Step::Kill) {
+                let advance = ScheduleStep::Change(Change::Reschedule(Due::InMilliseconds(0)), 0);
+                self.steps.extend([advance, ScheduleStep::Release].map(Step::Schedule));
+            }
+            let recent = index.saturating_sub(random.below(3) as usize);
+            if recent > 0 && random.below(2) == 0 {
+                self.steps.push(Step::Schedule(ScheduleStep::Change(change(random), recent)));
+            }
+        }
+        self.steps.push(Step::Schedule(ScheduleStep::ChangeDuringRelease(change(random))));
     }
 
     /// Lets a job span the beginning of each outage. A copied row would end the trust in `inserted_by`.

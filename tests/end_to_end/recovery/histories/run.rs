@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use kit::*;
 
 use super::history::{History, Layout, Obstacle, OrderFact, Step, Transaction};
+use super::scheduled::Ledger;
 
 const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where state = 'parked'";
 
@@ -36,6 +37,7 @@ pub struct Run<'a> {
     pub has_operator: bool,
     /// The session of [`Step::BeginJob`].
     pub job: Option<Sql>,
+    pub ledger: Ledger,
 }
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
@@ -58,6 +60,7 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
         owes_warning: false,
         has_operator: false,
         job: None,
+        ledger: Ledger::default(),
     };
     run.set_up();
     if history.has_batch_job {
@@ -89,8 +92,16 @@ impl Run<'_> {
             self.enlarge_table();
         }
         self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
+        if self.history.has_schedule && layout == Layout::Tenants {
+            self.create_table();
+            let first = self.scheduling_outbox();
+            self.outbox.set("TABLE", first).configure(&format!("[tables.\"{name}\"]"));
+        }
         self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
-        self.schedule_rows();
+        if self.history.has_schedule {
+            self.outbox.run("setup --install scheduled");
+        }
+        self.prepare_copies();
         self.outbox.catch_up();
         self.relay = Some(self.outbox.walpost("run").spawn());
     }
@@ -164,6 +175,7 @@ impl Run<'_> {
             Step::DiscardParked => self.discard(),
             Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
             Step::CommitJob => self.commit_job(),
+            Step::Schedule(step) => self.apply_to_schedule(step),
             Step::Stop | Step::Kill => {
                 self.wait("a session", || self.is_recovered());
                 let relay = self.relay.take().expect("a relay");
@@ -298,7 +310,7 @@ impl Run<'_> {
     }
 
     #[track_caller]
-    fn wait(&self, what: &str, condition: impl Fn() -> bool) {
+    pub fn wait(&self, what: &str, condition: impl Fn() -> bool) {
         let relay = self.relay.as_ref().expect("a relay");
         wait_for(seconds(30), what, || {
             if self.has_operator {
@@ -346,13 +358,20 @@ impl Run<'_> {
         }
         self.settle();
         self.relay.as_ref().expect("a relay").stop();
-        let arrivals = self.read();
+        let mut arrivals = self.read();
         assert!(!arrivals.contains_key("foreign"), "a row of another table was published");
         // The relay and the server still exist here, so a failure prints their logs.
         for (key, arrivals) in &arrivals {
             assert!(arrivals.first.is_sorted(), "key {key}: {arrivals:?}");
         }
+        if self.history.has_schedule {
+            self.check_ledger();
+        }
         self.check_pruning();
+        // A cancellation can succeed in one run, and come too late in the other.
+        for key in self.ledger.keys() {
+            arrivals.remove(&key);
+        }
         arrivals
     }
 
@@ -371,6 +390,10 @@ impl Run<'_> {
         }
         self.outbox.run("prune --older-than 0s --pause 0s --yes");
         for table in &tables {
+            // An age applies only to `postgres.table`, which is not the pattern in this case.
+            if self.history.has_schedule && table != self.scheduling_outbox() {
+                self.outbox.run(&format!("prune --older-than 0s --pause 0s --yes --in-table {table}"));
+            }
             let left =
                 format!("select coalesce(string_agg(payload, ' '), '') from {table} where payload !~ 'too_large'");
             assert_eq!(sql.value(&left), "unpublished", "the rows that pruning has left in {table}");

@@ -1,0 +1,138 @@
+//! The steps of a history that schedule, reschedule and cancel events, and the ledger of those events.
+//!
+//! A change can race with the release, so the ledger believes its row count, as an application would.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kit::*;
+
+use super::history::{Change, Due, Layout, ScheduleStep};
+use super::run::Run;
+
+const DUE_MS: &str = "floor(extract(epoch from available_at) * 1000)::bigint";
+
+/// What the application was told about its scheduled events, by their numbers.
+#[derive(Default)]
+pub struct Ledger {
+    /// All events, in the order in which they were scheduled.
+    numbers: Vec<u64>,
+    /// The last due time of each event that is not cancelled, in milliseconds since 1970.
+    due_ms: BTreeMap<u64, i64>,
+}
+
+impl Ledger {
+    pub fn keys(&self) -> Vec<String> {
+        self.numbers.iter().copied().map(key).collect()
+    }
+}
+
+fn key(number: u64) -> String {
+    format!("scheduled{number}")
+}
+
+fn time(due: Due) -> String {
+    match due {
+        Due::InMilliseconds(delay) => format!("now() + interval '{delay} ms'"),
+        Due::Tomorrow => "now() + interval '1 day'".to_owned(),
+    }
+}
+
+impl Run<'_> {
+    /// The table that gets the scheduled events. Among tenants, it is one that no step renames or drops.
+    pub fn scheduling_outbox(&self) -> &'static str {
+        if self.history.layout == Layout::Tenants { "tenant_4.outbox" } else { "tenant_0.outbox" }
+    }
+
+    fn scheduled_table(&self) -> String {
+        format!("{}_scheduled", self.scheduling_outbox())
+    }
+
+    pub fn apply_to_schedule(&mut self, step: ScheduleStep) {
+        match step {
+            ScheduleStep::Add(due) => {
+                self.schedule(due);
+            }
+            ScheduleStep::Change(change, index) => {
+                let application = self.postgres.sql(&self.outbox.name);
+                self.change(&application, change, self.ledger.numbers[index]);
+            }
+            ScheduleStep::ChangeDuringRelease(change) => self.change_during_release(change),
+            ScheduleStep::Release => {
+                self.outbox.sql.execute(&format!("select walpost.release_scheduled('{}')", self.scheduling_outbox()));
+            }
+        }
+    }
+
+    fn schedule(&mut self, due: Due) -> u64 {
+        self.events += 1;
+        let number = self.events;
+        let due_ms = self.outbox.sql.number(&format!(
+            "insert into {} ({}, payload, available_at) values ('{}', {number}, {}) returning {DUE_MS}",
+            self.scheduled_table(),
+            self.key_column(),
+            key(number),
+            time(due)
+        ));
+        self.ledger.numbers.push(number);
+        self.note_due_time(number, due, due_ms);
+        number
+    }
+
+    fn change(&mut self, application: &Sql, change: Change, number: u64) {
+        let table = self.scheduled_table();
+        let statement = match change {
+            Change::Cancel => format!("delete from {table}"),
+            Change::Reschedule(due) => format!("update {table} set available_at = {}", time(due)),
+        };
+        let changed = application.optional(&format!("{statement} where payload = '{number}' returning {DUE_MS}"));
+        let Some(due_ms) = changed else { return };
+        match change {
+            Change::Cancel => {
+                self.ledger.due_ms.remove(&number);
+                self.owed.remove(&number);
+            }
+            Change::Reschedule(due) => self.note_due_time(number, due, due_ms.parse().expect("a number")),
+        }
+    }
+
+    fn note_due_time(&mut self, number: u64, due: Due, due_ms: i64) {
+        self.ledger.due_ms.insert(number, due_ms);
+        match due {
+            Due::InMilliseconds(_) => self.owed.insert(number),
+            Due::Tomorrow => self.owed.remove(&number),
+        };
+    }
+
+    fn change_during_release(&mut self, change: Change) {
+        // A recovery would wait for the open transaction.
+        self.settle();
+        let application = self.postgres.sql(&self.outbox.name);
+        let changed = self.schedule(Due::InMilliseconds(0));
+        application.execute("begin");
+        self.change(&application, change, changed);
+        let later = self.schedule(Due::InMilliseconds(0));
+        self.wait("the release of a row behind a locked one", || !self.waiting_events().contains(&later));
+        application.execute("commit");
+    }
+
+    fn waiting_events(&self) -> BTreeSet<u64> {
+        let rows = self.outbox.sql.rows(&format!("select payload from {}", self.scheduled_table()));
+        rows.into_iter().flatten().flatten().map(|payload| payload.parse().expect("a number")).collect()
+    }
+
+    /// The caller has already waited for the events that are owed.
+    pub fn check_ledger(&self) {
+        let records = self.outbox.records();
+        for &number in &self.ledger.numbers {
+            let key = Some(key(number).into_bytes());
+            for record in records.iter().filter(|record| record.key == key) {
+                let Some(&due_ms) = self.ledger.due_ms.get(&number) else {
+                    panic!("event {number} was published although it was cancelled");
+                };
+                assert!(record.timestamp >= due_ms, "event {number} was sent {} ms early", due_ms - record.timestamp);
+            }
+        }
+        let not_due = self.ledger.due_ms.keys().copied().filter(|number| !self.owed.contains(number)).collect();
+        assert_eq!(self.waiting_events(), not_due, "the events that still wait");
+    }
+}
