@@ -19,7 +19,8 @@ struct ExampleShop {
 
 impl ExampleShop {
     fn open() -> ExampleShop {
-        let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+        let kafka = Kafka::start_own();
+        let postgres = Postgres::builder(MAJOR).conf("max_slot_wal_keep_size = 1GB").start();
         let table = TablePreset::Walpost;
         table.create(&postgres.create_database("shop"), "outbox_messages");
         let fixture =
