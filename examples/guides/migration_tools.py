@@ -1,4 +1,4 @@
-"""Follows the page on migration tools with separate roles, for the plain table and for daily partitions."""
+"""Follows the page on migration tools with separate roles, for the plain table, daily partitions and scheduled events."""
 
 import shutil
 from collections.abc import Callable
@@ -22,7 +22,7 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
     reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
     printing = PAGE["Migration tools"][0].text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
     project, written = reader.directory, []
-    for kind, commands in [("plain", printing.replace("--partition-by day", "")), ("daily", printing)]:
+    for kind, option in [("plain", ""), ("daily", "--partition-by day"), ("scheduled", "--install scheduled")]:
         reader.directory = project / kind
         reader.directory.mkdir()
         database = reader.create_database()
@@ -34,7 +34,7 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
             "WALPOST_SLOT": f"{reader.name}_{kind}",
             "WALPOST_PRUNE_OLDER_THAN": "7d",
         }
-        shell(reader, commands)
+        shell(reader, printing.replace("--partition-by day", option))
         migrate(reader)
         for _ in range(2):
             psql(as_role(database, app), INSERT)
@@ -56,9 +56,12 @@ def with_alembic(reader: Reader) -> None:
 
 
 def with_drizzle(reader: Reader) -> None:
-    configuration, sequence, commands = PAGE["Drizzle"]
+    configuration, sequence, commands, scheduled_sequences = PAGE["Drizzle"]
     (reader.directory / "schema.ts").write_text(DRIZZLE_SCHEMA)
-    reader.follow([configuration, Block("sh", "npx drizzle-kit generate\n"), sequence, commands])
+    reader.follow([configuration, Block("sh", "npx drizzle-kit generate\n"), sequence])
+    if reader.directory.name == "scheduled":
+        reader.follow([scheduled_sequences])
+    reader.follow([commands])
     expect("No schema changes", shell(reader, "npx drizzle-kit generate"))
     expect("No changes detected", shell(reader, "npx drizzle-kit push --verbose"))
 
