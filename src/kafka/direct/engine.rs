@@ -149,7 +149,9 @@ impl Engine {
         timestamp: i64,
         now: Instant,
     ) -> Result<(), Code> {
-        self.refusal().map_or(Ok(()), Err)?;
+        if let Some(code) = self.refusal() {
+            return Err(code);
+        }
         // The sink concludes from its own estimate that a record was alone in its batch, so that must not be higher.
         let bytes = batch::size_bound(record).max(wire_size(record));
         let overhead = self.limits.request_overhead + PARTITION_OVERHEAD + record.topic.len();
@@ -229,10 +231,13 @@ impl Engine {
         }
         let mut next_poll = (needs_lookup || self.queues.has_waiting()).then(|| now + TICK);
         for (broker, ReadyPartitions { keys, due_at, is_urgent }) in ready {
-            if let Some(due_at) = due_at.filter(|due_at| *due_at > now) {
+            let may_send = is_urgent || !self.brokers.gathers(broker);
+            if let Some(due_at) = due_at
+                && due_at > now
+            {
                 self.has_lingering = true;
                 next_poll = next_poll.map(|tick| tick.min(due_at));
-            } else if let Some(producer_id) = self.producer_id.filter(|_| is_urgent || !self.brokers.gathers(broker)) {
+            } else if may_send && let Some(producer_id) = self.producer_id {
                 self.produce(broker, &keys, producer_id, now, actions);
             }
         }
@@ -290,8 +295,8 @@ impl Engine {
             keys = rest;
             let mut taken = taken.to_vec();
             taken.sort_unstable();
-            let batches = Vec::from_iter(taken.iter().filter_map(|key| self.queues.begin_attempt(*key)));
-            self.brokers.count_records(broker, batches.iter().map(|it| it.batch.record_count()).sum());
+            let batches: Vec<_> = taken.iter().filter_map(|key| self.queues.begin_attempt(*key)).collect();
+            self.brokers.count_records(broker, batches.iter().map(|attempt| attempt.batch.record_count()).sum());
             self.brokers.occupy(link, taken);
             actions.push(Action::Send { link, request: Request::Produce(producer_id, batches) });
         }
