@@ -10,8 +10,12 @@ BEGIN
     -- Every call reads the index entries of released rows until a vacuum removes them, so autovacuum starts early.
     CREATE TABLE outbox_messages_scheduled (LIKE outbox_messages INCLUDING ALL) WITH (
         autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0.004, vacuum_index_cleanup = on);
+    -- DROP COLUMN IF EXISTS would print a notice that reads like an error.
+    BEGIN
+        ALTER TABLE outbox_messages_scheduled DROP COLUMN available_at;
+    EXCEPTION WHEN undefined_column THEN NULL;
+    END;
     ALTER TABLE outbox_messages_scheduled
-        DROP COLUMN IF EXISTS available_at,
         ADD COLUMN available_at     timestamptz NOT NULL,
         ADD COLUMN release_order    bigint GENERATED ALWAYS AS IDENTITY,
         ADD COLUMN release_error    text,

@@ -36,9 +36,11 @@ pub(crate) fn checks(
 fn history(resume_facts: &ResumeFacts<'_>) -> CheckResult {
     let name = "slot.position";
     let slot_name = resume_facts.slot_name;
+    let has_reader = resume_facts.slot.is_some_and(|slot| slot.active);
     let checkpoint = resume_facts.checkpoint.map(|checkpoint| {
         let state = match checkpoint.state {
-            LastHolderState::Streaming => "a relay is streaming, or did not stop gracefully",
+            LastHolderState::Streaming if has_reader => "a relay is streaming",
+            LastHolderState::Streaming => "the last relay is reconnecting, or did not stop gracefully",
             LastHolderState::SignedOff if checkpoint.is_unused() => "no relay has streamed from it yet",
             LastHolderState::SignedOff => "the last relay stopped gracefully",
             LastHolderState::Recovering => "a recovery is in progress",

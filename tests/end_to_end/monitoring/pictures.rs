@@ -7,7 +7,8 @@ use kit::*;
 /// The size of a screenshot of the whole page.
 const FULL_SIZE: (u32, u32) = (1000, 800);
 /// The size of a screenshot of the top of the page, which shows the reason and the remedy.
-const TOP_SIZE: (u32, u32) = (1000, 400);
+const STALLED_SIZE: (u32, u32) = (1000, 372);
+const LOST_SIZE: (u32, u32) = (1000, 354);
 
 /// The servers and the outbox of an example shop, which provide the data for the manual's screenshots of the status
 /// page.
@@ -72,14 +73,14 @@ fn the_status_page_is_photographed_for_the_manual() {
 
     shop.kafka.pause();
     shop.order();
-    take(&relay, "stalled", TOP_SIZE);
+    take(&relay, "stalled", STALLED_SIZE);
     shop.kafka.resume();
     relay.wait_published(1_000, seconds(60));
     relay.stop();
 
     shop.drop_slot();
     let relay = shop.run();
-    take(&relay, "lost", TOP_SIZE);
+    take(&relay, "lost", LOST_SIZE);
     relay.stop();
     shop.postgres.stop(ShutdownMode::Fast, seconds(30));
 }
