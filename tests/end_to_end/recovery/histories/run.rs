@@ -211,10 +211,12 @@ impl Run<'_> {
         if matches!(obstacle, Obstacle::Locked) {
             let is_blocked = "select count(*) > 0 from pg_locks where not granted";
             // A recovery that keeps the slot polls for the end of the transaction, so `pg_locks` does not show its wait.
+            // The lookup of the last published row gives up too quickly to be seen there reliably.
             self.wait("the relay to meet the lock", || {
                 self.is_streaming()
                     || self.outbox.sql.is_true(is_blocked)
                     || relay.log().contains("recovery is blocked")
+                    || relay.log().contains("due to lock timeout")
             });
         }
         migration.execute(repair);
