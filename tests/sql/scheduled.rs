@@ -38,7 +38,10 @@ async fn schedule(database: &TestDatabase, keys: &str, copies: u32, due: &str) {
 }
 
 async fn failure(client: &tokio_postgres::Client) -> String {
-    client.batch_execute(RELEASE).await.unwrap_err().code().expect("an SQLSTATE").code().to_owned()
+    let error = client.batch_execute(RELEASE).await.unwrap_err();
+    // Postgres reports an error before it releases the locks, so a call from another session could still be skipped.
+    client.batch_execute("SELECT").await.unwrap();
+    error.code().expect("an SQLSTATE").code().to_owned()
 }
 
 #[tokio::test]
