@@ -19,6 +19,8 @@ use crate::sql::fill;
 
 /// The name of the releasing connection in `pg_stat_activity`.
 pub(crate) const APPLICATION_NAME: &str = "walpost scheduler";
+/// The number of rows that a full batch releases or rejects. It equals `batch_size` in `sql/125_scheduled.sql`.
+pub(crate) const BATCH_ROWS: i64 = 1000;
 /// The pause after a full batch, in which ordinary events do not have to queue behind released ones.
 pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// A row that has been due for this long is reported.
@@ -128,6 +130,15 @@ impl ScheduledTable {
         let (overdue, rejected) =
             query::read(client, &self.name).one_with(settings, &statement, &[&LATE_SECONDS, &COUNTED_MAX]).await?;
         Ok(LateRows { overdue, rejected })
+    }
+
+    /// Counts all rows that are due, including the rejected ones.
+    pub(crate) async fn due_rows(&self, client: &Client) -> Result<i64, QueryError> {
+        let settings = "SET LOCAL lock_timeout = '500ms'; SET LOCAL row_security = off";
+        let statement = fill(statement!(scheduled, late_rows), &[("outbox_messages_scheduled", &self.name)]);
+        let (untried, rejected): (i64, i64) =
+            query::read(client, &self.name).one_with(settings, &statement, &[&0.0_f64, &i64::MAX]).await?;
+        Ok(untried + rejected)
     }
 
     pub(crate) async fn access(&self, client: &Client, role: &str) -> Result<ReleaseAccess, QueryError> {

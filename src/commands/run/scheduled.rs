@@ -7,25 +7,27 @@ use crate::catalog::scheduled::ScheduledTable;
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::connect;
-use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE};
-
-/// The retries of very many rejected rows could otherwise keep the run from ending.
-const REJECTED_BATCHES_MAX: u32 = 100;
+use crate::postgres::{Client, QueryError};
+use crate::store::checkpoint;
+use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE, BATCH_ROWS};
 
 /// Adds the number of moved rows to `released`, even if a later batch fails.
 pub(super) async fn release_due(settings: &Settings, table: &ScheduledTable, released: &mut i64) -> Fallible {
     let (_, session) = connect::postgres(settings, APPLICATION_NAME).await?;
-    let mut rejected_batches = 0;
+    // Postgres streams a transaction only once it is flushed.
+    checkpoint::make_durable(&session, settings.postgres.wait_until_visible).await?;
+    let result = release_batches(&session, table, released).await;
+    result.map_err(|error| Failure::diagnosed(FailureKind::of_sqlstate(error.sqlstate()), table.failed_call(&error)))
+}
+
+async fn release_batches(client: &Client, table: &ScheduledTable, released: &mut i64) -> Result<(), QueryError> {
+    // Without this bound, retries and rows that fall due later could keep the run from ending.
+    let mut remaining = table.due_rows(client).await?;
     loop {
-        let result = table.release(&session, None).await;
-        let batch = result.map_err(|error| {
-            Failure::diagnosed(FailureKind::of_sqlstate(error.sqlstate()), table.failed_call(&error))
-        })?;
+        let batch = table.release(client, None).await?;
         *released += i64::from(batch.released);
-        if batch.released == 0 {
-            rejected_batches += 1;
-        }
-        if !batch.was_full || rejected_batches >= REJECTED_BATCHES_MAX {
+        remaining -= BATCH_ROWS;
+        if !batch.was_full || remaining <= 0 {
             if batch.leaves_late_row() {
                 tracing::warn!("{}", table.late_row());
             }

@@ -26,6 +26,24 @@ fn find_shows_the_due_time_until_a_single_run_publishes_the_event() {
 }
 
 #[test]
+fn a_single_run_publishes_what_was_due_and_ends_although_more_falls_due() {
+    let postgres = Postgres::builder(MAJOR).conf("wal_writer_delay = 10s").start();
+    let outbox = installed(&postgres);
+    outbox.sql.execute(&format!(
+        "create function repeat_event() returns trigger language plpgsql as $$
+         begin insert into {TABLE} (payload, available_at) values ('later', now()); return null; end $$;
+         create trigger repeats after insert on outbox_messages for each row execute function repeat_event();
+         alter database {} set synchronous_commit = off",
+        outbox.name
+    ));
+    let due = ["due"; 2000].join(" ");
+    schedule(&outbox, "0", &due);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), due);
+    assert_eq!(waiting(&outbox), ["later"; 2000].join(" "));
+}
+
+#[test]
 fn a_run_without_kafka_releases_nothing() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = installed(&postgres);
