@@ -5,6 +5,16 @@ FROM pg_class scheduled
 WHERE (relname, relnamespace) = (SELECT (relname || '_scheduled')::name, relnamespace FROM pg_class WHERE oid = $1::oid)
   AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
 
+-- name: orphan
+-- Finds a scheduled table whose outbox was renamed, moved or dropped. It scans pg_class only if the feature is installed.
+SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class scheduled
+WHERE EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled')
+  AND relkind = 'r' AND right(relname, length('_scheduled')) = '_scheduled'
+  AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
+  AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = scheduled.relnamespace AND relkind IN ('r', 'p')
+                  AND relname = left(scheduled.relname, -length('_scheduled'))::name OFFSET 0)
+LIMIT 1
+
 -- name: among
 -- $1 the oids of some tables.
 SELECT attrelid FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attname = 'release_retry_at'

@@ -3,6 +3,7 @@
 
 use super::{TableFacts, columns};
 use crate::config::{Outbox, Table, TableState};
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::{TableName, quote_literal};
 use crate::pgoutput::Relation;
@@ -81,6 +82,16 @@ impl CatalogEntry {
         let found = query::read(client, WHAT).first(statement!(scheduled, find), &[&outbox_oid]).await?;
         Ok(found.map(|(oid, outbox_columns)| CatalogEntry { oid, outbox_oid, outbox_columns }))
     }
+}
+
+/// Describes a scheduled table that a migration has separated from its outbox. This can read all of `pg_class`.
+pub(crate) async fn orphan(client: &Client) -> Result<Option<Diagnosis>, QueryError> {
+    let found: Option<String> = query::read(client, WHAT).first(statement!(scheduled, orphan), &[]).await?;
+    let Some(name) = found else { return Ok(None) };
+    Ok(Some(Diagnosis::new(
+        format!("the rows of {name} are not released, because its outbox was renamed, moved or dropped"),
+        format!("give it the schema of the outbox and the outbox's name plus {SUFFIX}, or drop it if it is obsolete"),
+    )))
 }
 
 /// Returns the OID of `postgres.table` if its rows are streamed, and otherwise zero, which no table has.

@@ -21,7 +21,13 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
     if !scheduled::is_supported(table) {
         return Ok(checks);
     }
-    let Some(scheduled) = ScheduledTable::find(client, &table.outbox, facts.oid).await? else { return Ok(checks) };
+    let Some(scheduled) = ScheduledTable::find(client, &table.outbox, facts.oid).await? else {
+        if let Some(orphan) = scheduled::orphan(client).await? {
+            checks.retain(|check| check.outcome != CheckSeverity::Ok);
+            checks.push(CheckResult::warn(SCHEDULE, orphan.reason, WHY, orphan.remedy));
+        }
+        return Ok(checks);
+    };
     checks.retain(|check| check.outcome != CheckSeverity::Ok);
     if !has_function(client).await? {
         let saw = format!("{} exists, but the function walpost.release_scheduled() does not", scheduled.name);

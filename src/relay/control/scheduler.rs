@@ -28,6 +28,8 @@ pub struct Scheduler {
     connector: Connector,
     telemetry: Arc<Telemetry>,
     running: Option<RunningTask>,
+    /// The search for an orphaned table is costly, so it is repeated only while it finds one.
+    may_have_orphan: bool,
 }
 
 struct RunningTask {
@@ -44,7 +46,7 @@ impl Drop for RunningTask {
 
 impl Scheduler {
     pub fn new(connector: Connector, telemetry: Arc<Telemetry>) -> Scheduler {
-        Scheduler { connector, telemetry, running: None }
+        Scheduler { connector, telemetry, running: None, may_have_orphan: true }
     }
 
     /// Looks the table up in the catalog, and starts, replaces or ends the task accordingly.
@@ -61,8 +63,9 @@ impl Scheduler {
                     "scheduled events are no longer released, because {} or its outbox was dropped or renamed",
                     ended.table_name
                 );
+                self.may_have_orphan = true;
             }
-            return Ok(());
+            return self.report_orphan(client).await;
         };
         if self.running.as_ref().is_some_and(|running| running.entry == entry) {
             return Ok(());
@@ -77,6 +80,17 @@ impl Scheduler {
             table,
         };
         self.running = Some(RunningTask { entry, table_name, handle: tokio::spawn(task.run()) });
+        Ok(())
+    }
+
+    async fn report_orphan(&mut self, client: &Client) -> Result<(), QueryError> {
+        if !self.may_have_orphan {
+            return Ok(());
+        }
+        match scheduled::orphan(client).await? {
+            Some(problem) => self.telemetry.warn(WarningKind::ScheduledRows, &problem),
+            None => self.may_have_orphan = false,
+        }
         Ok(())
     }
 }

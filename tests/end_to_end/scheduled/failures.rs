@@ -38,6 +38,26 @@ fn a_forgotten_migration_and_a_rejected_row_are_reported_slow() {
 }
 
 #[test]
+fn a_table_that_a_rename_has_left_behind_is_reported_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = installed(&postgres);
+    let relay = outbox.walpost("run").spawn();
+    schedule(&outbox, "0", "before");
+    outbox.wait_published("before");
+    outbox.sql.execute("alter table outbox_messages rename to events");
+    schedule(&outbox, "0", "after");
+    wait_warning(&relay, "renamed");
+    relay.stop();
+
+    let check = outbox.walpost("doctor --json --table events").output(seconds(60)).check("table.schedule");
+    assert!(check.outcome == "warn" && check.saw.contains(TABLE), "{check:?}");
+    let relay = outbox.walpost("run --table events").spawn();
+    wait_warning(&relay, "renamed");
+    outbox.sql.execute(&format!("alter table {TABLE} rename to events_scheduled"));
+    outbox.wait_published("before after");
+}
+
+#[test]
 fn waiting_events_survive_the_loss_of_the_leader_and_of_the_primary_slow() {
     let mut primary = Postgres::start_major(MAJOR);
     let replica = primary.copy(true, &[]);
