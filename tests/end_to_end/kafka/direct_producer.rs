@@ -223,11 +223,13 @@ fn it_logs_in_with_each_mechanism_and_each_form_of_certificate_slow() {
     }
 }
 
-/// The bootstrap address works, but the advertised one accepts each connection and closes it.
+/// The bootstrap address works, but the advertised one accepts each connection and closes it. The other broker stays
+/// reachable, because librdkafka may drop its bootstrap connection before the earlier checks have the metadata.
 #[test]
 fn doctor_connects_to_each_advertised_broker_slow() {
-    let (kafka, postgres) = (Kafka::builder().heap("256m").proxied().start(), Postgres::start_major(MAJOR));
-    let proxy = kafka.brokers()[0].proxy.as_ref().expect("a proxy");
+    let kafka = Kafka::builder().brokers(2).heap("256m").proxied().start();
+    let postgres = Postgres::start_major(MAJOR);
+    let proxy = kafka.brokers()[1].proxy.as_ref().expect("a proxy");
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = format!("127.0.0.1:{}", proxy.upstream);
     let check =
