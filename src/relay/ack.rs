@@ -86,6 +86,19 @@ impl AckTracker {
         ticket
     }
 
+    /// Increases a row's size in the window. This has no effect if the ticket is unknown or already settled.
+    pub fn add_bytes(&mut self, ticket: Ticket, bytes: usize) {
+        let Some(row) = self.undelivered_row(ticket) else { return };
+        row.bytes += bytes;
+        self.window_bytes += bytes;
+        self.undelivered_bytes += bytes;
+    }
+
+    fn undelivered_row(&mut self, ticket: Ticket) -> Option<&mut InFlightRow> {
+        let index = ticket.0.checked_sub(self.oldest)?;
+        self.rows.get_mut(index).filter(|row| !row.delivered)
+    }
+
     /// Assigns a ticket to a record that does not come from the stream. Nothing that is read later is confirmed before
     /// this record is delivered. This must be called between transactions.
     pub fn standalone(&mut self, bytes: usize, now: SystemTime) -> Ticket {
@@ -169,11 +182,10 @@ impl AckTracker {
     /// Settles a row that was acknowledged, parked or skipped, and returns the commit time of its transaction. Returns
     /// None, and changes nothing, if the ticket is unknown or already settled.
     pub fn delivered(&mut self, ticket: Ticket) -> Option<SystemTime> {
-        let index = ticket.0.checked_sub(self.oldest)?;
-        let row = self.rows.get_mut(index).filter(|row| !row.delivered)?;
+        let row = self.undelivered_row(ticket)?;
         row.delivered = true;
-        self.undelivered -= 1;
         self.undelivered_bytes -= row.bytes;
+        self.undelivered -= 1;
         let of =
             self.transactions.partition_point(|transaction| transaction.end.is_some_and(|(end, _)| end <= ticket.0));
         let commit_time = self.transactions.get(of).map(|transaction| transaction.commit_time);

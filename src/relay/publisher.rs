@@ -286,7 +286,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
                 self.send(ticket, record, now);
                 // A topic that Kafka is known to accept is not mistyped, so most rows need not be kept.
                 if self.may_defer() && !self.sink.has_working_topic(ticket) {
-                    self.remember_source(ticket, &deferral::detached(row));
+                    self.keep_for_deferral(ticket, row);
                 }
             }
             Ok(PublishOrSkip::Skip(reason)) => {

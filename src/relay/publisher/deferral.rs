@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{PublishObserver, Publisher, RowSource};
+use super::{PublishObserver, Publisher, RowSource, weight};
 use crate::config::{OnPoison, OnRouteError};
 use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
@@ -75,6 +75,17 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// would contradict any other `on_poison`.
     pub(super) fn may_defer(&self) -> bool {
         self.retries_by_itself && self.outbox.on_route_error == OnRouteError::Wait && self.policy() == OnPoison::Park
+    }
+
+    /// Keeps a row that may wait for hours. A small frame is copied, because it is a slice of the socket's buffer, all of
+    /// which it would keep in memory. The copy takes up space in the window.
+    pub(super) fn keep_for_deferral(&mut self, ticket: Ticket, row: &Row) {
+        let mut kept = row.clone();
+        if row.frame.len() <= COPIED_BYTES_MAX {
+            kept.frame = Bytes::copy_from_slice(&row.frame);
+            self.tracker.add_bytes(ticket, weight(row));
+        }
+        self.remember_source(ticket, &kept);
     }
 
     /// Returns whether parked messages are left that the relay will publish once their topic accepts them.
@@ -197,15 +208,6 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let accepts = |topic: &Arc<str>| !self.deferral.skips(topic) && self.sink.blocked_topic(topic).is_none();
         self.deferral.is_draining = self.parking.queues.deferred_topics().any(accepts);
     }
-}
-
-/// Copies a row that may wait for hours. A small frame is a slice of the socket's buffer, all of which it keeps in memory.
-pub(super) fn detached(row: &Row) -> Row {
-    let mut row = row.clone();
-    if row.frame.len() <= COPIED_BYTES_MAX {
-        row.frame = Bytes::copy_from_slice(&row.frame);
-    }
-    row
 }
 
 /// Such a value would be parked as a reference to its row, which the application may delete. It waits in the WAL instead.

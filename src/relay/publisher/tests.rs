@@ -121,3 +121,25 @@ fn undelivered_rows_take_half_of_the_window_and_delivered_ones_the_rest() {
         },
     );
 }
+
+#[test]
+fn a_copy_for_deferral_takes_up_space_in_the_window_until_its_row_is_settled() {
+    for_each_source(
+        |_| {},
+        |publisher| {
+            let sizes =
+                |publisher: &TestPublisher<'_>| (publisher.tracker.in_flight().1, publisher.tracker.window_bytes());
+            publish(publisher, "a");
+            let (row_bytes, _) = sizes(publisher);
+            assert!(row_bytes > ROW_OVERHEAD);
+            publisher.on_stored(Ticket(0));
+
+            publisher.retries_by_itself = true;
+            publish(publisher, "a");
+            assert_eq!(sizes(publisher), (2 * row_bytes, 2 * row_bytes));
+            publisher.on_stored(Ticket(1));
+            assert_eq!(sizes(publisher), (0, 0));
+            assert!(publisher.source_rows.is_empty());
+        },
+    );
+}
