@@ -7,6 +7,8 @@ use crate::units::Lsn;
 
 /// An error counts as permanent after this many consecutive occurrences.
 const TIMES: u32 = 3;
+/// This error has no code of its own, and is never translated. It names a "filenode" or a "filenumber".
+const UNKNOWN_TABLE_FILE: &str = "could not map file";
 
 /// Counts the consecutive sessions that the server has ended with the same error.
 #[derive(Debug, Default)]
@@ -56,7 +58,12 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
                 .to_owned(),
         };
     }
+    let has_unknown_table = error.message.starts_with(UNKNOWN_TABLE_FILE);
     let why = match error.sqlstate.as_str() {
+        _ if has_unknown_table => {
+            "the server cannot identify one of its tables, which can happen if that table was created or truncated \
+             while the slot was being created"
+        }
         "22021" | "22P05" => "a string in it cannot be converted to UTF-8",
         // These codes include "invalid memory alloc request size" and "out of memory". The text form of a row must fit
         // into 1 GB.
@@ -65,18 +72,23 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
         }
         _ => "either the server or one of the rows is at fault",
     };
-    Diagnosis {
-        reason: format!(
-            "Postgres {server_version} repeatedly ends the stream at the same position: the first transaction after \
-             {confirmed} cannot be sent, because {why} ({error})"
-        ),
-        remedy: format!(
+    let reason = format!(
+        "Postgres {server_version} repeatedly ends the stream at the same position: the first transaction after \
+         {confirmed} cannot be sent, because {why} ({error})"
+    );
+    let replace_slot =
+        format!("stop walpost, run SELECT pg_drop_replication_slot('{slot}'), and run `walpost recover`");
+    let remedy = if has_unknown_table {
+        format!("{replace_slot} to publish the rows from the table; events that exist only in the WAL are then lost")
+    } else {
+        format!(
             "restarting walpost does not help. If the server's log or the release notes of later minor versions show \
              that the server is at fault, update it. Otherwise, look among the latest rows for a payload of hundreds \
-             of megabytes or a string in another encoding, and delete that row. Then stop walpost, run SELECT \
-             pg_drop_replication_slot('{slot}'), and run `walpost recover` to publish all other rows from the table"
-        ),
-    }
+             of megabytes or a string in another encoding, and delete that row. Then {replace_slot} to publish all \
+             other rows from the table"
+        )
+    };
+    Diagnosis { reason, remedy }
 }
 
 #[cfg(test)]

@@ -136,6 +136,21 @@ fn a_row_arrives_although_its_table_has_joined_during_a_savepoint_that_was_rolle
     }
 }
 
+/// With the outdated catalog, the server cannot identify the table's new file, and ends the stream.
+#[test]
+fn a_table_that_was_truncated_during_a_rolled_back_savepoint_does_not_block_the_slot() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    outbox.sql.execute("create table staging (n int)");
+    let job = begin(&outbox, "savepoint s; insert into bulk values (0)");
+    outbox.sql.execute("truncate staging");
+    job.execute(&format!("{BULK} rollback to s; insert into staging values (1); {} commit", outbox.row("k", [1])));
+    outbox.insert([2]);
+    let relay = outbox.fixture.walpost("run").spawn();
+    outbox.wait_arrived(&[1, 2]);
+    assert_eq!(outcomes(&relay)[2], 1, "{}", relay.log());
+}
+
 /// Begins a transaction whose later blocks will miss the next change of the catalog, without a Stream Abort. The server
 /// spills these changes after a reconnect, and notices their rollback only at the last one.
 fn begin_a_savepoint_before_a_restart(postgres: &Postgres, outbox: &ShortPayloadOutbox) -> Sql {
