@@ -110,6 +110,19 @@ impl LastRowWatch {
         }
     }
 
+    /// Returns whether the row of the newest receipt must serve as the last row. If the table had none, a recovery would
+    /// attribute the cleanup of that row to another program.
+    async fn needs_row_of_receipt(&self, client: &Client, settled: Option<&RowKey>) -> Result<bool, QueryError> {
+        let Some(age) = self.deletes_after else { return Ok(false) };
+        if age.is_zero() {
+            return Ok(true);
+        }
+        if settled.is_some() {
+            return Ok(false);
+        }
+        Ok(self.parse(&self.read(client).await?).is_none())
+    }
+
     async fn expect_cleanup_of(&mut self, client: &Client, row: LastRow) -> Result<(), QueryError> {
         self.previous_due_at = row.due_at;
         if row.due_at == Some(0) {
@@ -266,10 +279,13 @@ pub(crate) async fn store(
 ) -> Result<(), QueryError> {
     let (mut oids, mut rows) = (Vec::new(), Vec::new());
     for watch in tables.iter_mut() {
-        // A row gets its receipt before it becomes the last row, if an earlier row is still in flight.
         let deletes_at_once = watch.deletes_after == Some(Duration::ZERO);
-        let with_receipt = if deletes_at_once { settled.newest_receipt(&watch.identity) } else { None };
         let last = settled.last_rows.get(&watch.table.oid).filter(|key| watch.identity == *key.columns());
+        // A row gets its receipt before it becomes the last row, if an earlier row is still in flight.
+        let mut with_receipt = settled.newest_receipt(&watch.identity);
+        if with_receipt.is_some() && !watch.needs_row_of_receipt(client, last).await? {
+            with_receipt = None;
+        }
         let Some(key) = with_receipt.or(last.map(RowKey::values)) else { continue };
         let row = LastRow { key_columns: watch.identity.signature(), key: hex::encode(key), ..LastRow::default() };
         // A single lookup can miss a duplicate that cleanup has deleted, or a row whose commit is not visible yet.

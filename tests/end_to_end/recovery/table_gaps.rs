@@ -271,3 +271,30 @@ fn a_gap_is_closed_although_its_table_has_become_the_only_one() {
     outbox.wait_first_arrivals("a1 z2 a2 a3");
     assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages"), 0);
 }
+
+/// The new table has no last row while an earlier row is in flight, but its receipts already permit pruning.
+#[test]
+fn pruning_the_first_rows_of_a_table_does_not_prevent_its_recovery_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let tenant = format!("{}; alter table tenant_a.outbox add topic text", create_tenant("a"));
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &tenant);
+    outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "1m");
+    outbox.set("TOPICS_CREATE", "never").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    let late = format!("{}.late", outbox.name);
+    outbox.sql.execute(&format!("insert into tenant_a.outbox (topic, payload) values ('{late}', 'a1')"));
+    outbox.sql.execute(&format!("begin; {}", create_tenant("z")));
+    add(&outbox, "z1");
+    outbox.sql.execute("commit");
+    let is_pruned = "select pg_stat_get_tuples_deleted('tenant_z.outbox'::regclass) = 1";
+    wait_for(seconds(60), "the pruning of the first row", || outbox.sql.is_true(is_pruned));
+    relay.kill9();
+    outbox.lose_slots();
+
+    Kafka::shared().create_topic(&late, 1, &[]);
+    add(&outbox, "z2");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "z1 z2");
+    assert_eq!(Kafka::shared().count(&[&late]), 1);
+}
