@@ -148,6 +148,7 @@ fn a_table_that_was_truncated_during_a_rolled_back_savepoint_does_not_block_the_
     outbox.insert([2]);
     let relay = outbox.fixture.walpost("run").spawn();
     outbox.wait_arrived(&[1, 2]);
+    wait_for(seconds(30), "the server's error in the log", || relay.log().contains("could not map file"));
     assert_eq!(outcomes(&relay)[2], 1, "{}", relay.log());
 }
 
