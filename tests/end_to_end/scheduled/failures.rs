@@ -44,9 +44,16 @@ fn a_table_that_a_rename_has_left_behind_is_reported_slow() {
     let relay = outbox.walpost("run").spawn();
     schedule(&outbox, "0", "before");
     outbox.wait_published("before");
+    outbox.sql.execute(&format!("alter table {TABLE} rename to former_{TABLE}"));
+    wait_warning(&relay, "renamed");
+    outbox.sql.execute(&format!("alter table former_{TABLE} rename to {TABLE}"));
+
+    // This rename ends the session, possibly before the relay has looked at the scheduled table again.
     outbox.sql.execute("alter table outbox_messages rename to events");
     schedule(&outbox, "0", "after");
-    wait_warning(&relay, "renamed");
+    relay.wait_status(seconds(60), "the new name", |status| {
+        status["remedy"].as_str()?.contains("public.events").then_some(())
+    });
     relay.stop();
 
     let check = outbox.walpost("doctor --json --table events").output(seconds(60)).check("table.schedule");
