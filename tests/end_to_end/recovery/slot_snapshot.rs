@@ -59,7 +59,7 @@ fn a_slot_that_has_missed_a_new_table_is_explained_and_its_rows_are_recovered() 
     assert!(said.contains(&drop_slot) && said.contains("walpost recover"), "{said}");
 
     relay.stop();
-    outbox.sql.execute(&drop_slot);
+    wait_for(seconds(30), "the slot to be free", || outbox.sql.try_execute(&drop_slot).is_ok());
     outbox.run("recover --yes");
     outbox.add("3");
     outbox.catch_up();
