@@ -76,8 +76,9 @@ impl FindArgs {
                 FailureKind::CheckFailed,
                 "there is no such event in the table, among the parked messages or in the outbox's topics",
                 format!(
-                    "check the value, and whether the application's transaction has committed. A row that was \
-                     deleted before the relay read it is only in the WAL; in that case, {}",
+                    "check the value, and whether the application's transaction has committed. A scheduled event \
+                     that was cancelled leaves no trace. A row that was deleted before the relay read it is only in \
+                     the WAL; in that case, {}",
                     relay.waiting.remedy
                 ),
             )),

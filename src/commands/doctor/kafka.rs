@@ -217,7 +217,7 @@ fn topics(
             TopicsCreate::Never => CheckResult::warn(
                 "kafka.topics",
                 saw,
-                "a row for a missing topic is blocked, and eventually blocks all later rows",
+                "a row for a missing topic is blocked until the topic is created",
                 "create the topics before the application writes the first row",
             ),
         };

@@ -26,7 +26,7 @@ const REQUIRED_ACLS: [RequiredAcl; 3] = [
         operation: "Write",
         has: |rights| rights.write,
         outcome: CheckSeverity::Fail,
-        why: "the rows for these topics are blocked, and eventually block all later rows",
+        why: "the rows for these topics cannot be published",
     },
     RequiredAcl {
         operation: "Read",
@@ -97,8 +97,7 @@ pub(crate) fn of_none(settings: &Settings, names: &TopicPattern<'_>, sample: Top
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
 pub(crate) fn to_create(settings: &Settings, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
-    let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
-        later rows";
+    let why = "a row for a topic that does not exist is blocked until the topic is created";
     let asked = matches!(settings.topics.create, TopicsCreate::Create { .. });
     let outcome = if asked { CheckSeverity::Fail } else { CheckSeverity::Warn };
     let (saw, remedy) = match is_denied(problem.code) {
