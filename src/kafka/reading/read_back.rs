@@ -73,6 +73,7 @@ pub type TailResult = Result<Vec<(u32, PartitionTailHashes)>, TailError>;
 pub struct TailRequest {
     pub topic: Arc<str>,
     pub partitions: Vec<u32>,
+    /// The rows that committed before this position are not sought.
     pub confirmed: Lsn,
     /// The earliest timestamp that the records are expected to have. The search ends among older records of other
     /// producers.

@@ -1,6 +1,7 @@
 //! Tests each part of the sink separately, with a client that only records its calls.
 
 use std::cell::RefCell;
+use std::sync::Mutex;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
@@ -10,6 +11,7 @@ use super::producers::SendResult;
 use super::topics::TopicUnavailable;
 use super::*;
 use crate::kafka::client::RecordProducer;
+use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::kafka::reading::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
@@ -24,7 +26,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Calls {
     producers: RefCell<Vec<ProducerFailureMode>>,
     metadata: RefCell<Vec<MetadataRequest>>,
-    tails: RefCell<Vec<TailRequest>>,
+    tails: Arc<Mutex<Vec<TailRequest>>>,
 }
 
 impl Client for Calls {
@@ -38,7 +40,7 @@ impl Client for Calls {
     }
 
     fn read_tails(&self, request: TailRequest) {
-        self.tails.borrow_mut().push(request);
+        self.tails.lock().unwrap().push(request);
     }
 }
 
@@ -192,7 +194,8 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
         deduplication.begin(Lsn(1)..Lsn(9), 0);
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
     }
-    for TailRequest { topic, id, .. } in client.tails.take() {
+    let requests = std::mem::take(&mut *client.tails.lock().unwrap());
+    for TailRequest { topic, id, .. } in requests {
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), None, &client), DuplicateLookup::Loading);
         let names = IdentityHeaders::of(&Settings::default().headers).unwrap();
         let found = [1, 3].map(|lsn| FoundRecord::new(names.identify_record(&record(lsn)).unwrap(), 0));
@@ -269,5 +272,27 @@ fn nothing_is_read_back_for_a_row_that_committed_during_the_session() {
     let mut deduplication = Deduplication::new(&Settings::default());
     deduplication.begin(Lsn(1)..Lsn(9), 0);
     assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(9), None, &client), DuplicateLookup::New);
-    assert!(client.tails.take().is_empty());
+    assert!(client.tails.lock().unwrap().is_empty());
+}
+
+#[test]
+fn after_a_failure_a_partition_is_read_back_only_to_its_oldest_unacknowledged_row() {
+    let client = Calls::default();
+    let requests = client.tails.clone();
+    let mut sink = KafkaSink::over(Box::new(client), &Settings::default(), Arc::default()).unwrap();
+    sink.begin(Lsn(1)..Lsn(9), 0);
+    let now = Instant::now();
+    let topic = sink.topics.id(&"t".into());
+    let failures = [(0, 100, false), (1, 200, true), (2, 300, false), (0, 400, true)];
+    for (ticket, (partition, lsn, possibly_persisted)) in failures.into_iter().enumerate() {
+        let mut entry = PendingRecord::new(topic, partition, 1, now);
+        entry.partition = partition;
+        sink.pending.push(ticket, entry);
+        let report = FailedReport::new(1, ticket, Code::PurgeInflight, record(lsn));
+        sink.queue_failure(FailedReport { possibly_persisted, ..report }, now);
+    }
+    sink.advance_mode(now, &[], &mut Vec::new());
+    let requests = requests.lock().unwrap();
+    let bounds = Vec::from_iter(requests.iter().map(|request| (request.partitions.clone(), request.confirmed)));
+    assert_eq!(bounds, [(vec![0], Lsn(100)), (vec![1], Lsn(200))]);
 }

@@ -101,14 +101,15 @@ impl Deduplication {
             }
             let since_ms = row.and(committed).and_then(CommitTime::earliest_record);
             let since_ms = since_ms.map(|since| record.timestamp.map_or(since, |own| own.get().min(since)));
-            self.request_tails(topic, &record.topic, (0..count).collect(), since_ms, client);
+            self.request_tails(topic, &record.topic, (0..count).collect(), self.in_doubt.start, since_ms, client);
             return DuplicateLookup::Loading;
         };
         let tail = match partitions.get_mut(&partition) {
             None => return DuplicateLookup::New,
             Some(TailState::Requested(_)) => return DuplicateLookup::Loading,
             Some(TailState::NoLeader(retry_at)) if Instant::now() >= *retry_at => {
-                self.request_tails(topic, &record.topic, vec![partition], None, client);
+                let oldest = self.commit_lsn(record).unwrap_or(self.in_doubt.start);
+                self.request_tail(topic, &record.topic, partition, oldest, client);
                 self.topics.entry(topic).or_default().insert(partition, TailState::RequestedAgain(self.last_request));
                 return DuplicateLookup::NoLeader;
             }
@@ -133,12 +134,30 @@ impl Deduplication {
         matches!(state, Some(TailState::NoLeader(_) | TailState::RequestedAgain(_)))
     }
 
-    /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
-    pub(crate) fn request_tails(
+    /// Returns `None` for a record that the read-back cannot recognize.
+    pub(crate) fn commit_lsn(&self, record: &Record) -> Option<Lsn> {
+        Some(self.headers.as_ref()?.identify_record(record)?.commit_lsn)
+    }
+
+    /// Starts reading a partition back to the commit of its oldest unacknowledged row. The session may have begun
+    /// millions of records earlier.
+    pub(crate) fn request_tail(
+        &mut self,
+        topic: TopicIndex,
+        name: &Arc<str>,
+        partition: u32,
+        oldest: Lsn,
+        client: &dyn Client,
+    ) {
+        self.request_tails(topic, name, vec![partition], oldest, None, client);
+    }
+
+    fn request_tails(
         &mut self,
         topic: TopicIndex,
         name: &Arc<str>,
         partitions: Vec<u32>,
+        confirmed: Lsn,
         since_ms: Option<i64>,
         client: &dyn Client,
     ) {
@@ -147,13 +166,7 @@ impl Deduplication {
             let id = self.last_request;
             let requested = partitions.iter().map(|partition| (*partition, TailState::Requested(id)));
             self.topics.entry(topic).or_default().extend(requested);
-            client.read_tails(TailRequest {
-                topic: name.clone(),
-                partitions,
-                confirmed: self.in_doubt.start,
-                since_ms,
-                id,
-            });
+            client.read_tails(TailRequest { topic: name.clone(), partitions, confirmed, since_ms, id });
         }
     }
 

@@ -256,16 +256,18 @@ impl KafkaSink {
 
     /// Requests the newest records of each partition that may have stored a failed record.
     fn read_back_uncertain(&mut self, failed: &[Box<FailedReport>]) {
-        let mut partitions = BTreeSet::new();
+        let mut partitions: BTreeMap<_, Vec<&FailedReport>> = BTreeMap::new();
         for report in failed {
-            if report.possibly_persisted
-                && let Some(entry) = self.pending.get_mut(report.ticket)
-            {
-                partitions.insert((&report.record.topic, entry.partition));
+            if let Some(entry) = self.pending.get_mut(report.ticket) {
+                partitions.entry((&report.record.topic, entry.partition)).or_default().push(report);
             }
         }
-        for (name, partition) in partitions {
-            self.deduplication.request_tails(self.topics.id(name), name, vec![partition], None, &*self.client);
+        partitions.retain(|_, reports| reports.iter().any(|report| report.possibly_persisted));
+        for ((name, partition), reports) in partitions {
+            let commits = reports.iter().filter_map(|report| self.deduplication.commit_lsn(&report.record));
+            if let Some(oldest) = commits.min() {
+                self.deduplication.request_tail(self.topics.id(name), name, partition, oldest, &*self.client);
+            }
         }
     }
 
