@@ -153,9 +153,7 @@ struct TailWorker {
 
 impl TailWorker {
     fn serve(mut self) {
-        let fits = |batch: &[TailRequest], next: &TailRequest| {
-            batch.iter().all(|other| other.confirmed == next.confirmed && other.topic != next.topic)
-        };
+        let fits = |batch: &[TailRequest], next: &TailRequest| batch.iter().all(|other| other.topic != next.topic);
         let timeout = |connected| if connected { IDLE_TIMEOUT } else { Duration::MAX };
         while let Some(batch) = self.requests.next_batch(timeout(self.consumer.is_some()), fits) {
             if batch.is_empty() { self.close_consumer() } else { self.respond(batch) }

@@ -277,9 +277,21 @@ fn nothing_is_read_back_for_a_row_that_committed_during_the_session() {
 
 #[test]
 fn after_a_failure_a_partition_is_read_back_only_to_its_oldest_unacknowledged_row() {
+    assert_eq!(read_back_after_a_failure(&Settings::default()), [(vec![0], Lsn(100)), (vec![1], Lsn(200))]);
+}
+
+#[test]
+fn after_a_failure_a_shard_reads_back_past_the_older_rows_of_other_shards() {
+    let mut settings = Settings::default();
+    settings.postgres.sharded_slot = Some("walpost".to_owned());
+    assert_eq!(read_back_after_a_failure(&settings), [(vec![0], Lsn(1)), (vec![1], Lsn(1))]);
+}
+
+/// Returns the partitions of each request, and the position at which its search ends.
+fn read_back_after_a_failure(settings: &Settings) -> Vec<(Vec<u32>, Lsn)> {
     let client = Calls::default();
     let requests = client.tails.clone();
-    let mut sink = KafkaSink::over(Box::new(client), &Settings::default(), Arc::default()).unwrap();
+    let mut sink = KafkaSink::over(Box::new(client), settings, Arc::default()).unwrap();
     sink.begin(Lsn(1)..Lsn(9), 0);
     let now = Instant::now();
     let topic = sink.topics.id(&"t".into());
@@ -293,6 +305,5 @@ fn after_a_failure_a_partition_is_read_back_only_to_its_oldest_unacknowledged_ro
     }
     sink.advance_mode(now, &[], &mut Vec::new());
     let requests = requests.lock().unwrap();
-    let bounds = Vec::from_iter(requests.iter().map(|request| (request.partitions.clone(), request.confirmed)));
-    assert_eq!(bounds, [(vec![0], Lsn(100)), (vec![1], Lsn(200))]);
+    requests.iter().map(|request| (request.partitions.clone(), request.confirmed)).collect()
 }

@@ -29,6 +29,7 @@ const LEADER_CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Deduplication {
     /// This is `None` if the read-back, or the token that it needs, is disabled.
     headers: Option<IdentityHeaders>,
+    is_sharded: bool,
     /// The commits that an earlier session may have published without confirming them.
     in_doubt: Range<Lsn>,
     clock_ahead_ms: i64,
@@ -65,6 +66,7 @@ impl Deduplication {
         let headers = IdentityHeaders::of(&settings.headers).filter(|_| settings.read_back);
         Deduplication {
             headers,
+            is_sharded: settings.postgres.sharded_slot.is_some(),
             in_doubt: Lsn::INVALID..Lsn(u64::MAX),
             clock_ahead_ms: 0,
             last_request: 0,
@@ -140,7 +142,8 @@ impl Deduplication {
     }
 
     /// Starts reading a partition back to the commit of its oldest unacknowledged row. The session may have begun
-    /// millions of records earlier.
+    /// millions of records earlier. A shard reads back to that beginning nevertheless, because other shards append
+    /// older rows behind its records, and one of those would end the search.
     pub(crate) fn request_tail(
         &mut self,
         topic: TopicIndex,
@@ -149,7 +152,8 @@ impl Deduplication {
         oldest: Lsn,
         client: &dyn Client,
     ) {
-        self.request_tails(topic, name, vec![partition], oldest, None, client);
+        let confirmed = if self.is_sharded { self.in_doubt.start } else { oldest };
+        self.request_tails(topic, name, vec![partition], confirmed, None, client);
     }
 
     fn request_tails(

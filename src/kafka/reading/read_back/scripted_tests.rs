@@ -155,6 +155,22 @@ fn a_response_carries_the_id_of_its_request() {
     }
 }
 
+#[test]
+fn each_request_is_read_back_to_its_own_position() {
+    let fixture = ReadBackFixture::new();
+    let requests = [("orders", 90), ("invoices", 10), ("returns", 50)];
+    for (topic, _) in requests {
+        fixture.append(topic, 0, Some(0), 100, "x");
+    }
+    let reader = fixture.reader(None);
+    for (topic, id) in requests {
+        reader.send(TailRequest { since_ms: None, topic: topic.into(), partitions: vec![0], confirmed: Lsn(id), id });
+    }
+    for TailResponse { id, tails, .. } in answers(&fixture.mailbox, requests.len()) {
+        assert_eq!(held(&tails.expect("tails")[0].1, 100), Vec::from_iter(id..100));
+    }
+}
+
 /// Reads the topics together, and returns for each partition the LSNs below 10,000 that were found.
 fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
