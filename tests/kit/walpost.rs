@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::fd::FromRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -335,6 +335,16 @@ impl Walpost {
         http::get(self.port, path)
     }
 
+    /// Waits for a process that has just started and does not listen yet. Any other error fails the test.
+    #[track_caller]
+    fn response(&self, path: &str) -> (u16, String) {
+        let response = wait_some(seconds(20), &format!("{} to listen", self.name), || match self.get(path) {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused && self.is_running() => None,
+            response => Some(response),
+        });
+        response.unwrap_or_else(|error| panic!("{} does not answer {path}: {error}\n{}", self.name, self.log_tail()))
+    }
+
     /// Returns the JSON of `/status`, or `None` if the admin server does not respond.
     pub fn try_status(&self) -> Option<Value> {
         let (_, body) = self.get("/status").ok()?;
@@ -343,7 +353,8 @@ impl Walpost {
 
     #[track_caller]
     pub fn status(&self) -> Value {
-        self.try_status().unwrap_or_else(|| panic!("{} does not tell its status\n{}", self.name, self.log_tail()))
+        let (_, body) = self.response("/status");
+        serde_json::from_str(&body).expect("the status in JSON")
     }
 
     /// Returns the relay's state, or an empty string if the admin server does not respond.
@@ -355,7 +366,7 @@ impl Walpost {
     /// Returns whether the readiness probe succeeds, and its response body.
     #[track_caller]
     pub fn readyz(&self) -> (bool, String) {
-        let (code, body) = self.get("/readyz").expect("an answer of /readyz");
+        let (code, body) = self.response("/readyz");
         assert!(code == 200 || code == 503, "/readyz answered {code}");
         (code == 200, body)
     }
@@ -379,7 +390,7 @@ impl Walpost {
     /// no series matches.
     #[track_caller]
     pub fn metric(&self, name: &str, label: &str) -> Option<f64> {
-        let (code, body) = self.get("/metrics").expect("an answer of /metrics");
+        let (code, body) = self.response("/metrics");
         assert_eq!(code, 200, "/metrics");
         sum(&body, name, label)
     }
