@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -15,6 +15,8 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::net::TcpSocket;
 
 use super::shared;
 use super::wait::wait_some;
@@ -48,8 +50,16 @@ pub fn unique() -> u32 {
 pub fn free_port() -> u16 {
     (0..1000)
         .map(|_| 20_000 + (shared::next_port_index() % 10_000) as u16)
-        .find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+        .find(|&port| is_free(port))
         .expect("a free port on loopback")
+}
+
+/// The socket must not listen. A child that another thread forks holds a copy of it until its `exec`, and a listening
+/// copy would keep the port in use.
+fn is_free(port: u16) -> bool {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("a reusable address");
+    socket.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok()
 }
 
 /// The temporary directory of this test process, and the janitor: a shell that kills the remaining servers and removes
