@@ -64,7 +64,7 @@ fn decoder() -> Decoder {
 
 fn rows() -> Vec<Row> {
     let mut decoder = decoder();
-    let decoded = inserts().into_iter().map(|insert| match decoder.decode(insert) {
+    let decoded = inserts().into_iter().map(|insert| match decoder.decode(insert).map(|decoded| decoded.event) {
         Ok(Some(SourceEvent::Row(row))) => row,
         other => panic!("not a row: {other:?}"),
     });

@@ -291,13 +291,13 @@ impl TailSession {
                     continue;
                 }
             };
-            let event = self.decoder.decode(data).map_err(|error| {
+            let decoded = self.decoder.decode(data).map_err(|error| {
                 Failure::caused_by(FailureKind::Bug, error).context(format!("cannot decode the WAL at {start}"))
             })?;
-            if self.decoder.take_announced() {
+            if decoded.is_announced {
                 self.previewer.known().on_announced();
             }
-            match event {
+            match decoded.event {
                 Some(SourceEvent::Begin { final_lsn, commit_time, .. }) => {
                     self.place = Some(RowPosition { commit_lsn: final_lsn, committed_at: commit_time, ordinal: 0 });
                 }

@@ -4,9 +4,8 @@
 //! and `Commit` when it commits. The decoder never guesses. A row that it cannot identify with certainty is an error,
 //! and a change that an insert-only outbox does not relay is returned as [`SourceEvent::Ignored`], to be counted.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 
@@ -81,6 +80,33 @@ pub struct Partition {
     pub sent_as: u32,
 }
 
+/// Everything that one message means for the reader.
+#[derive(Debug, Default)]
+pub struct Decoded {
+    pub event: Option<SourceEvent>,
+    /// Whether a table definition has taken effect. The server sends one before the first row of a table, and again
+    /// whenever the table or the publication may have changed.
+    pub is_announced: bool,
+    /// The partition whose change was sent as that of an ancestor. The only sign of this is that the server announces
+    /// the partition right before its first change.
+    pub partition: Option<Partition>,
+    /// The outcome of the streamed transaction that the message has ended.
+    pub outcome: Option<StreamedTransactionEnd>,
+    /// What the catalogs must answer before decoding continues.
+    pub question: Option<StreamingQuestion>,
+}
+
+/// A question about a streamed transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamingQuestion {
+    /// Did the outbox tables stay unchanged during this transaction? A block other than its first has just ended, and a
+    /// rollback to a savepoint, which the server does not always report, can have left that block with an outdated
+    /// catalog. If they did, the caller continues with [`Decoder::accept_block`].
+    StableTables(u32),
+    /// Which of these subtransactions were rolled back? The caller passes them to [`Decoder::decide`].
+    RolledBack(Subtransactions),
+}
+
 /// Decodes the messages of one replication connection. It cannot be reused for another connection, because the server
 /// sends all table definitions and uncommitted changes again.
 #[derive(Debug, Default)]
@@ -94,21 +120,17 @@ pub struct Decoder {
     open: Option<Lsn>,
     /// The decoder of logical messages, or None if they are not published.
     messages: Option<LogicalMessages>,
-    announced: bool,
     /// The relation of the previous message, if that was a Relation message.
     last_announced: Option<Arc<Relation>>,
-    /// See [`Decoder::take_partitions`].
-    partitions: HashMap<u32, Partition>,
     /// The streamed transactions that are in progress, or None with protocol version 1.
     held: Option<HeldTransactions>,
     /// The id of the current transaction, between Stream Start and Stream Stop.
     block: Option<u32>,
-    /// See [`Decoder::unverified`]. It is set at the start of the block.
-    unverified: Option<u32>,
+    /// Whether that transaction has had an earlier block.
+    follows_a_block: bool,
     /// The remaining rows and the `Commit` of a streamed transaction that has committed.
     released: Option<(VecDeque<(u32, Row)>, SourceEvent)>,
-    undecided: Option<Subtransactions>,
-    outcome: Option<StreamedTransactionEnd>,
+    open_question: Option<StreamingQuestion>,
 }
 
 impl Decoder {
@@ -123,27 +145,10 @@ impl Decoder {
     }
 
     /// Accepts streamed transactions, and holds at most `budget` bytes of them. Before each call of
-    /// [`Decoder::decode`], the caller must then resolve [`Decoder::unverified`] and [`Decoder::undecided`], and exhaust
+    /// [`Decoder::decode`], the caller must then answer any [`Decoded::question`], and exhaust
     /// [`Decoder::next_released`].
     pub fn streaming(self, budget: usize) -> Self {
         Decoder { held: Some(HeldTransactions::new(budget)), ..self }
-    }
-
-    /// Returns whether a table definition has taken effect since the last call. The server sends one before the first
-    /// row of a table, and again whenever the table or the publication may have changed.
-    pub fn take_announced(&mut self) -> bool {
-        std::mem::take(&mut self.announced)
-    }
-
-    /// Returns the partitions whose changes have been sent as those of an ancestor since the last call. The only sign
-    /// of this is that the server announces the partition right before its first change.
-    pub fn take_partitions(&mut self) -> impl Iterator<Item = Partition> {
-        self.partitions.drain().map(|(_, partition)| partition)
-    }
-
-    /// Returns the outcome of the streamed transaction that has ended since the last call, if there is one.
-    pub fn take_outcome(&mut self) -> Option<StreamedTransactionEnd> {
-        self.outcome.take()
     }
 
     /// Returns whether the server is sending a block of a transaction that may not have committed.
@@ -151,28 +156,24 @@ impl Decoder {
         self.block.is_some()
     }
 
-    /// Returns the transaction of a block that has just ended and was not its first. A rollback to a savepoint, which the
-    /// server does not always report, can have left that block with an outdated catalog.
+    /// Returns the last [`Decoded::question`], until it has been answered.
     #[inline]
-    pub fn unverified(&self) -> Option<u32> {
-        if self.is_in_block() { None } else { self.unverified }
+    pub fn open_question(&self) -> Option<&StreamingQuestion> {
+        self.open_question.as_ref()
     }
 
-    /// Accepts that block, because the outbox tables have not changed.
+    /// Accepts the last block, because the outbox tables have not changed.
     pub fn accept_block(&mut self) {
-        self.unverified = None;
-    }
-
-    /// Returns the subtransactions whose outcome must be passed to [`Decoder::decide`] before any row is released.
-    #[inline]
-    pub fn undecided(&self) -> Option<&Subtransactions> {
-        self.undecided.as_ref()
+        if let Some(StreamingQuestion::StableTables(_)) = self.open_question {
+            self.open_question = None;
+        }
     }
 
     /// Drops the rows of the subtransactions that were rolled back, and releases the others.
     pub fn decide(&mut self, rolled_back: &BTreeSet<u32>) {
-        if let (Some(_), Some((rows, _))) = (self.undecided.take(), &mut self.released) {
+        if let (Some(StreamingQuestion::RolledBack(_)), Some((rows, _))) = (&self.open_question, &mut self.released) {
             rows.retain(|(xid, _)| !rolled_back.contains(xid) || injected_bug!(PublishesRolledBackSavepoints));
+            self.open_question = None;
         }
     }
 
@@ -180,7 +181,8 @@ impl Decoder {
     #[inline]
     pub fn next_released(&mut self) -> Option<SourceEvent> {
         let (rows, _) = self.released.as_mut()?;
-        assert!(self.undecided.is_none(), "no row is released while its subtransaction may have been rolled back");
+        let is_undecided = matches!(self.open_question, Some(StreamingQuestion::RolledBack(_)));
+        assert!(!is_undecided, "no row is released while its subtransaction may have been rolled back");
         if let Some((_, row)) = rows.pop_front() {
             return Some(SourceEvent::Row(row));
         }
@@ -188,8 +190,18 @@ impl Decoder {
         Some(commit)
     }
 
-    /// Decodes one XLogData payload. Returns None if the message produces no event at this point.
-    pub fn decode(&mut self, data: Bytes) -> Result<Option<SourceEvent>, DecodeError> {
+    /// Decodes one XLogData payload.
+    pub fn decode(&mut self, data: Bytes) -> Result<Decoded, DecodeError> {
+        let mut decoded = Decoded::default();
+        decoded.event = self.event(data, &mut decoded)?;
+        if decoded.question.is_some() {
+            self.open_question = decoded.question.clone();
+        }
+        Ok(decoded)
+    }
+
+    /// Returns the event of a message, if it produces one at this point, and sets the other fields of `decoded`.
+    fn event(&mut self, data: Bytes, decoded: &mut Decoded) -> Result<Option<SourceEvent>, DecodeError> {
         let (xid, message) = parser::parse_in(&data, self.is_in_block()).map_err(|error| self.name_column(error))?;
         if let Some(announced) = self.last_announced.take()
             && let Message::Insert { relation_oid, .. }
@@ -197,7 +209,7 @@ impl Decoder {
             | Message::Delete { relation_oid } = &message
             && *relation_oid != announced.oid
         {
-            self.partitions.insert(announced.oid, Partition { relation: announced, sent_as: *relation_oid });
+            decoded.partition = Some(Partition { relation: announced, sent_as: *relation_oid });
         }
         let event = match message {
             Message::Insert { relation_oid, values } => {
@@ -228,7 +240,11 @@ impl Decoder {
                 self.open = None;
                 SourceEvent::Commit { commit_lsn, end_lsn }
             }
-            Message::Relation(relation) => return self.on_relation(relation).map(|()| None),
+            Message::Relation(relation) => {
+                self.on_relation(relation)?;
+                decoded.is_announced = !self.is_in_block();
+                return Ok(None);
+            }
             Message::Type { oid, schema, name } => {
                 if schema == "pg_catalog" && name == "bytea" {
                     self.bytea_domains.insert(oid);
@@ -270,17 +286,21 @@ impl Decoder {
             Message::StreamStart { xid, is_first } => {
                 self.held_between_transactions("Stream Start")?.start_block(xid, is_first)?;
                 self.block = Some(xid);
-                self.unverified = if is_first { None } else { Some(xid) };
+                self.follows_a_block = !is_first;
                 return Ok(None);
             }
             Message::StreamStop => {
-                self.block.take().ok_or(DecodeError::OutsideTransaction { message: "Stream Stop" })?;
+                let xid = self.block.take().ok_or(DecodeError::OutsideTransaction { message: "Stream Stop" })?;
+                if self.follows_a_block {
+                    decoded.question = Some(StreamingQuestion::StableTables(xid));
+                }
                 return Ok(None);
             }
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
-                self.on_stream_commit(xid, commit_lsn, end_lsn, commit_time)?
+                self.on_stream_commit(xid, SourceEvent::Commit { commit_lsn, end_lsn }, decoded)?;
+                SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid }
             }
-            Message::StreamAbort { xid, subxid } => return Ok(self.on_stream_abort(xid, subxid)),
+            Message::StreamAbort { xid, subxid } => return Ok(self.on_stream_abort(xid, subxid, decoded)),
         };
         Ok(Some(event))
     }
@@ -308,7 +328,6 @@ impl Decoder {
         self.last_announced = Some(relation.clone());
         let (Some(xid), Some(held)) = (self.block, &mut self.held) else {
             self.relations.insert(self.relation_messages, relation);
-            self.announced = true;
             return Ok(());
         };
         if injected_bug!(SharesUncommittedRelations) {
@@ -318,38 +337,33 @@ impl Decoder {
         Ok(())
     }
 
-    fn on_stream_commit(
-        &mut self,
-        xid: u32,
-        commit_lsn: Lsn,
-        end_lsn: Lsn,
-        commit_time: SystemTime,
-    ) -> Result<SourceEvent, DecodeError> {
+    fn on_stream_commit(&mut self, xid: u32, commit: SourceEvent, decoded: &mut Decoded) -> Result<(), DecodeError> {
         let held = self.held_between_transactions("Stream Commit")?;
         let transaction = held.remove(xid).ok_or(StreamingFallbackReason::Incomplete { xid })?;
         // The publication may have changed at any time before the commit, so it is checked now.
-        self.announced |= !transaction.relations.is_empty();
+        decoded.is_announced = !transaction.relations.is_empty();
         if !injected_bug!(ForgetsCommittedRelations) {
             self.relations.adopt(transaction.relations);
         }
         let mut savepoints: BTreeSet<u32> = transaction.rows.iter().map(|(writer, _)| *writer).collect();
         savepoints.remove(&xid);
         if !savepoints.is_empty() {
-            self.undecided = Some(Subtransactions { parent: xid, xids: savepoints.into_iter().collect() });
+            let writers = Subtransactions { parent: xid, xids: savepoints.into_iter().collect() };
+            decoded.question = Some(StreamingQuestion::RolledBack(writers));
         }
-        self.released = Some((transaction.rows.into(), SourceEvent::Commit { commit_lsn, end_lsn }));
-        self.outcome = Some(StreamedTransactionEnd::Committed);
-        Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
+        self.released = Some((transaction.rows.into(), commit));
+        decoded.outcome = Some(StreamedTransactionEnd::Committed);
+        Ok(())
     }
 
-    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Option<SourceEvent> {
+    fn on_stream_abort(&mut self, xid: u32, subxid: u32, decoded: &mut Decoded) -> Option<SourceEvent> {
         let Some(held) = self.held.as_mut().filter(|held| held.relations(xid).is_some()) else {
             return Some(SourceEvent::Ignored(IgnoredChange::StreamAbort));
         };
         // The rows of a subtransaction are dropped at the commit. The server repeats its Relation messages.
         if subxid == xid {
             held.remove(xid);
-            self.outcome = Some(StreamedTransactionEnd::RolledBack);
+            decoded.outcome = Some(StreamedTransactionEnd::RolledBack);
         }
         None
     }

@@ -177,7 +177,7 @@ impl<'a> CopiedSlot<'a> {
                 };
                 let event = match frame {
                     None => break,
-                    Some(Frame::XLogData { data, .. }) => self.decoder.decode(data)?,
+                    Some(Frame::XLogData { data, .. }) => self.decoder.decode(data)?.event,
                     Some(Frame::PrimaryKeepalive { wal_end, .. }) => {
                         self.is_at_end = !self.is_in_transaction && wal_end >= self.to;
                         None

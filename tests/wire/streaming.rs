@@ -2,7 +2,7 @@
 
 use walpost::catalog::subtransactions;
 use walpost::pgoutput::SourceEvent;
-use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamedTransactionEnd};
+use walpost::pgoutput::decoder::{DecodeError, Decoded, Decoder, StreamedTransactionEnd, StreamingQuestion};
 use walpost::pgoutput::streamed::StreamingFallbackReason;
 use walpost::postgres::SqlSession;
 use walpost::postgres::replication::protocol::Frame;
@@ -43,9 +43,9 @@ impl StreamReader {
             while !self.events.iter().rev().nth(1).is_some_and(|row| row.contains(&format!("marker {marker}"))) {
                 match self.stream.next().unwrap() {
                     Some(Frame::XLogData { data, .. }) => {
-                        let mut event = self.decoder.decode(data)?;
-                        self.outcomes.extend(self.decoder.take_outcome());
-                        if let Some(undecided) = self.decoder.undecided().cloned() {
+                        let Decoded { mut event, outcome, question, .. } = self.decoder.decode(data)?;
+                        self.outcomes.extend(outcome);
+                        if let Some(StreamingQuestion::RolledBack(undecided)) = question {
                             self.decoder.decide(&subtransactions::rolled_back(session, &undecided).await.unwrap());
                         }
                         while let Some(current) = event {

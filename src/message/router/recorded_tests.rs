@@ -12,7 +12,7 @@ fn recorded_records(server: &str, scenario: &str, settings: &Settings) -> Vec<St
     let mut router = Router::new(&Outbox::declared(settings)).unwrap();
     let mut lines = Vec::new();
     for bytes in &recorded::scenarios(server)[scenario] {
-        if let Some(SourceEvent::Row(row)) = decoder.decode(Bytes::from(bytes.clone())).unwrap() {
+        if let Some(SourceEvent::Row(row)) = decoder.decode(Bytes::from(bytes.clone())).unwrap().event {
             let mapping = Mapping::resolve(&row.relation, &settings.main.columns, settings.main.preset).unwrap();
             router.bind(&row.relation, &mapping).unwrap();
             let Ok(PublishOrSkip::Publish(record)) = router.route(&mapping.message(&row).unwrap(), &row, TOKEN) else {

@@ -45,7 +45,7 @@ fn told(messages: &[Vec<u8>]) -> String {
     let mut decoder = Decoder::new();
     let mut text = String::new();
     for bytes in messages {
-        let event = decoder.decode(Bytes::from(bytes.clone())).unwrap();
+        let event = decoder.decode(Bytes::from(bytes.clone())).unwrap().event;
         match event {
             Some(SourceEvent::Begin { .. }) => text.push_str("begin\n"),
             Some(SourceEvent::Commit { commit_lsn, end_lsn }) => {

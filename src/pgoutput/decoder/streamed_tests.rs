@@ -35,11 +35,29 @@ fn streaming(budget: usize) -> Decoder {
     Decoder::with_messages(Some("outbox")).streaming(budget)
 }
 
-/// Decodes the messages. A row is described as `column=value`, and any other event by its debug output.
-fn events(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Result<Vec<String>, DecodeError> {
+/// What a series of messages has produced.
+#[derive(Default)]
+struct Seen {
+    /// A row is described as `column=value`, and any other event by its debug output.
+    events: Vec<String>,
+    is_announced: bool,
+    outcomes: Vec<StreamedTransactionEnd>,
+}
+
+impl Seen {
+    fn rows(&self) -> Vec<String> {
+        self.events.iter().filter(|event| event.contains('=')).cloned().collect()
+    }
+}
+
+fn feed(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Result<Seen, DecodeError> {
+    let mut seen = Seen::default();
     let mut events = Vec::new();
     for message in messages {
-        events.extend(decoder.decode(message.into())?);
+        let decoded = decoder.decode(message.into())?;
+        seen.is_announced |= decoded.is_announced;
+        seen.outcomes.extend(decoded.outcome);
+        events.extend(decoded.event);
         decoder.decide(&[ROLLED_BACK].into());
         events.extend(std::iter::from_fn(|| decoder.next_released()));
     }
@@ -47,23 +65,26 @@ fn events(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Result<Vec<String>, 
         SourceEvent::Row(row) => format!("{}={}", row.relation.columns[0].name, row.text(0).unwrap().escape_ascii()),
         event => format!("{event:?}"),
     };
-    Ok(events.into_iter().map(describe).collect())
+    Ok(Seen { events: events.into_iter().map(describe).collect(), ..seen })
+}
+
+fn events(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Result<Vec<String>, DecodeError> {
+    Ok(feed(decoder, messages)?.events)
 }
 
 fn rows(decoder: &mut Decoder, messages: Vec<Vec<u8>>) -> Vec<String> {
-    events(decoder, messages).unwrap().into_iter().filter(|event| event.contains('=')).collect()
+    feed(decoder, messages).unwrap().rows()
 }
 
 #[test]
 fn a_relation_belongs_to_its_streamed_transaction_until_the_commit() {
     let decoder = &mut streaming(10_000);
-    assert_eq!(rows(decoder, transaction(1, 10, &[relation("old"), insert("1")])), ["old=1"]);
-    assert!(decoder.take_announced());
-    assert!(rows(decoder, block(2, true, &[relation("new"), insert("2")])).is_empty());
-    assert_eq!(rows(decoder, transaction(3, 20, &[insert("3")])), ["old=3"]);
-    assert!(!decoder.take_announced());
-    assert_eq!(rows(decoder, stream_commit(2, 30)), ["new=2"]);
-    assert!(decoder.take_announced(), "the publication is checked before the held rows are published");
+    let mut step = |messages| feed(decoder, messages).map(|seen| (seen.rows().concat(), seen.is_announced)).unwrap();
+    assert_eq!(step(transaction(1, 10, &[relation("old"), insert("1")])), ("old=1".into(), true));
+    assert_eq!(step(block(2, true, &[relation("new"), insert("2")])), (String::new(), false));
+    assert_eq!(step(transaction(3, 20, &[insert("3")])), ("old=3".into(), false));
+    let committed = step(stream_commit(2, 30));
+    assert_eq!(committed, ("new=2".into(), true), "the publication is checked before the held rows are published");
     assert_eq!(rows(decoder, transaction(4, 40, &[insert("4")])), ["new=4"]);
 }
 
@@ -116,9 +137,10 @@ fn all_transactions_share_the_budget_and_return_their_part_when_they_end() {
     for xid in 1..100 {
         let commits = xid % 2 == 0;
         let end = if commits { stream_commit(xid, xid.into()) } else { vec![encode::stream_abort(xid, xid)] };
-        assert_eq!(rows(decoder, [block(xid, true, &changes), end].concat()).len(), usize::from(commits));
+        let seen = feed(decoder, [block(xid, true, &changes), end].concat()).unwrap();
+        assert_eq!(seen.rows().len(), usize::from(commits));
         let outcome = if commits { StreamedTransactionEnd::Committed } else { StreamedTransactionEnd::RolledBack };
-        assert_eq!(decoder.take_outcome(), Some(outcome));
+        assert_eq!(seen.outcomes, [outcome]);
     }
     let both = [block(100, true, &changes), block(101, true, &changes)].concat();
     assert_eq!(events(decoder, both), Err(StreamingFallbackReason::OverBudget { xid: 101, budget: 10_000 }.into()));
@@ -129,7 +151,7 @@ fn a_held_row_does_not_keep_the_read_buffer_alive() {
     let decoder = &mut streaming(10_000);
     events(decoder, vec![encode::stream_start(7, true), in_block(7, relation("a"))]).unwrap();
     let buffer = Bytes::from(in_block(7, insert("1")));
-    assert!(decoder.decode(buffer.clone()).unwrap().is_none());
+    assert!(decoder.decode(buffer.clone()).unwrap().event.is_none());
     assert!(buffer.is_unique());
 }
 

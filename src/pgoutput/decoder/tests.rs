@@ -11,7 +11,7 @@ fn table(oid: u32, names: &[&str]) -> Relation {
 }
 
 fn feed(decoder: &mut Decoder, bytes: Vec<u8>) -> Result<Option<SourceEvent>, DecodeError> {
-    decoder.decode(Bytes::from(bytes))
+    decoder.decode(Bytes::from(bytes)).map(|decoded| decoded.event)
 }
 
 /// A decoder within a transaction that commits at 100, which knows a table 5 of two columns.

@@ -1,6 +1,7 @@
 //! Every reason for which a session does not read from the stream. The loop keeps sending status updates during a pause.
 
 use super::Session;
+use crate::pgoutput::decoder::StreamingQuestion;
 use crate::postgres::replication::stream::Transport;
 
 /// Why a session does not read. If several reasons apply, the first of this list is reported.
@@ -87,11 +88,10 @@ impl<S: Transport> Session<'_, S> {
         if read_state.unidentified_row.is_some() {
             return Some(ReadPause::UnknownRelation);
         }
-        if decoder.unverified().is_some() {
-            return Some(ReadPause::BlockCheck);
-        }
-        if decoder.undecided().is_some() {
-            return Some(ReadPause::SavepointCheck);
+        match decoder.open_question() {
+            Some(StreamingQuestion::StableTables(_)) => return Some(ReadPause::BlockCheck),
+            Some(StreamingQuestion::RolledBack(_)) => return Some(ReadPause::SavepointCheck),
+            None => {}
         }
         // Retries run between transactions, so an open transaction is read to its end.
         if read_state.is_between_transactions() && publisher.retries_come_first() {

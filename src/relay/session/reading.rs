@@ -10,7 +10,7 @@ use super::pause::ReadPause;
 use super::switching::CAUGHT_UP_WITHIN;
 use super::{RowKind, Session, SessionError};
 use crate::names::TableName;
-use crate::pgoutput::decoder::{DecodeError, StreamedTransactionEnd};
+use crate::pgoutput::decoder::{DecodeError, Decoded, StreamedTransactionEnd, StreamingQuestion};
 use crate::pgoutput::{IgnoredChange, Row, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
@@ -92,16 +92,15 @@ impl<S: Transport> Session<'_, S> {
     }
 
     fn on_data(&mut self, data: Bytes, sent: SystemTime, now: Instant) -> Result<(), SessionError> {
-        let event = match self.decoder.decode(data) {
+        let Decoded { event, is_announced, partition, outcome, question } = match self.decoder.decode(data) {
             Err(error) if self.decoder.is_in_block() || matches!(error, DecodeError::Hold(_)) => {
                 self.fall_back(FallbackCause::Decode(error), now);
-                None
+                Decoded::default()
             }
-            event => event?,
+            decoded => decoded?,
         };
         let known = &mut self.mapper.mappings.known;
-        let is_announced = self.decoder.take_announced();
-        for partition in self.decoder.take_partitions() {
+        if let Some(partition) = partition {
             known.on_partition(partition);
         }
         if is_announced {
@@ -112,13 +111,13 @@ impl<S: Transport> Session<'_, S> {
             self.read_state.checking_since = Some(now);
             self.control.request(ControlConnectionRequest::CheckPublication);
         }
-        if let Some(xid) = self.decoder.unverified() {
-            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::StableTables(xid)));
+        if let Some(question) = question {
+            self.control.request(ControlConnectionRequest::Ask(match question {
+                StreamingQuestion::StableTables(xid) => TransactionQuestion::StableTables(xid),
+                StreamingQuestion::RolledBack(writers) => TransactionQuestion::RolledBack(writers),
+            }));
         }
-        if let Some(undecided) = self.decoder.undecided() {
-            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::RolledBack(undecided.clone())));
-        }
-        match self.decoder.take_outcome() {
+        match outcome {
             Some(StreamedTransactionEnd::Committed) => self.telemetry.metrics.streamed("committed"),
             Some(StreamedTransactionEnd::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
             None => {}
