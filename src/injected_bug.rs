@@ -80,6 +80,16 @@ bugs! {
     LeavesParkedRowsNowhere,
     /// A message is treated as settled before its parking is committed.
     ConfirmsBeforeItIsParked,
+    /// Only the oldest unsent record of a topic is deferred, and the others stay in the window.
+    DefersOnlyTheOldest,
+    /// A row of a deferred topic goes straight to Kafka unless a deferred row has the same key.
+    DefersOnlyTheSameKey,
+    /// A poll that cannot have found all of a topic's messages ends the deferral of the topic.
+    EndsADeferralEarly,
+    /// A retried message whose topic still rejects records is deleted as if it had been published.
+    DeletesAPostponedMessage,
+    /// The polls keep skipping a topic that accepts records again.
+    SkipsATopicForever,
     /// The rows of one streamed transaction are published when another one commits.
     MixesStreamedTransactions,
     /// Streamed rows of a subtransaction are published, although it was rolled back.

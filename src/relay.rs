@@ -55,6 +55,7 @@ pub(crate) mod receipts;
 #[cfg(feature = "simulation")]
 pub use receipts::ReceiptIssuer;
 pub(crate) mod recovery;
+mod retries;
 mod server_watch;
 mod slot_watch;
 pub(crate) mod table_publisher;
@@ -63,6 +64,7 @@ pub mod shutdown;
 pub(crate) mod start;
 mod unread_events;
 pub mod visibility;
+mod window;
 
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);

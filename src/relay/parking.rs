@@ -22,6 +22,8 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use crate::kafka::Ticket;
 use crate::message::outbox::QuotedBytes;
 use crate::store::parked::ParkedSize;
@@ -40,6 +42,8 @@ pub(super) struct ParkingBuffer {
     pub(super) queues: ParkedQueues,
     /// Whether the publisher has stopped because the parking limits were reached.
     pub(super) full: bool,
+    /// The time at which records that did not fit are counted again.
+    pub(super) recount_at: Option<Instant>,
     /// The messages that are not written yet, in ticket order.
     outgoing: VecDeque<(Ticket, ParkedMessage)>,
     outgoing_bytes: u64,
@@ -61,6 +65,12 @@ impl ParkingBuffer {
 
     pub(super) fn uncommitted(&self) -> usize {
         self.outgoing.len() + self.writing.len()
+    }
+
+    /// Returns whether the table is filled beyond this percentage of either limit.
+    pub(super) fn is_fuller_than(&self, percent: u64, limits: ParkedLimits) -> bool {
+        self.queues.messages() * 100 > limits.max_rows.saturating_mul(percent)
+            || self.queues.bytes() * 100 > limits.max_bytes.saturating_mul(percent)
     }
 
     pub(super) fn has_uncommitted(&self, topic: &str) -> bool {

@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use crate::pgoutput::Row;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::ending::{Ending, SessionGoal};
+use crate::relay::retries::StreamState;
 use crate::relay::visibility::VisibilityWait;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
@@ -73,6 +74,15 @@ impl ReadState {
     /// parking limits have forced does not count.
     pub(super) fn is_winding_down(&self) -> bool {
         matches!(self.ending, Some(Ending::Drain { .. } | Ending::Switch { .. }))
+    }
+
+    pub(super) fn for_retries(&self) -> StreamState {
+        StreamState {
+            is_between_transactions: self.is_between_transactions(),
+            is_winding_down: self.is_winding_down(),
+            awaits_previous_holder: self.quiet_until.is_some(),
+            continues_at: if self.is_at_goal() { None } else { Some(self.read_to) },
+        }
     }
 
     /// Notes that the server has sent everything that committed before `lsn`. This has no effect inside a transaction.

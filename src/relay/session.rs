@@ -28,15 +28,17 @@ use crate::relay::control::{
 use crate::relay::ending::Ending;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::protocol::{FallbackCause, PgoutputMode};
-use crate::relay::publisher::{Publisher, RowSource};
+use crate::relay::publisher::{Publisher, PublisherMode};
 use crate::relay::read_coalescer::ReadCoalescer;
 use crate::relay::read_state::ReadState;
+use crate::relay::retries::{CurrentTables, RetryRequest};
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry, WarningKind};
 use crate::units::Lsn;
 
 mod finishing;
+mod handover;
 mod lifecycle;
 mod metrics;
 mod pause;
@@ -46,6 +48,7 @@ mod switching;
 mod tables;
 mod waiting_rows;
 
+use handover::{DeliveryDoubt, SlotHandover};
 use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
 use metrics::PublishMetricsRecorder;
@@ -90,13 +93,12 @@ impl<'a, S: Transport> Session<'a, S> {
         let SessionContext { outbox, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, goal, .. } = start;
         sink.begin(confirmed..start.unpublished_from, start.clock_ahead_ms);
-        let source = RowSource::Stream { epoch };
+        let mode = PublisherMode::Session { epoch };
         let metrics = PublishMetricsRecorder::new(outbox, telemetry, topics);
         let mut publisher =
-            Publisher::new(outbox, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
+            Publisher::new(outbox, router, sink, mode, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
-                .with_topic_gate(start.topic_gate)
-                .retrying_by_itself();
+                .with_topic_gate(start.topic_gate);
         if start.parked_first {
             publisher.retry_before_reading();
         }
@@ -114,7 +116,7 @@ impl<'a, S: Transport> Session<'a, S> {
             read_state,
             history: start.history,
             decoder: start.protocol.decoder(outbox),
-            mapper: RowMapper::new(start.tables, source),
+            mapper: RowMapper::new(start.tables, mode.source()),
             publisher,
             checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
             server: ServerWatch::default(),
@@ -136,26 +138,22 @@ impl<'a, S: Transport> Session<'a, S> {
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking().flushed);
         read_state.remembered.parked_until = read_state.remembered.parked_until.max(publisher.parking().flushed);
-        // A server that went away may return from a snapshot that lacks the messages that were parked since the last
-        // checkpoint. The next session must then park them again instead of skipping them.
-        let server_has_left = matches!(
-            end,
-            SessionEnd::ServerStopping(_) | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone)
-        );
-        let may_lose_parked = server_has_left && read_state.remembered.parked_until > recorded;
+        let handover = end.handover();
+        let has_unrecorded_parked = read_state.remembered.parked_until > recorded;
         let mut reservation = None;
-        if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
-            // The next holder must wait for requests in flight from both this relay and the previous holder.
-            let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
-            let is_quiet = publisher.sink().nothing_in_flight() && waited;
-            let sign_off = is_quiet || injected_bug!(SignsOffEarly);
-            close_gracefully(stream, confirmed, control, sign_off).await;
-        } else if matches!(end, SessionEnd::SwitchesProtocol(_) | SessionEnd::Failed(SessionError::Outdated(_))) {
-            reservation = control.reserve_slot().await;
-            drop(stream);
-        } else {
-            // Another relay may take the slot from here on.
-            drop((stream, control));
+        match handover.slot {
+            SlotHandover::Close => {
+                // The next holder must wait for requests in flight from both this relay and the previous holder.
+                let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
+                let is_quiet = publisher.sink().nothing_in_flight() && waited;
+                let sign_off = is_quiet || injected_bug!(SignsOffEarly);
+                close_gracefully(stream, confirmed, control, sign_off).await;
+            }
+            SlotHandover::Reserve => {
+                reservation = control.reserve_slot().await;
+                drop(stream);
+            }
+            SlotHandover::Drop => drop((stream, control)),
         }
         // The next session skips a row that is delivered now, so the row must be counted here.
         let delivered = publisher
@@ -165,7 +163,11 @@ impl<'a, S: Transport> Session<'a, S> {
         telemetry.oldest_unconfirmed(None);
         read_state.remembered.merge(delivered);
         read_state.remembered.forget_below(confirmed);
-        let is_in_doubt = may_lose_parked || matches!(end, SessionEnd::Failed(SessionError::Sink(_)));
+        let is_in_doubt = match handover.doubt {
+            DeliveryDoubt::None => false,
+            DeliveryDoubt::UnrecordedParked => has_unrecorded_parked,
+            DeliveryDoubt::All => true,
+        };
         let remembered = if is_in_doubt { None } else { Some(read_state.remembered) };
         let result = SessionCarryover {
             confirmed,
@@ -173,9 +175,9 @@ impl<'a, S: Transport> Session<'a, S> {
             recorded,
             remembered,
             history,
-            history_changed: matches!(end, SessionEnd::Failed(SessionError::OtherHistory(_))),
+            history_changed: handover.history_changed,
             progressed: checkpoint_tracker.has_progressed(),
-            parked_first: matches!(end, SessionEnd::ParkedFirst),
+            parked_first: handover.parked_first,
             fallback_until: self.fallback_until,
             reservation,
         };
@@ -242,8 +244,12 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let (messages, bytes) = self.publisher.tracker().in_flight();
         self.telemetry.in_flight(messages as u64, bytes as u64);
-        if let Some(request) = self.publisher.retry_parked(&self.read_state, now) {
-            self.control.request(request);
+        if let Some(request) = self.publisher.retry_parked(self.read_state.for_retries(), now) {
+            self.control.request(match request {
+                RetryRequest::Find { skipped_topics } => ControlConnectionRequest::FindResolved { skipped_topics },
+                RetryRequest::Settle(outcome) => ControlConnectionRequest::Settle(outcome),
+                RetryRequest::Count => ControlConnectionRequest::CountParked,
+            });
         }
         let activity = self.read_frames(now)?;
         if activity != Activity::Work && self.read_state.is_between_transactions() {
@@ -339,7 +345,9 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlConnectionEvent::Resolved(messages) => {
                 let waited_for_deferred = publisher.waits_for_deferred();
-                publisher.on_resolved(messages, &self.mapper.mappings.known, now);
+                let known = &self.mapper.mappings.known;
+                let tables = CurrentTables { outbox: known.outbox(), called: &|was| known.called(was) };
+                publisher.on_resolved(messages, tables, now);
                 if waited_for_deferred && !publisher.waits_for_deferred() {
                     self.read_state.end(Ending::ParkedFirst);
                 }

@@ -22,7 +22,7 @@ use crate::postgres::{Client, ConnectError, grants_command};
 use crate::relay::condition::{STALLED_AFTER, TOPIC_PATIENCE};
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::publisher::{PoisonRow, Publisher, RowSource};
+use crate::relay::publisher::{PoisonRow, Publisher, PublisherMode, StepError};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::status::{State, Telemetry};
 use crate::store::checkpoint;
@@ -59,6 +59,15 @@ pub enum PublishError {
     Parked(#[from] QueryError),
     #[error("a record was lost between walpost and librdkafka ({0})")]
     Sink(String),
+}
+
+impl From<StepError> for PublishError {
+    fn from(error: StepError) -> PublishError {
+        match error {
+            StepError::Sink(reason) => PublishError::Sink(reason),
+            StepError::Parking(error) => PublishError::Parked(error),
+        }
+    }
 }
 
 impl From<PublishError> for Failure {
@@ -242,10 +251,10 @@ impl<'a> TablePublisher<'a> {
         let mut tally = self.take_tally(source);
         let parking = take(&mut self.parking);
         let ValidatedTable { table, router, layout, .. } = source;
-        let rows = RowSource::Table(self.origin);
-        let mut publisher = Publisher::new(&table.outbox, router, sink, rows, &mut tally, parking, Lsn::INVALID)
-            .with_topic_gate(self.topic_gate.clone())
-            .deferring_topics(self.defers_topics);
+        let mode =
+            if self.defers_topics { PublisherMode::Recovery(self.origin) } else { PublisherMode::Table(self.origin) };
+        let mut publisher = Publisher::new(&table.outbox, router, sink, mode, &mut tally, parking, Lsn::INVALID)
+            .with_topic_gate(self.topic_gate.clone());
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
             publisher = publisher.with_receipts(ReceiptIssuer::new(&table.outbox, store, policies.clone()));
@@ -261,9 +270,9 @@ impl<'a> TablePublisher<'a> {
             // Parked rows are written as late as possible, for large batches.
             let is_read = reader.is_at_end();
             let parks_now = |publisher: &Publisher<_>| {
-                is_read && publisher.waiting_for_kafka() == 0
-                    || publisher.parking().full
-                    || !publisher.window_has_room()
+                let only_parked_are_left = is_read && publisher.waiting_for_kafka() == 0;
+                let blocks_reading = publisher.parking().full || !publisher.window_has_room();
+                only_parked_are_left || blocks_reading
             };
             publisher.step(now, self.store.as_ref().map(|(client, store)| (*client, store)), parks_now).await?;
             if let Some(Telemetry { metrics, .. }) = self.telemetry {
@@ -271,13 +280,15 @@ impl<'a> TablePublisher<'a> {
                 metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
             }
             let is_full = publisher.parking().full;
-            if let Some(cause) = publisher.stopped().filter(|_| !is_full) {
-                return Err(PublishError::Stopped(cause.clone()));
-            }
-            // The messages that fit are stored first, so that the user has something to retry or discard.
-            if let Some(cause) = publisher.stopped().filter(|_| publisher.parking().uncommitted() == 0) {
-                self.write_receipts().await?;
-                return Err(PublishError::ParkingFull(cause.clone()));
+            if let Some(cause) = publisher.stopped() {
+                if !is_full {
+                    return Err(PublishError::Stopped(cause.clone()));
+                }
+                // The messages that fit are stored first, so that the user has something to retry or discard.
+                if publisher.parking().uncommitted() == 0 {
+                    self.write_receipts().await?;
+                    return Err(PublishError::ParkingFull(cause.clone()));
+                }
             }
             if reader.is_at_end() && !is_full && publisher.tracker().in_flight().0 == 0 {
                 self.write_receipts().await?;

@@ -281,6 +281,22 @@ impl SeedPlan {
         self.parks_routes = false;
     }
 
+    /// Makes topics reject records often, under the settings with which a relay defers their rows.
+    pub fn defer_topics(&mut self) {
+        self.on_poison = OnPoison::Park;
+        self.parks_routes = false;
+        self.rates.poison = 0;
+        self.faults.retain(|fault| *fault != Fault::AddPartitions);
+        self.faults.extend([Fault::Unauthorise; 2]);
+        self.fault_duration *= 3;
+        self.transactions *= 2;
+    }
+
+    /// Returns whether no message needs an operator, so that a partition gets its rows in commit order across keys.
+    pub fn keeps_partition_order(&self) -> bool {
+        self.rates.poison == 0 && !self.parks_routes && !self.has(Fault::AddPartitions)
+    }
+
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.contains(&fault)
     }

@@ -70,6 +70,8 @@ pub struct WorldState {
     pub has_unreliable_bootstrap: bool,
     /// Whether `route.topic` yields a valid topic name.
     pub names_topics: bool,
+    /// Whether the first copies in each partition must be in commit order, and not only those of each key.
+    pub checks_partition_order: bool,
     /// Whether fault injection has ended.
     pub faults_stopped: bool,
     pub violation: Option<String>,
@@ -93,9 +95,14 @@ impl SimulatedEnvironment {
         let streaming = StreamingPlan::of(seed);
         // The seeds with streaming enable logical messages, which rule out an automatic recovery.
         let loses_slots = streaming.is_none() && failover_rng.percent(30);
+        let defers_topics = !loses_slots && failover_rng.percent(6);
         if loses_slots {
             plan.lose_slots(&mut failover_rng);
+        } else if defers_topics {
+            plan.defer_topics();
         }
+        // Only parked rows can wait for a corrected configuration.
+        let names_topics = loses_slots || plan.on_poison != OnPoison::Park || !topic_rng.percent(15);
         let now = Instant::now();
         let state = WorldState {
             log: SimulatedWal::new(&plan),
@@ -105,8 +112,8 @@ impl SimulatedEnvironment {
             parked: ParkedTable::default(),
             kafka: SimulatedKafka::new(&plan, now),
             relays: Vec::new(),
-            // Only parked rows can wait for a corrected configuration.
-            names_topics: loses_slots || plan.on_poison != OnPoison::Park || !topic_rng.percent(15),
+            names_topics,
+            checks_partition_order: names_topics && !loses_slots && plan.keeps_partition_order(),
             topic_rng,
             bootstrap_rng: Rng::of(seed.rotate_left(32) ^ 1),
             has_unreliable_bootstrap: seed.is_multiple_of(5),

@@ -17,7 +17,7 @@ impl<'a, O> Publisher<'a, O> {
     }
 
     pub(crate) fn tracker(&self) -> &AckTracker {
-        &self.tracker
+        &self.window.tracker
     }
 
     pub(crate) fn parking(&self) -> &ParkingBuffer {
@@ -35,16 +35,33 @@ impl<'a, O> Publisher<'a, O> {
 
     /// Returns the number of rows that wait for Kafka, excluding those that wait to be parked.
     pub(crate) fn waiting_for_kafka(&self) -> usize {
-        self.tracker.in_flight().0 - self.parking.uncommitted()
+        self.window.tracker.in_flight().0 - self.parking.uncommitted()
+    }
+
+    pub(crate) fn window_has_room(&self) -> bool {
+        self.window.has_room()
+    }
+
+    pub(crate) fn has_pending_record(&self) -> bool {
+        self.window.has_pending_record()
+    }
+
+    pub(crate) fn can_send(&self) -> bool {
+        self.window.can_send()
+    }
+
+    /// Returns when [`Publisher::run_iteration`] is due even if the sink reports nothing.
+    pub(crate) fn next_iteration(&self, now: Instant) -> Option<Instant> {
+        self.window.next_iteration(now)
     }
 
     pub(crate) fn sink(&self) -> &KafkaSink {
-        self.sink
+        self.window.sink
     }
 
     /// The caller may wait for the sink and tune it, but must not send records through it.
     pub(crate) fn sink_mut(&mut self) -> &mut KafkaSink {
-        self.sink
+        self.window.sink
     }
 
     pub(crate) fn router_mut(&mut self) -> &mut Router {

@@ -4,9 +4,15 @@ use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
 use crate::kafka::SinkWaitReason;
-use crate::postgres::Client;
-use crate::relay::table_publisher::PublishError;
+use crate::postgres::{Client, QueryError};
 use crate::store::parked::ParkedStore;
+
+/// The reason why a step has failed.
+pub(crate) enum StepError {
+    /// The sink cannot tell which records Kafka has stored.
+    Sink(String),
+    Parking(QueryError),
+}
 
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Handles the delivery reports, and then writes the parked messages if `parks_now` says so. Returns their number.
@@ -15,15 +21,18 @@ impl<O: PublishObserver> Publisher<'_, O> {
         now: Instant,
         store: Option<(&Client, &ParkedStore)>,
         parks_now: impl FnOnce(&Self) -> bool,
-    ) -> Result<u64, PublishError> {
+    ) -> Result<u64, StepError> {
         self.run_iteration(now);
-        if let Some(reason) = self.sink.fault() {
-            return Err(PublishError::Sink(reason.to_owned()));
+        if let Some(reason) = self.window.sink.fault() {
+            return Err(StepError::Sink(reason.to_owned()));
         }
-        let Some((client, store)) = store.filter(|_| parks_now(self)) else { return Ok(0) };
+        let Some((client, store)) = store else { return Ok(0) };
+        if !parks_now(self) {
+            return Ok(0);
+        }
         let mut parked = 0;
         while let Some(batch) = self.next_parked_batch() {
-            let (added, flushed) = store.park(client, &batch).await?;
+            let (added, flushed) = store.park(client, &batch).await.map_err(StepError::Parking)?;
             parked += self.on_parked(added, flushed);
         }
         Ok(parked)
@@ -31,7 +40,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Describes why Kafka accepts no records, if the reason is known.
     pub(crate) fn delay(&self) -> Option<String> {
-        match (self.sink.waiting(), self.sink.connection()) {
+        match (self.window.sink.waiting(), self.window.sink.connection()) {
             (Some(SinkWaitReason::Topic(blocked)), _) => Some(blocked.diagnosis().to_string()),
             (Some(SinkWaitReason::Rebuild { reason, .. }), _) => {
                 Some(format!("a failed delivery is being retried: {reason}"))

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{PublishObserver, Publisher, RowSource};
+use super::{PublishObserver, Publisher, PublisherMode, RowSource};
 use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
@@ -58,9 +58,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
     ) {
         let PoisonRow { description, poison, message_id, message } = bad;
         let reason = poison.reason.as_str();
-        let token = self.token_text(position);
+        let token = self.mode.token_text(position);
         self.observer.failed(reason);
-        match (self.policy(), self.source) {
+        match (self.policy(), self.mode.source()) {
             (OnPoison::Park, _) => {
                 // A row that is not a valid message still blocks later rows with its key.
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
@@ -80,9 +80,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     }
                     RowSource::Table(origin) => self.router.bare_record_from_table(row, message.as_ref(), origin),
                 };
-                let ticket = self.ticket(row, position);
-                let identity = self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
+                let ticket = self.window.admit(row, position);
+                let identity = self.window.receipts.withdraw(ticket);
+                self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
                 self.send(ticket, dead_letter::of(self.outbox, record, reason, &poison.sentence), now);
                 self.observer.dead_lettered();
             }
@@ -93,8 +93,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     row = row_json(row),
                     "skipped a row that cannot be published, because on_poison is \"skip\": {description}: {poison}"
                 );
-                let identity = self.receipts.identity(row);
-                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
+                let identity = self.window.receipts.identity(row);
+                self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
                 self.observer.skipped();
             }
             (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
@@ -114,7 +114,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Applies `on_poison` to a record that the broker will never store as it is.
     pub(super) fn on_refused(&mut self, ticket: Ticket, reason: &'static str, error: &str, record: Record) {
         self.observer.failed(reason);
-        if self.on_retry_refused(ticket, reason, error) {
+        if self.retries.on_refused(&mut self.window, ticket, reason, error) {
             return;
         }
         let description = record.describe();
@@ -122,7 +122,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         match self.policy() {
             OnPoison::Park => {
                 if !self.park_refused(ticket, reason, error) {
-                    self.sink.freeze(ticket);
+                    self.window.sink.freeze(ticket);
                     self.stop_full(&description);
                 }
             }
@@ -133,9 +133,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 );
                 self.observer.withdrawn(&record.topic);
                 self.observer.dead_lettered();
-                let identity = self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
-                self.sink.replace(ticket, dead_letter::of(self.outbox, record, reason, error));
+                let identity = self.window.receipts.withdraw(ticket);
+                self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::DeadLetter);
+                self.window.sink.replace(ticket, dead_letter::of(self.outbox, record, reason, error));
             }
             OnPoison::Skip => {
                 tracing::error!(
@@ -144,16 +144,16 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     record = record.to_json(),
                     "skipped a message that Kafka refuses, because on_poison is \"skip\": {description}: {error}"
                 );
-                let identity = self.receipts.withdraw(ticket);
-                self.abandon(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
+                let identity = self.window.receipts.withdraw(ticket);
+                self.window.abandon(ticket);
+                self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
                 self.observer.withdrawn(&record.topic);
                 self.observer.skipped();
                 self.rows_settled = true;
             }
             // This includes a dead letter that is itself rejected.
             OnPoison::Stop | OnPoison::DeadLetter => {
-                self.sink.freeze(ticket);
+                self.window.sink.freeze(ticket);
                 let fix = if reason == PoisonReason::TooLarge.as_str() {
                     let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
                     let (advice, command) = AdminCommands::new(self.outbox).raise_limit(&record.topic, bytes);
@@ -161,11 +161,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 } else {
                     "configure the topic to accept the message".to_owned()
                 };
-                let skip = match self.source {
+                let skip = match self.mode.source() {
                     RowSource::Stream { .. } => "restart it with on_poison = \"skip\"",
                     RowSource::Table(_) => "run this with WALPOST_ON_POISON=skip",
                 };
-                let remedy = format!("{fix} and {}, or {skip} to omit the message", self.restart());
+                let remedy = format!("{fix} and {}, or {skip} to omit the message", self.mode.restart());
                 self.stop(Diagnosis::new(format!("Kafka refuses a message: {description}: {error}"), remedy));
             }
         }
@@ -177,26 +177,26 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return;
         }
         // Only a refusal counts: unreachable brokers are not the topic's fault.
-        let refused = self.sink.refusing_topics(TOPIC_PATIENCE);
+        let refused = self.window.sink.refusing_topics(TOPIC_PATIENCE);
         let Some(blocked) = refused.first() else { return };
         let topic = &blocked.topic;
         let problem = &blocked.problem;
         if policy == OnRouteError::Wait {
-            if self.retries_by_itself {
-                self.make_way_for_other_topics(&refused, now);
-            } else if self.defers_topics {
+            match self.mode {
+                PublisherMode::Session { .. } => self.make_way_for_other_topics(&refused, now),
                 // The records keep waiting if they do not fit.
-                self.park_topics(&refused);
+                PublisherMode::Recovery(_) => _ = self.park_topics(&refused),
+                PublisherMode::CopiedSlot { .. } | PublisherMode::Table(_) => {}
             }
         } else if policy == OnRouteError::Stop || !self.parking.enabled {
-            self.sink.freeze_all();
+            self.window.sink.freeze_all();
             let cause = match policy {
                 OnRouteError::Stop => "on_route_error is \"stop\"",
                 _ => "messages cannot be parked (`walpost doctor` explains why)",
             };
-            self.stop(blocked.diagnosis_with(&format!("then {}, because {cause}", self.restart())));
+            self.stop(blocked.diagnosis_with(&format!("then {}, because {cause}", self.mode.restart())));
         } else if !self.park_topics(&refused) && !self.park_topics(&refused[..1]) {
-            self.sink.freeze_all();
+            self.window.sink.freeze_all();
             self.stop_full(&format!("a row for the topic {topic:?}, which does not accept records: {problem}"));
         }
     }
@@ -209,7 +209,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     pub(super) fn stop_full(&mut self, row: &str) {
         self.parking.full = true;
         let ParkedLimits { max_rows, max_bytes } = self.outbox.parked;
-        let remedy = match self.source {
+        let remedy = match self.mode.source() {
             RowSource::Stream { .. } => {
                 "and retry or discard them (walpost parked retry, walpost parked discard), or raise the limits and \
                  restart walpost; the relay resumes automatically as soon as there is space"
@@ -226,12 +226,5 @@ impl<O: PublishObserver> Publisher<'_, O> {
             ),
             format!("list the parked messages (walpost parked list), {remedy}"),
         ));
-    }
-
-    pub(super) fn restart(&self) -> &'static str {
-        match self.source {
-            RowSource::Stream { .. } => "restart walpost",
-            RowSource::Table(_) => "run this again",
-        }
     }
 }

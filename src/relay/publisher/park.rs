@@ -41,9 +41,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let StreamPosition { commit_lsn, ordinal } = message.position;
         let slot = &self.outbox.postgres.slot;
         let id = message.message_id.as_deref().unwrap_or_default();
-        message.identity = self.receipts.identity_of(ticket);
-        self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
-        self.retries.on_parked();
+        message.identity = self.window.receipts.identity_of(ticket);
+        self.window.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
+        self.retries.on_parking(message.deferred_topic());
         self.parking.add(ticket, message);
     }
 
@@ -69,7 +69,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         state: ParkingCause,
         mut details: RecordDetails,
     ) -> ParkedMessage {
-        let position = self.tracker.position(ticket).unwrap_or_default();
+        let position = self.window.tracker.position(ticket).unwrap_or_default();
         let message_id = self.router.message_id(&record).map(|id| String::from_utf8_lossy(&id).into_owned());
         let Record { topic, key, value, headers, partition_hash, timestamp } = record;
         let by_key = self.router.partition_hash(key.as_ref(), message_id.as_deref().unwrap_or_default().as_bytes());
@@ -89,7 +89,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         };
         let bytes = message.value.as_ref().map_or(0, Bytes::len);
         let may_be_rerouted = details.deferred || self.keeps_all_sources();
-        if let Some(row) = self.source_rows.remove(&ticket)
+        if let Some(row) = self.window.kept.sources.remove(&ticket)
             && may_be_rerouted
         {
             details.source = SourceRow::of(row, message.value.as_ref());
@@ -98,7 +98,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if !follows_key || timestamp.is_some() || details.source.is_some() {
             details.partition_hash = Some(partition_hash);
         }
-        match self.large_rows.remove(&ticket).filter(|_| bytes > KEPT_BYTES_MAX) {
+        let large_row = self.window.kept.large.remove(&ticket);
+        match large_row {
+            // Only the other columns have made the row large.
+            _ if bytes <= KEPT_BYTES_MAX => {}
             Some(LargeRowReference::Payload(reference)) => {
                 details.in_table = Some(ValueReference { bytes, ..reference });
                 message.value = None;
@@ -115,8 +118,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Returns a ticket for a row that bypasses the sink, or None if there is no space to park the row.
     pub(super) fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
-        let ticket = self.parking.has_room(self.outbox.parked, 1, bytes).then(|| self.ticket(row, position))?;
-        self.sink.pass(ticket);
+        if !self.parking.has_room(self.outbox.parked, 1, bytes) {
+            return None;
+        }
+        let ticket = self.window.admit(row, position);
+        self.window.sink.pass(ticket);
         Some(ticket)
     }
 
@@ -146,7 +152,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         description: &str,
     ) {
         let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
-        let locator = mapping.and_then(|mapping| IdColumnAndValue::of(row, mapping, self.receipts.key_positions(row)));
+        let locator =
+            mapping.and_then(|mapping| IdColumnAndValue::of(row, mapping, self.window.receipts.key_positions(row)));
         let json = self.row_json(row, locator.as_ref());
         let headers = Vec::new();
         let message = ParkedMessage {
@@ -181,22 +188,22 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Issues the receipt of a row whose message is already parked under the name `parked_as`.
     pub(crate) fn issue_parked_receipt(&mut self, row: &Row, parked_as: String) {
-        self.receipts.issue_without_ticket(row, ReceiptOutcome::Parked(parked_as));
+        self.window.receipts.issue_without_ticket(row, ReceiptOutcome::Parked(parked_as));
     }
 
     /// Parks a rejected record and the later ones with its topic and key. Returns false if not all of them fit. The
     /// oldest are parked even then, so that the user has something to discard.
     pub(super) fn park_refused(&mut self, refused: Ticket, reason: &str, error: &str) -> bool {
-        let Some(record) = self.sink.held(refused) else { return true };
+        let Some(record) = self.window.sink.held(refused) else { return true };
         let scope = OrderingScope::of(&record.topic, record.key.as_ref());
         if let Some(scope) = &scope {
-            self.withdraw_retries_to(scope);
+            self.retries.withdraw_scope(&mut self.window, scope);
         }
         let (tickets, all_fit) = self.unsent_that_fit(|ticket, record| {
             ticket == refused || ticket > refused && scope.as_ref().is_some_and(|scope| scope.contains(record))
         });
         for ticket in tickets {
-            let Some(record) = self.take_back(ticket) else { continue };
+            let Some(record) = self.window.take_back(ticket) else { continue };
             let state = if ticket == refused { ParkingCause::because(reason, error) } else { ParkingCause::Waiting };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);
@@ -207,19 +214,20 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Parks all unsent records of these topics. Returns false if not all fit; then none is parked.
     pub(super) fn park_topics(&mut self, topics: &[BlockedTopic]) -> bool {
         let problems: HashMap<&str, &str> = topics.iter().map(|it| (it.topic.as_str(), it.problem.as_str())).collect();
-        let of_topics = self.unsent().filter_map(|(ticket, record)| Some((ticket, *problems.get(&*record.topic)?)));
+        let of_topics =
+            self.window.unsent().filter_map(|(ticket, record)| Some((ticket, *problems.get(&*record.topic)?)));
         for (ticket, problem) in of_topics.collect::<Vec<_>>() {
-            self.on_retry_refused(ticket, ROUTE, problem);
+            self.retries.on_refused(&mut self.window, ticket, ROUTE, problem);
         }
         let (tickets, true) = self.unsent_that_fit(|_, record| problems.contains_key(&*record.topic)) else {
             return false;
         };
         for ticket in tickets {
-            let Some(record) = self.take_back(ticket) else { continue };
-            let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
+            let Some(record) = self.window.take_back(ticket) else { continue };
+            let is_key_blocked = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
             let error = problems[&*record.topic];
             let state = match self.outbox.on_route_error {
-                _ if is_held => ParkingCause::Waiting,
+                _ if is_key_blocked => ParkingCause::Waiting,
                 OnRouteError::Wait => ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() },
                 OnRouteError::Park | OnRouteError::Stop => ParkingCause::because(ROUTE, error),
             };
@@ -233,7 +241,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     fn unsent_that_fit(&self, wanted: impl Fn(Ticket, &Record) -> bool) -> (Vec<Ticket>, bool) {
         let mut tickets = Vec::new();
         let mut bytes = 0;
-        for (ticket, record) in self.unsent().filter(|(ticket, record)| wanted(*ticket, record)) {
+        for (ticket, record) in self.window.unsent().filter(|(ticket, record)| wanted(*ticket, record)) {
             bytes += kept_bytes(record.value.as_ref());
             if !self.parking.has_room(self.outbox.parked, tickets.len() + 1, bytes) {
                 return (tickets, false);
@@ -249,29 +257,22 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// process died between the two commits, the later one could be retried first.
     pub(crate) fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
         self.parking.next_batch(|ticket, message| {
-            let must_wait = match message.scope().filter(|_| message.state != ParkingCause::Waiting) {
+            let must_wait = match message.scope() {
+                _ if message.state == ParkingCause::Waiting => false,
                 None => false,
                 // The row's topic and key are unknown, so it waits for all earlier records.
-                Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),
+                Some(scope) if scope.is_table() => !self.window.tracker.is_oldest(ticket),
                 Some(OrderingScope { topic, key }) => {
                     let hash = message.row.as_ref().and_then(|row| row.details()?.partition_hash);
                     let hash = hash.unwrap_or_else(|| self.router.partition_hash(Some(&key), &[]));
-                    self.sink.waits_before(ticket, &topic, hash)
+                    self.window.sink.waits_before(ticket, &topic, hash)
                 }
             };
             if injected_bug!(ConfirmsBeforeItIsParked) && !must_wait {
-                self.tracker.delivered(ticket);
+                self.window.tracker.delivered(ticket);
             }
             must_wait
         })
-    }
-
-    /// Corrects the size of the parked table. Returns whether that has made space after the limits were reached.
-    pub(crate) fn on_parked_size(&mut self, size: ParkedSize) -> bool {
-        let queues = &mut self.parking.queues;
-        let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
-        queues.resize(size.messages, size.bytes);
-        self.parking.full && has_shrunk
     }
 
     /// Settles the rows of the batch that was committed, and returns their number.
@@ -279,11 +280,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let tickets = self.parking.on_committed(added, flushed);
         let count = tickets.len() as u64;
         for ticket in tickets {
-            self.tracker.delivered(ticket);
+            self.window.tracker.delivered(ticket);
         }
-        if self.deferral.is_draining {
-            self.retries.poll_now();
-        }
+        self.retries.on_parked();
         self.rows_settled = true;
         self.last_delivery = Instant::now();
         count

@@ -4,10 +4,11 @@ use super::*;
 use crate::config::{OnPoison, Outbox, Settings};
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{PoisonError, PoisonReason};
-use crate::relay::control::ControlConnectionRequest;
-use crate::relay::read_state::ReadState;
+use crate::message::router::TableReadingCommand;
+use crate::relay::ack::ROW_OVERHEAD;
+use crate::relay::retries::{RetryRequest, StreamState};
 use crate::relay::table_publisher::RowCounts;
-use crate::store::parked_queues::ParkedQueues;
+use crate::store::parked_queues::{ParkedQueues, ParkingCause};
 
 type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
@@ -17,13 +18,13 @@ fn for_each_source(configure: fn(&mut Settings), test: fn(&mut TestPublisher<'_>
     settings.kafka.brokers = Some(broker.brokers());
     configure(&mut settings);
     let outbox = Outbox::declared(&settings);
-    for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(TableReadingCommand::Replay)] {
+    for mode in [PublisherMode::CopiedSlot { epoch: 1 }, PublisherMode::Table(TableReadingCommand::Replay)] {
         let mut sink = KafkaSink::start(outbox.settings()).unwrap();
         let mut router = Router::new(&outbox).unwrap();
         let mut tally = RowCounts::default();
         let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
-        let mut publisher = Publisher::new(&outbox, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
-        publisher.tracker.begin(Lsn(9), SystemTime::now());
+        let mut publisher = Publisher::new(&outbox, &mut router, &mut sink, mode, &mut tally, parking, Lsn(1));
+        publisher.window.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
     }
 }
@@ -48,7 +49,7 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
 }
 
 fn refuse_first(publisher: &mut TestPublisher<'_>) {
-    let record = publisher.sink.held(Ticket(0)).unwrap().clone();
+    let record = publisher.window.sink.held(Ticket(0)).unwrap().clone();
     publisher.on_refused(Ticket(0), "too_large", "too large", record);
 }
 
@@ -68,9 +69,9 @@ fn a_key_is_parked_in_reading_order_even_if_a_later_row_fails_first() {
             refuse_first(publisher);
             assert_eq!(parked(publisher), [(0, false), (2, true), (3, false), (4, true)]);
             assert_eq!((publisher.observer.set_aside, publisher.observer.waiting), (2, 2));
-            assert_eq!(publisher.tracker.in_flight().0, 5);
+            assert_eq!(publisher.window.tracker.in_flight().0, 5);
             publisher.on_parked(Default::default(), Lsn(20));
-            assert_eq!(publisher.tracker.in_flight().0, 1);
+            assert_eq!(publisher.window.tracker.in_flight().0, 1);
         },
     );
 }
@@ -85,8 +86,8 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert_eq!(parked(publisher), [(0, false), (1, true)]);
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
-            let request = publisher.retry_parked(&ReadState::default(), Instant::now());
-            assert!(matches!(request, Some(ControlConnectionRequest::CountParked)));
+            let request = publisher.retry_parked(StreamState::NO_STREAM, Instant::now());
+            assert!(matches!(request, Some(RetryRequest::Count)));
         },
     );
 }
@@ -113,10 +114,10 @@ fn undelivered_rows_take_half_of_the_window_and_delivered_ones_the_rest() {
             let mut tickets = Vec::new();
             for expected in [512, 1023, 1024] {
                 while publisher.can_send() {
-                    tickets.push(publisher.tracker.row(0, 1024));
+                    tickets.push(publisher.window.tracker.row(0, 1024));
                 }
                 assert_eq!(tickets.len(), expected);
-                tickets[1..].iter().for_each(|ticket| _ = publisher.tracker.delivered(*ticket));
+                tickets[1..].iter().for_each(|ticket| _ = publisher.window.tracker.delivered(*ticket));
             }
         },
     );
@@ -127,19 +128,20 @@ fn a_copy_for_deferral_takes_up_space_in_the_window_until_its_row_is_settled() {
     for_each_source(
         |_| {},
         |publisher| {
-            let sizes =
-                |publisher: &TestPublisher<'_>| (publisher.tracker.in_flight().1, publisher.tracker.window_bytes());
+            let sizes = |publisher: &TestPublisher<'_>| {
+                (publisher.window.tracker.in_flight().1, publisher.window.tracker.window_bytes())
+            };
             publish(publisher, "a");
             let (row_bytes, _) = sizes(publisher);
             assert!(row_bytes > ROW_OVERHEAD);
-            publisher.on_stored(Ticket(0));
+            publisher.window.on_stored(Ticket(0));
 
-            publisher.retries_by_itself = true;
+            publisher.mode = PublisherMode::Session { epoch: 1 };
             publish(publisher, "a");
             assert_eq!(sizes(publisher), (2 * row_bytes, 2 * row_bytes));
-            publisher.on_stored(Ticket(1));
+            publisher.window.on_stored(Ticket(1));
             assert_eq!(sizes(publisher), (0, 0));
-            assert!(publisher.source_rows.is_empty());
+            assert!(publisher.window.kept.sources.is_empty());
         },
     );
 }

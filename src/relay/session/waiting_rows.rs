@@ -19,8 +19,9 @@ use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
 use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, KEEP_ALIVE_EVERY, SlotSection};
 use crate::relay::parking::ParkingBuffer;
-use crate::relay::publisher::{Publisher, RowSource};
+use crate::relay::publisher::{Publisher, PublisherMode, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
+use crate::relay::table_publisher::PublishError;
 use crate::status::Telemetry;
 use crate::store::parked::ParkedStore;
 use crate::store::parked_queues::StreamPosition;
@@ -62,8 +63,9 @@ impl WaitingRowsPublisher<'_> {
         let issuer = ReceiptIssuer::new(outbox, &receipts, receipt_policies(client, outbox, section).await?);
         let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
         let epoch = self.parked.epoch.unsigned_abs();
-        let source = RowSource::Stream { epoch };
-        let label = if self.earlier_passes == 0 { source } else { RowSource::Table(TableReadingCommand::Recover) };
+        let mode = PublisherMode::CopiedSlot { epoch };
+        let label =
+            if self.earlier_passes == 0 { mode.source() } else { RowSource::Table(TableReadingCommand::Recover) };
         let mut mapper = RowMapper::new(self.tables.clone(), label);
         // Rows of one transaction that are parked in different passes need different positions.
         let first_ordinal = u32::from(self.earlier_passes) << 24;
@@ -71,7 +73,7 @@ impl WaitingRowsPublisher<'_> {
         let metrics = PublishMetricsRecorder::new(outbox, telemetry, &mut topics);
         self.sink.begin(section.from..crate::units::Lsn(u64::MAX), catalog::clock_ahead_ms(client).await?);
         let mut publisher =
-            Publisher::new(outbox, &mut self.router, &mut self.sink, source, metrics, parking, section.from)
+            Publisher::new(outbox, &mut self.router, &mut self.sink, mode, metrics, parking, section.from)
                 .with_receipts(issuer)
                 .with_topic_gate(self.topic_gate.clone());
         let mut events = VecDeque::new();
@@ -81,10 +83,8 @@ impl WaitingRowsPublisher<'_> {
         let mut report_at = save_at + PROGRESS_EVERY;
         loop {
             let now = Instant::now();
-            telemetry
-                .metrics
-                .messages_parked
-                .inc_by(publisher.step(now, Some((client, &self.parked)), |_| true).await?);
+            let parked = publisher.step(now, Some((client, &self.parked)), |_| true).await;
+            telemetry.metrics.messages_parked.inc_by(parked.map_err(PublishError::from)?);
             publisher.observer_mut().flush(std::time::SystemTime::now);
             let uncommitted = publisher.parking().uncommitted();
             let is_open = |publisher: &StreamPublisher| publisher.can_send() && publisher.stopped().is_none();
@@ -113,8 +113,9 @@ impl WaitingRowsPublisher<'_> {
             let is_read = slot.is_at_end() && events.is_empty();
             // The next step writes the rows that have just been parked.
             let has_parked = publisher.parking().uncommitted() > uncommitted;
-            let is_over =
-                !has_parked && publisher.has_stopped_fully() || is_read && publisher.tracker().in_flight().0 == 0;
+            let has_stopped = !has_parked && publisher.has_stopped_fully();
+            let is_complete = is_read && publisher.tracker().in_flight().0 == 0;
+            let is_over = has_stopped || is_complete;
             if is_over || now >= save_at {
                 save_at = now + KEEP_ALIVE_EVERY;
                 // The position commits after the parked rows and the receipts, so it cannot survive without them.
@@ -133,12 +134,13 @@ impl WaitingRowsPublisher<'_> {
                 log_progress(&publisher, telemetry);
             }
             let reads = is_open(&publisher) && !is_read;
+            let has_decoded_rows = reads && !needs_data;
             let wake_at = publisher.next_iteration(now).unwrap_or(save_at);
             tokio::select! {
                 biased;
                 () = publisher.sink_mut().woken() => {}
                 () = receipts.queue.filled() => receipts.flush(client).await?,
-                () = tokio::task::yield_now(), if reads && !needs_data || has_parked => {}
+                () = tokio::task::yield_now(), if has_decoded_rows || has_parked => {}
                 read = slot.readable(), if reads && needs_data => read?,
                 () = sleep_until(wake_at) => {}
             }

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::TablePublisher;
+use super::{PublishError, TablePublisher};
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::relay::condition::TOPIC_PATIENCE;
-use crate::relay::control::ControlConnectionRequest;
-use crate::relay::publisher::{Publisher, RowSource};
-use crate::relay::read_state::ReadState;
+use crate::relay::publisher::{Publisher, PublisherMode};
+use crate::relay::retries::{CurrentTables, RetryRequest, StreamState};
 use crate::relay::session::KnownTables;
 use crate::store::parked::RequestWatch;
 use crate::units::Lsn;
@@ -30,23 +29,23 @@ impl TablePublisher<'_> {
         let Some((client, store)) = &self.store else { return Ok(()) };
         let receipts = self.receipts.as_ref().map(|(_, receipts, _)| receipts);
         let mut router = Router::new(outbox)?;
-        let source = RowSource::Table(self.origin);
+        let mode = PublisherMode::Table(self.origin);
         let mut publisher =
-            Publisher::new(outbox, &mut router, &mut sink, source, &mut self.tally, self.parking, Lsn::INVALID);
+            Publisher::new(outbox, &mut router, &mut sink, mode, &mut self.tally, self.parking, Lsn::INVALID);
         let mut requests = RequestWatch::default();
-        let read_state = ReadState::default();
+        let tables = CurrentTables { outbox: tables.outbox(), called: &|was| tables.called(was) };
         while !publisher.parking().queues.is_empty() && publisher.stopped().is_none() {
             let now = Instant::now();
-            publisher.step(now, None, |_| false).await?;
-            match publisher.retry_parked(&read_state, now) {
-                Some(ControlConnectionRequest::FindResolved { .. }) => {
+            publisher.step(now, None, |_| false).await.map_err(PublishError::from)?;
+            match publisher.retry_parked(StreamState::NO_STREAM, now) {
+                Some(RetryRequest::Find { .. }) => {
                     let messages = requests.resolved(client, store).await?;
                     if messages.is_empty() {
                         break;
                     }
                     publisher.on_resolved(messages, tables, now);
                 }
-                Some(ControlConnectionRequest::Settle(outcome)) => {
+                Some(RetryRequest::Settle(outcome)) => {
                     let (gone, empty) = store.settle(client, &outcome, receipts).await?;
                     requests.on_settled(&outcome, &empty);
                     publisher.on_retries_settled(gone, &empty, now);

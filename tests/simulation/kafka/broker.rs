@@ -11,7 +11,7 @@ use super::producer::ProduceRequest;
 use super::record::RecordInRequest;
 use super::{KafkaEvent, keep_newest};
 use crate::ledger::StoredRecordOrigin;
-use crate::log::{RowKind, topic_name};
+use crate::log::{RowId, RowKind, topic_name};
 use crate::plan::{Fault, SeedPlan};
 use crate::world::WorldState;
 
@@ -220,6 +220,7 @@ impl WorldState {
         known.last = last;
         keep_newest(&mut known.batches, (request.first, last, offset), REMEMBERED_BATCHES);
         partition.records.extend(&request.records);
+        self.check_partition_order(request);
         self.check_takeover_order(request);
         let letters = self.is_dead_letter_topic(request.topic);
         let process = self.kafka.producers[request.producer].process;
@@ -250,6 +251,21 @@ impl WorldState {
     /// Returns a random topic for rows.
     fn any_topic(&mut self) -> usize {
         self.rng.below(self.plan.topics.len() as u64) as usize
+    }
+
+    /// Checks that no row of the request has its first copy behind a row that was committed later.
+    fn check_partition_order(&mut self, request: &ProduceRequest) {
+        if !self.checks_partition_order {
+            return;
+        }
+        let records = &self.kafka.topics[request.topic].partitions[request.partition].records;
+        let earlier = &records[..records.len() - request.records.len()];
+        let rows = || earlier.iter().map(|record| record.row).filter(|row| self.log.rows[*row].exists());
+        let Some(newest) = rows().max() else { return };
+        let is_late = |row: &RowId| *row < newest && self.log.rows[*row].exists() && rows().all(|other| other != *row);
+        if let Some(row) = request.records.iter().map(|record| record.row).find(is_late) {
+            self.violated(format!("row {newest} arrived before row {row} of the same partition"));
+        }
     }
 
     /// Checks that a relay that takes over the slot has waited for the requests of the previous holder.
