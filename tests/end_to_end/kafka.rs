@@ -11,4 +11,5 @@ mod outage;
 mod producer_pool;
 mod refusals;
 mod repeated_faults;
+mod shard_read_back;
 mod stuck_partition;

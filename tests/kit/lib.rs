@@ -65,3 +65,15 @@ pub use wait::{hold, pace, seconds, wait_count, wait_for, wait_some};
 pub use walpost::{CommandOutput, DoctorCheck, Walpost, WalpostCommand, walpost};
 pub use web::{HttpRequest, serve, serve_tls};
 pub use workload::{Random, RunningWorkload, WorkloadSettings, noise};
+
+/// A test program ends with C's `exit` while Kafka clients are still closing in the background. OpenSSL would then free
+/// what they use, unless its first initialization is this one, which installs no exit handler.
+#[cfg(target_os = "linux")]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static INITIALIZE_OPENSSL: extern "C" fn() = {
+    extern "C" fn initialize() {
+        openssl::init();
+    }
+    initialize
+};

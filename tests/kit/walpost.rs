@@ -7,6 +7,7 @@ use std::os::fd::FromRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
@@ -230,7 +231,7 @@ impl WalpostCommand {
         command.stdin(stdin).stdout(file("stdout")).stderr(stderr);
         let name = format!("walpost {}", self.arguments.join(" "));
         let process = Process::spawn(&name, &mut command);
-        Walpost { port, dir, name, process }
+        Walpost { port, dir, name, process, has_listened: AtomicBool::new(false) }
     }
 }
 
@@ -241,6 +242,7 @@ pub struct Walpost {
     dir: PathBuf,
     name: String,
     process: Process,
+    has_listened: AtomicBool,
 }
 
 impl Walpost {
@@ -332,14 +334,18 @@ impl Walpost {
     }
 
     pub fn get(&self, path: &str) -> std::io::Result<(u16, String)> {
-        http::get(self.port, path)
+        let response = http::get(self.port, path)?;
+        self.has_listened.store(true, Ordering::Relaxed);
+        Ok(response)
     }
 
-    /// Waits for a process that has just started and does not listen yet. Any other error fails the test.
+    /// Waits for a process that has just started and does not listen yet. Any other error fails the test, and so does
+    /// a refused connection after the first response.
     #[track_caller]
     fn response(&self, path: &str) -> (u16, String) {
+        let is_starting = || self.is_running() && !self.has_listened.load(Ordering::Relaxed);
         let response = wait_some(seconds(20), &format!("{} to listen", self.name), || match self.get(path) {
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused && self.is_running() => None,
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused && is_starting() => None,
             response => Some(response),
         });
         response.unwrap_or_else(|error| panic!("{} does not answer {path}: {error}\n{}", self.name, self.log_tail()))

@@ -153,9 +153,8 @@ struct TailWorker {
 
 impl TailWorker {
     fn serve(mut self) {
-        let fits = |batch: &[TailRequest], next: &TailRequest| batch.iter().all(|other| other.topic != next.topic);
         let timeout = |connected| if connected { IDLE_TIMEOUT } else { Duration::MAX };
-        while let Some(batch) = self.requests.next_batch(timeout(self.consumer.is_some()), fits) {
+        while let Some(batch) = self.requests.next_batch(timeout(self.consumer.is_some()), fits_batch) {
             if batch.is_empty() { self.close_consumer() } else { self.respond(batch) }
         }
     }
@@ -218,6 +217,11 @@ impl TailWorker {
             worker::close_in_background(move || drop(consumer));
         }
     }
+}
+
+/// A batch reads each topic once. Its requests may end at different positions.
+fn fits_batch(batch: &[TailRequest], next: &TailRequest) -> bool {
+    batch.iter().all(|other| other.topic != next.topic)
 }
 
 #[cfg(test)]

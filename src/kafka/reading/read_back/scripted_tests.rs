@@ -156,19 +156,25 @@ fn a_response_carries_the_id_of_its_request() {
 }
 
 #[test]
-fn each_request_is_read_back_to_its_own_position() {
+fn each_request_of_a_batch_is_read_back_to_its_own_position() {
     let fixture = ReadBackFixture::new();
-    let requests = [("orders", 90), ("invoices", 10), ("returns", 50)];
-    for (topic, _) in requests {
+    let bounds = [("orders", 90), ("invoices", 10), ("returns", 50)];
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let reader = TailReader::spawn("test", move |requests| sender.send(requests).expect("the test")).expect("a thread");
+    for (topic, id) in bounds {
         fixture.append(topic, 0, Some(0), 100, "x");
-    }
-    let reader = fixture.reader(None);
-    for (topic, id) in requests {
         reader.send(TailRequest { since_ms: None, topic: topic.into(), partitions: vec![0], confirmed: Lsn(id), id });
     }
-    for TailResponse { id, tails, .. } in answers(&fixture.mailbox, requests.len()) {
-        assert_eq!(held(&tails.expect("tails")[0].1, 100), Vec::from_iter(id..100));
-    }
+    let mut requests = receiver.recv().expect("the receiver");
+    let batch = requests.next_batch(Duration::ZERO, fits_batch).expect("a batch");
+    assert_eq!(batch.len(), bounds.len());
+
+    let consumer: Consumer =
+        properties::tail(&fixture.settings).create_with_context(LastErrorContext::default()).expect("a client");
+    let names = IdentityHeaders::of(&fixture.settings.headers).expect("the token is on");
+    let results = scan::read_tails(&consumer, &batch, &names, LIMITS, &|| false);
+    let found = results.into_iter().map(|tails| held(&tails.expect("a result").expect("tails")[0].1, 100));
+    assert_eq!(Vec::from_iter(found), bounds.map(|(_, from)| Vec::from_iter(from..100)));
 }
 
 /// Reads the topics together, and returns for each partition the LSNs below 10,000 that were found.
