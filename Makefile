@@ -1,6 +1,6 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check clippy lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-short bench-rows clean
 
 # `make test` uses the oldest and the newest version of Postgres, and the first seeds of the simulation.
 quick_majors := 14 19
@@ -23,7 +23,7 @@ nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(
 target = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # These targets run the binary under test.
-with_binary := quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade old-postgres torture
+with_binary := all-on-servers quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade old-postgres torture
 $(with_binary): programs binary
 $(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 
@@ -32,7 +32,7 @@ SEED ?= $(shell date +%s)
 SEED := $(SEED)
 MINUTES ?= 10
 
-.PHONY: test-slow test-all quick-on-servers slow-on-servers direct-producer
+.PHONY: test-slow test-all all-on-servers quick-on-servers slow-on-servers direct-producer
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1|\2/p' Makefile | awk -F'|' '{ printf "%-18s %s\n", $$1, $$2 }'
@@ -54,10 +54,12 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 check: lint unit tidy short-simulation ## formatting, lints, documentation, unit tests and the simulation; no servers
 
 # The second Clippy pass checks the code as it is released, without the feature. rustdoc reuses its dependencies.
-lint: ## formatting, Clippy, rustdoc, ShellCheck and go vet
-	cargo fmt --check
+clippy:
 	cargo clippy $(test_build) --all-targets -- -D warnings
 	cargo clippy --locked -- -D warnings
+
+lint: clippy ## formatting, Clippy, rustdoc, ShellCheck and go vet
+	cargo fmt --check
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 	scripts/lint-scripts
 	if command -v go >/dev/null; then cd benches/poller && test -z "$$(gofmt -l .)" && go vet .; fi
@@ -86,7 +88,7 @@ test-deps: ## install the additional programs that `make test` needs
 postgres $(filter-out examples pictures torture,$(with_binary)): export TMPDIR := $(shell scripts/scratch-dir)
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
-test test-slow end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
+test test-slow test-all end-to-end long: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
 submake = $(MAKE) --no-print-directory
 test: test-deps programs ## the quick tests and the central guarantees, on real servers
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
@@ -102,9 +104,14 @@ test-slow: test-deps programs ## the tests that `make test` omits, and those of 
 	@$(submake) postgres slow-on-servers direct-producer majors="$(slow_majors)"
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-test-all: ## `make test` and `make test-slow`
-	@$(submake) test
-	@$(submake) test-slow
+# The tests on servers leave the cores idle whenever they wait for timers or for each other, so the others run beside them.
+# The simulation has virtual time, and therefore needs only the CPU time that is left.
+test-all: test-deps programs ## the tests of `make test` and `make test-slow`, in less time than both
+	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
+	@$(submake) test-programs unit tidy
+	@scripts/side-by-side '$(submake) --keep-going all-on-servers direct-producer' \
+	  '$(submake) postgres jobs=2 && nice -n 19 $(submake) short-simulation'
+	@sort -u $(WALPOST_TEST_SKIPPED)
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
@@ -119,8 +126,11 @@ postgres: ## the replication protocol and the tests of SQL statements, on Postgr
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
 # These tests run the built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
-# The second target runs the torture, the packages, and the tests whose names end with _slow.
+# The slow ones are the torture, the packages, and the tests whose names end with _slow.
 on_servers = $(nextest) --test end_to_end --test library --test torture --test packaging
+all-on-servers:
+	$(on_servers)
+
 quick-on-servers:
 	$(on_servers) --profile quick
 
