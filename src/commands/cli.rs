@@ -127,12 +127,11 @@ pub enum Command {
     /// Publish selected rows again
     ///
     /// The command reads the rows from the table, and publishes them in approximate commit order, with their message
-    /// ids and the header `origin: replay`. Consumers that deduplicate by message id discard these records unless they
-    /// check that header.
+    /// ids and the header `origin: replay`. The relay can keep running. Consumers that deduplicate by message id process
+    /// only the events that they have missed.
     ///
-    /// To replay rows to their own topics, stop the relay first. The command then also publishes all later rows with
-    /// the same keys, so that the last record of each key is its latest event. With --to, the relay can keep running,
-    /// and only the selected rows are published.
+    /// The command also publishes all later rows with the same keys, so that each key ends with its newest event. With
+    /// --to, it publishes only the selected rows.
     Replay(replay::ReplayArgs),
     /// Delete old rows that have been published
     ///

@@ -1,18 +1,18 @@
 //! `walpost replay` publishes selected rows again, in approximate commit order and with the header `origin: replay`.
 //!
-//! Rows go to their own topics only while no relay streams, and together with all later rows that have the same keys.
-//! Old records of a key are thus never mixed with new ones, and the last record is the latest event. A replay to
-//! another topic needs neither restriction.
+//! Rows go to their own topics together with all later rows that have the same keys. The command holds no slot, so a
+//! relay may publish newer events meanwhile, which `rounds` then sends once more. The command succeeds only if each key
+//! ends with its newest event. A replay to another topic sends only the selected rows, and ignores the relay.
 
 use std::io::Write;
 
 use serde_json::json;
 
-use crate::catalog;
 use crate::commands::Console;
+use crate::commands::console::warn;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
 use crate::commands::selection::{OPTIONS, SelectionArgs};
-use crate::config::Settings;
+use crate::config::{AfterPublish, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::check_topic_name;
 use crate::operations::{connect, outbox};
@@ -23,14 +23,16 @@ use crate::table::replay::SkippedRowCounts;
 use crate::units::counted;
 
 mod publishing;
-mod slot_lock;
+mod relays;
+mod rounds;
 mod tables;
 
-use publishing::Replay;
-use slot_lock::SlotLock;
+use publishing::RowSender;
+use relays::Relays;
+use rounds::{Outcome, Replay};
 use tables::{ChosenRows, TableToReplay};
 
-/// The name of this command in `pg_stat_activity`, and as the holder of the slot.
+/// The name of this command in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost replay";
 
 /// The arguments of `walpost replay`.
@@ -41,7 +43,7 @@ pub struct ReplayArgs {
     /// Select every row
     #[arg(long, conflicts_with_all = ["since", "until", "older_than", "ids", "aggregate_type", "keys", "message_ids"])]
     pub all: bool,
-    /// Publish only the selected rows, and send them all to this topic; the relay can keep running
+    /// Publish only the selected rows, and send them all to this topic
     #[arg(long, value_name = "TOPIC")]
     pub to: Option<String>,
     /// Maximum number of rows to publish per second
@@ -82,26 +84,53 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
     outbox::require_id_header(outbox)?;
     let criteria = args.selection.criteria(&session).await?;
-    let mut chosen = ChosenRows::read(&session, outbox, args, criteria).await?;
-    let obstacle = if args.to.is_none() { SlotLock::obstacle(outbox, &session).await? } else { None };
-    if chosen.tables.is_empty() || (args.dry_run || !args.yes) && !preview(args, &chosen, obstacle, out)? {
+    // This precedes the selection, so that it notices every relay that may publish a newer row.
+    let relays = if args.to.is_none() { Some(Relays::watch(&session, outbox).await?) } else { None };
+    let chosen = ChosenRows::read(&session, outbox, args, criteria).await?;
+    if chosen.tables.is_empty() {
         return chosen.failures.finish();
     }
-    let mut lock = None;
-    if args.to.is_none() {
-        let recorded = catalog::recorded_table(&session, outbox).await?;
-        lock = Some(SlotLock::acquire(outbox, &connector, &session, &recorded).await?);
-        // No relay can publish from now on, but one may have published more rows since they were counted.
-        chosen.refresh(&session).await?;
+    if let Some(relays) = &relays {
+        check_own_topics(args, relays, &chosen).await?;
     }
-    let tally = Replay { args, connector: &connector, session: &session, shutdown, lock }.run(outbox, &chosen).await?;
-    print_result(args, chosen.left_out(), &tally, out)?;
-    chosen.failures.finish()
+    let needs_preview = args.dry_run || !args.yes;
+    if needs_preview && !preview(args, &chosen, out)? {
+        return chosen.failures.finish();
+    }
+    let sender = RowSender::connect(&connector, &session, outbox, args.to.as_deref()).await?;
+    let outcome = Replay::new(&session, &chosen, sender, relays.as_ref(), args.rate).run(shutdown).await?;
+    print_result(args, chosen.left_out(), &outcome, out)?;
+    let Some(failure) = outcome.failure() else { return chosen.failures.finish() };
+    if let Err(of_table) = chosen.failures.finish() {
+        warn(&of_table.to_string());
+    }
+    Err(failure)
 }
 
-/// Prints the numbers of rows, and returns whether the user has agreed to publish them. `obstacle` would make the
-/// replay fail now.
-fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, out: &mut Console<'_>) -> Fallible<bool> {
+/// Reports the obstacles to a replay to the rows' own topics, before the user is asked. A dry run only warns.
+async fn check_own_topics(args: &ReplayArgs, relays: &Relays<'_>, chosen: &ChosenRows) -> Fallible {
+    if chosen.tables.iter().any(|part| part.table.own.after_publish == AfterPublish::Delete) {
+        warn(
+            "with after_publish = \"delete\", the table lacks the later events of a key, so the key may end with an old \
+             event",
+        );
+    }
+    let mut obstacle = relays.unusable_slot();
+    for part in &chosen.tables {
+        if obstacle.is_none() {
+            obstacle = relays.parked(part, &part.rows).await?;
+        }
+    }
+    match obstacle {
+        Some(obstacle) if args.dry_run => warn(&obstacle.to_string()),
+        Some(obstacle) => return Err(obstacle),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Prints the numbers of rows, and returns whether the user has agreed to publish them.
+fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fallible<bool> {
     let is_done = args.dry_run || chosen.count() == 0;
     if is_done && args.json {
         let report = json!({ "published": 0, "would_publish": chosen.count(), "left_out": chosen.left_out() });
@@ -111,19 +140,11 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, ou
     let with = if args.to.is_none() { ", including all later rows with the same keys" } else { "" };
     out.dialog(args.json, |out| {
         for (index, TableToReplay { table, outbox, rows, .. }) in chosen.tables.iter().enumerate() {
-            if index == 0 || !rows.ids.is_empty() || !table.is_pattern_match() {
-                writeln!(
-                    out,
-                    "{} of {}{with}",
-                    counted(rows.ids.len() as u64, "row"),
-                    printable::line(&outbox.table.sql())
-                )?;
+            if index == 0 || rows.count() > 0 || !table.is_pattern_match() {
+                writeln!(out, "{} of {}{with}", counted(rows.count(), "row"), printable::line(&outbox.table.sql()))?;
             }
         }
-        print_left_out(chosen.left_out(), &RowCounts::default(), out)?;
-        if let Some(obstacle) = obstacle.filter(|_| chosen.count() > 0) {
-            writeln!(out, "warning: {obstacle}")?;
-        }
+        print_left_out(chosen.left_out(), &RowCounts::default(), 0, out)?;
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;
     if is_done {
@@ -135,14 +156,13 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, obstacle: Option<Failure>, ou
 fn print_result(
     args: &ReplayArgs,
     mut skipped: SkippedRowCounts,
-    tally: &RowCounts,
+    Outcome { tally, deleted, .. }: &Outcome,
     out: &mut Console<'_>,
 ) -> Fallible {
     skipped.parked += tally.parked;
     if tally.in_own_topic > 0 {
         tracing::warn!(
-            "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to, \
-             and stop the relay",
+            "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to",
             counted(tally.in_own_topic, "row")
         );
     }
@@ -151,19 +171,20 @@ fn print_result(
         report["left_out"] = json!(skipped);
         report["left_out"]["in_own_topic"] = tally.in_own_topic.into();
         report["left_out"]["dead_letter"] = tally.set_aside.into();
+        report["left_out"]["deleted"] = (*deleted).into();
         return Ok(writeln!(out, "{report:#}")?);
     }
     let SkippedRowCounts { parked, discarded, filtered } = skipped;
-    let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside;
+    let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside + deleted;
     writeln!(out, "{} published, {left_out} skipped", counted(tally.rows, "row"))?;
-    print_left_out(skipped, tally, out)?;
+    print_left_out(skipped, tally, *deleted, out)?;
     if tally.early > 0 {
         writeln!(out, "warning: {} published although available_at lies in the future", counted(tally.early, "row"))?;
     }
     Ok(())
 }
 
-fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'_>) -> Fallible {
+fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, deleted: u64, out: &mut Console<'_>) -> Fallible {
     let reasons = [
         (rows.parked, "parked (`walpost parked list`)"),
         (rows.discarded, "discarded after they were parked"),
@@ -171,6 +192,7 @@ fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'
         (tally.skipped, "unsendable, or excluded by the settings (see walpost's log)"),
         (tally.set_aside, "sent to the dead-letter topic"),
         (tally.in_own_topic, "--to names their own topic"),
+        (deleted, "deleted during the replay"),
     ];
     for (count, reason) in reasons.into_iter().filter(|(count, _)| *count > 0) {
         writeln!(out, "  {} skipped: {reason}", counted(count, "row"))?;

@@ -35,6 +35,8 @@ pub struct TableReader {
     cursor: Option<Cursor>,
     /// The rows that the cursors of this transaction return with those of a table, by its OID.
     merged: BTreeMap<u32, MergedRows>,
+    /// The number of rows that the server has sent on this connection.
+    pub(crate) rows_read: u64,
 }
 
 /// The open cursor of a [`TableReader`].
@@ -72,7 +74,8 @@ impl TableReader {
         // Only a query starts the timer for that check, not a replication command. The timer then keeps running.
         let rows = connection.simple_query("SELECT pg_backend_pid()").await?;
         let pid = rows.into_iter().flatten().next().flatten();
-        Ok(TableReader { connection, pid: pid.and_then(|pid| pid.parse().ok()), cursor: None, merged: BTreeMap::new() })
+        let pid = pid.and_then(|pid| pid.parse().ok());
+        Ok(TableReader { connection, pid, cursor: None, merged: BTreeMap::new(), rows_read: 0 })
     }
 
     /// Returns the id of the server process.
@@ -265,6 +268,7 @@ impl TableReader {
             match body.and_then(|body| body.map(|body| table_row(body, &cursor.relation)).transpose()) {
                 Ok(Some(row)) => {
                     cursor.taken += 1;
+                    self.rows_read += 1;
                     let Some(merged) = &mut merged else { return Ok(Some(row)) };
                     merged.hold(row);
                 }

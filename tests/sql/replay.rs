@@ -14,7 +14,8 @@ use super::outbox::*;
 async fn select(outbox: &TestOutbox, criteria: &RowCriteria, ordering_scope: Option<&str>) -> (String, [u64; 3]) {
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
     let rows = replay::rows(&outbox.client, &inspected, criteria, ScanKind::Cheap, ordering_scope).await.unwrap();
-    (rows.ids.join(" "), [rows.left_out.parked, rows.left_out.discarded, rows.left_out.filtered])
+    let left_out = rows.left_out();
+    (rows.ids().join(" "), [left_out.parked, left_out.discarded, left_out.filtered])
 }
 
 #[tokio::test]
@@ -52,5 +53,24 @@ async fn a_row_that_the_publication_excludes_is_replayed_only_if_it_has_a_receip
                    DELETE FROM ONLY outbox_messages WHERE id > 1";
     outbox.sql(archive).await;
     assert_eq!(select(&outbox, &RowCriteria::default(), None).await, ("1 2".to_owned(), [0, 0, 1]));
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
+async fn the_successors_of_a_selection_are_the_newer_rows_of_its_keys() {
+    let outbox = TestOutbox::new("replay_successors", DEFAULT_TABLE).await;
+    outbox.add("a1 b1 a2 c1 d1").await;
+    let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
+    let (client, criteria) = (&outbox.client, RowCriteria { ids: Some(RowIds::Range(1, 4)), ..RowCriteria::default() });
+    let sent = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some("aggregate_id")).await.unwrap();
+    outbox.add("a3 d2 c2 a4").await;
+    outbox.sql("DELETE FROM outbox_messages WHERE id = 4").await;
+    let (newer, vanished) = sent.successors(client, &inspected).await.unwrap();
+    assert_eq!((newer.ids(), vanished), (vec!["6", "9"], vec!["c".to_owned()]));
+
+    outbox.park("a1").await;
+    assert_eq!(sent.count_parked(client, &inspected, false).await.unwrap(), 1);
+    assert_eq!(newer.count_parked(client, &inspected, false).await.unwrap(), 0);
+    assert_eq!(newer.count_parked(client, &inspected, true).await.unwrap(), 1);
     outbox.clean_up().await;
 }

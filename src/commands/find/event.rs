@@ -126,7 +126,7 @@ impl Event {
         }
         let id = shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
         let table = shell_word(self.table.as_deref().unwrap_or_default());
-        let replay = format!("stop the relay and run `walpost replay --in-table {table} --message-id {id}`");
+        let replay = format!("run `walpost replay --in-table {table} --message-id {id}`");
         if !self.places.is_empty() && self.lacks_mark {
             let reason = "the row is not marked as published. Clearing a mark does not send the row again";
             return (Fate::Published, Diagnosis::new(reason, format!("to send it again, {replay}")));

@@ -12,7 +12,6 @@ use crate::table::creation_time::Readings;
 use crate::table::criteria::RowCriteria;
 use crate::table::evidence::InspectedOutbox;
 use crate::table::replay::{self, ReplayFilterError, RowsToReplay, SkippedRowCounts};
-use crate::table::scans::ScanKind;
 
 /// The rows of all tables, in the order in which they are published.
 pub(super) struct ChosenRows {
@@ -27,9 +26,8 @@ pub(super) struct ChosenRows {
 pub(super) struct TableToReplay {
     pub table: Table,
     pub outbox: InspectedOutbox,
-    /// The expression for a record's topic and key, if the rows go to their own topics.
-    scope: Option<String>,
-    scan: ScanKind,
+    /// Whether SQL can compute both the topic and the key. Otherwise, several keys count as one.
+    pub has_exact_keys: bool,
     /// The id after which the replay resumes.
     pub after: Option<String>,
     pub rows: RowsToReplay,
@@ -68,35 +66,18 @@ impl ChosenRows {
         let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
         let mut tables = Vec::new();
         for table in &remaining {
-            let choosing = async {
-                let mut chosen = TableToReplay::inspect(session, table, args, after.take()).await?;
-                let InspectedOutbox { table: facts, mapping, .. } = &chosen.outbox;
-                if criteria.has_period() {
-                    zone_warning.check(session, facts, mapping, Readings::Either).await?;
-                }
-                let condition = criteria.sql(facts, mapping, Readings::Either)?;
-                chosen.scan = plan_scan(session, facts, mapping, &criteria, &condition).await?;
-                chosen.choose(session, &criteria).await.map(|()| chosen)
-            };
+            let choosing = TableToReplay::read(session, table, args, &criteria, after.take(), &mut zone_warning);
             tables.extend(failures.tolerate(table, choosing.await)?);
         }
         Ok(ChosenRows { criteria, has_several_tables, tables, failures })
     }
 
-    /// Selects the rows again.
-    pub(super) async fn refresh(&mut self, session: &SqlSession) -> Fallible {
-        for table in &mut self.tables {
-            table.choose(session, &self.criteria).await?;
-        }
-        Ok(())
-    }
-
     pub(super) fn count(&self) -> u64 {
-        self.tables.iter().map(|table| table.rows.ids.len() as u64).sum()
+        self.tables.iter().map(|table| table.rows.count()).sum()
     }
 
     pub(super) fn left_out(&self) -> SkippedRowCounts {
-        let sum = |count: fn(&SkippedRowCounts) -> u64| self.tables.iter().map(|it| count(&it.rows.left_out)).sum();
+        let sum = |count: fn(&SkippedRowCounts) -> u64| self.tables.iter().map(|it| count(&it.rows.left_out())).sum();
         SkippedRowCounts {
             parked: sum(|it| it.parked),
             discarded: sum(|it| it.discarded),
@@ -121,45 +102,44 @@ impl ChosenRows {
 }
 
 impl TableToReplay {
-    async fn inspect(
+    async fn read(
         session: &SqlSession,
         table: &Table,
         args: &ReplayArgs,
+        criteria: &RowCriteria,
         after: Option<String>,
+        zone_warning: &mut ZoneWarning,
     ) -> Fallible<TableToReplay> {
         let outbox = outbox::find(session, table).await?;
-        let facts = &outbox.table;
+        let InspectedOutbox { table: facts, mapping, .. } = &outbox;
         // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
         if facts.row_security {
             let reason = format!("row security may hide rows of {} from this role", facts.sql());
             let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", own_role_sql());
             return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
-        let scope = match args.to {
-            None => Some(Router::of_table(table)?.ordering_scope_sql(&facts.relation(), &outbox.mapping)?),
-            Some(_) => None,
-        };
-        Ok(TableToReplay {
-            table: table.clone(),
-            outbox,
-            scope,
-            scan: ScanKind::default(),
-            after,
-            rows: RowsToReplay::default(),
-        })
-    }
-
-    async fn choose(&mut self, session: &SqlSession, criteria: &RowCriteria) -> Fallible {
-        self.rows = replay::rows(session, &self.outbox, criteria, self.scan, self.scope.as_deref()).await?;
+        let (mut scope, mut has_exact_keys) = (None, false);
+        if args.to.is_none() {
+            let mut router = Router::of_table(table)?;
+            scope = Some(router.ordering_scope_sql(&facts.relation(), mapping)?);
+            has_exact_keys = router.has_exact_ordering_scope(&facts.relation(), mapping);
+        }
+        if criteria.has_period() {
+            zone_warning.check(session, facts, mapping, Readings::Either).await?;
+        }
+        let condition = criteria.sql(facts, mapping, Readings::Either)?;
+        let scan = plan_scan(session, facts, mapping, criteria, &condition).await?;
+        let mut rows = replay::rows(session, &outbox, criteria, scan, scope.as_deref()).await?;
         // If the first batch was interrupted, `--after` is the id before the first selected row.
-        if let Some(id) = self.after.as_deref().filter(|_| self.after != self.rows.before_first())
-            && !self.rows.resume_after(id)
+        if let Some(id) = &after
+            && after != rows.before_first()
+            && !rows.resume_after(id)
         {
             let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
             let remedy = "omit --after, or select the remaining rows with --since";
             return Err(Failure::new(FailureKind::Usage, reason, remedy));
         }
-        Ok(())
+        Ok(TableToReplay { table: table.clone(), outbox, has_exact_keys, after, rows })
     }
 }
 

@@ -95,10 +95,7 @@ impl fmt::Display for LossReport {
                 "--all".to_owned()
             }
         };
-        write!(
-            f,
-            "To publish those that are still in the table again, stop the relay and run `walpost replay {selection}`"
-        )
+        write!(f, "To publish those that are still in the table again, run `walpost replay {selection}`")
     }
 }
 

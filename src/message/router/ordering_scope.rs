@@ -17,6 +17,12 @@ impl Router {
         Ok(format!("ROW({})::text", Vec::from_iter(topic.into_iter().chain(key)).join(", ")))
     }
 
+    /// Returns whether [`Router::ordering_scope_sql`] omits neither the topic nor the key.
+    pub fn has_exact_ordering_scope(&mut self, relation: &Relation, mapping: &Mapping) -> bool {
+        let has_key = mapping.found(Field::AggregateId).is_none_or(|key| text_sql(key).is_some());
+        has_key && self.topic_sql(relation, mapping).is_some()
+    }
+
     /// Returns the SQL expression for a row's topic, if SQL can compute it.
     pub fn topic_sql(&mut self, relation: &Relation, mapping: &Mapping) -> Option<String> {
         self.bind(relation, mapping).ok()?;

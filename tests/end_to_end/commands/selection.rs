@@ -108,16 +108,3 @@ fn all_tables_are_processed_even_if_one_of_them_fails() {
     outbox.set("PRUNE_OLDER_THAN", "1d").refuses("prune --yes", 78);
     assert_eq!(outbox.sql.number("select count(*) from billing"), 0);
 }
-
-#[test]
-fn the_preview_of_a_replay_warns_only_while_a_relay_is_running() {
-    let postgres = Postgres::start_major(MAJOR);
-    let outbox = ShortPayloadOutbox::new(&postgres, "");
-    outbox.run("setup");
-    outbox.add("a");
-    let warns = |options| outbox.run(&format!("replay --all --dry-run{options}")).stdout.contains("stop the relay");
-    assert!(!warns(""));
-    let relay = outbox.walpost("run").spawn();
-    relay.wait_streaming();
-    assert_eq!([warns(""), warns(" --to other")], [true, false]);
-}

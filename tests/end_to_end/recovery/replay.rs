@@ -1,4 +1,9 @@
-//! `walpost replay` publishes the selected rows again, and never mixes old rows of a key into its new ones.
+//! `walpost replay` publishes the selected rows again, with or without a running relay, and leaves each key with its
+//! newest event.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use kit::*;
 
@@ -38,10 +43,7 @@ fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
     relay.wait_published(1, seconds(40));
     assert_eq!(would("--all"), Some(7));
 
-    let busy = fixture.walpost("replay --key a --yes").output(seconds(30));
-    assert_eq!(busy.code, 75, "{}", busy.stderr);
-    assert!(busy.stderr.contains("stop the relay"), "{}", busy.stderr);
-    // A replay to another topic may run beside a relay, and adds no later rows of the selected keys.
+    // A replay to another topic adds no later rows of the selected keys.
     let other = format!("{topic}.again");
     fixture.walpost("replay --ids 3..4 --yes --to").arg(&other).succeeds(seconds(60));
     assert_eq!(replayed(kafka, &other), ["a=2", "b=2"]);
@@ -95,4 +97,165 @@ fn a_replay_follows_the_topic_and_key_of_the_records() {
     assert_eq!(walpost("replay --key a --dry-run --json", "orders.{region}").json()["would_publish"], 5);
     // SQL cannot compute a topic with a filter, so the key is followed through all topics.
     assert_eq!(walpost("replay --ids 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
+}
+
+/// Returns the exit code. The WAL grows meanwhile, because an idle relay records its position only once a minute.
+fn finish(outbox: &ShortPayloadOutbox, replay: &Walpost) -> i32 {
+    wait_some(seconds(60), "the end of the replay", || {
+        outbox.sql.grow_wal();
+        replay.exit_code()
+    })
+}
+
+/// Starts a replay of one row per second, and freezes it after its first record in `topic`.
+fn frozen_replay(outbox: &ShortPayloadOutbox, options: &str, topic: &str) -> Walpost {
+    let before = Kafka::shared().count(&[topic]);
+    let replay = outbox.walpost("replay --rate 1 --yes").args(options).spawn();
+    wait_for(seconds(60), "the first record", || {
+        outbox.sql.grow_wal();
+        Kafka::shared().count(&[topic]) > before
+    });
+    replay.pause();
+    replay
+}
+
+/// Publishes the events `1` to `4` of one key with a relay that keeps running.
+fn running_relay(outbox: &ShortPayloadOutbox, setup: &str) -> Walpost {
+    outbox.run(setup);
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("1 2 3 4");
+    outbox.wait_published("1 2 3 4");
+    relay
+}
+
+fn add_and_wait(outbox: &ShortPayloadOutbox, payload: &str) {
+    outbox.add(payload);
+    wait_for(seconds(60), "the relay to publish beside the replay", || outbox.published().contains(payload));
+}
+
+#[test]
+fn an_event_that_the_relay_publishes_during_a_replay_is_repeated_at_its_end_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (setup, cleanup) in [("setup", "mark"), ("setup --shards 2", "keep")] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+        outbox.set("AFTER_PUBLISH", cleanup);
+        let relay = running_relay(&outbox, setup);
+        let replay = frozen_replay(&outbox, "--key k", &outbox.name);
+        add_and_wait(&outbox, "new");
+        let writer = postgres.sql(&outbox.name);
+        writer.execute("begin; insert into outbox_messages (aggregate_id, payload) values ('other', 'open')");
+        replay.resume();
+        wait_for(seconds(60), "the selected rows", || outbox.published().ends_with('4'));
+        hold(seconds(1), "the replay waits for the writer", || outbox.published().ends_with('4'));
+        writer.execute("rollback");
+        assert_eq!(finish(&outbox, &replay), 0, "{}", replay.log());
+        assert_eq!(replayed(Kafka::shared(), &outbox.name), ["k=1", "k=2", "k=3", "k=4", "k=new"]);
+        assert!(outbox.published().ends_with("4 new"));
+
+        // A row that the relay has not passed must not overtake the earlier rows of its key.
+        relay.pause();
+        outbox.add("5 6");
+        let replay = outbox.walpost("replay --id 8 --yes").spawn();
+        replay.wait_log("waiting for the relay", seconds(30));
+        relay.resume();
+        assert_eq!(finish(&outbox, &replay), 0, "{}", replay.log());
+        assert!(outbox.published().ends_with("new 5 6 6"), "{}", outbox.published());
+        relay.stop();
+    }
+}
+
+#[test]
+fn a_replay_of_a_busy_key_ends_and_keeps_the_order_of_first_arrivals() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let _relay = running_relay(&outbox, "setup");
+    let (writer, is_done) = (postgres.sql(&outbox.name), AtomicBool::new(false));
+    let (code, newest) = thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            let mut newest = 4;
+            while !is_done.load(Ordering::Relaxed) && newest < 5_000 {
+                newest += 1;
+                writer.execute(&format!("insert into outbox_messages (payload) values ('{newest}')"));
+                pace(Instant::now() + Duration::from_millis(10));
+            }
+            newest
+        });
+        let code = finish(&outbox, &outbox.walpost("replay --key k --yes").spawn());
+        is_done.store(true, Ordering::Relaxed);
+        (code, writing.join().expect("no failed insert"))
+    });
+    assert_eq!(code, 0);
+    outbox.wait_first_arrivals(&Vec::from_iter((1..=newest).map(|number| number.to_string())).join(" "));
+    assert!(outbox.published().ends_with(&format!(" {newest}")), "{}", outbox.published());
+}
+
+#[test]
+fn an_interrupted_replay_says_that_keys_are_outdated_and_its_resumption_mends_them() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let relay = running_relay(&outbox, "setup");
+    let replay = frozen_replay(&outbox, "--id 2", &outbox.name);
+    add_and_wait(&outbox, "new");
+    relay.stop();
+    let writer = postgres.sql(&outbox.name);
+    writer.execute("begin; lock outbox_messages in row exclusive mode");
+    replay.resume();
+    wait_for(seconds(60), "the selected rows", || outbox.published().ends_with('4'));
+    replay.sigterm();
+    assert_eq!(replay.wait_exit(seconds(30)), 75);
+    let log = replay.log();
+    assert!(log.contains("keys may end with an old event"), "{log}");
+    let resumption = log.split('`').find(|part| part.starts_with("--after ")).expect("a position");
+    // Without a relay, the open writer is no obstacle.
+    outbox.run(&format!("replay --id 2 --yes {resumption}"));
+    assert!(outbox.published().ends_with("4 new"), "{}", outbox.published());
+}
+
+#[test]
+fn only_the_parked_messages_of_the_selected_keys_block_a_replay() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    let add_to_large =
+        || outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values ('large', 'x')");
+    outbox.add("a");
+    add_to_large();
+    outbox.add_too_large();
+    outbox.catch_up();
+    // No relay has seen this row, which belongs behind the parked message.
+    add_to_large();
+    for selection in ["--key large", "--id 3", "--id 4"] {
+        let warning = outbox.run(&format!("replay --dry-run {selection}")).stderr;
+        assert!(warning.contains("warning: ") && warning.contains("1 parked message"), "{warning}");
+        outbox.refuses(&format!("replay --yes {selection}"), 100);
+    }
+    assert!(!outbox.run("replay --key k --dry-run").stderr.contains("parked"));
+    outbox.run("replay --key k --yes");
+    assert_eq!(outbox.published(), "a x a");
+
+    let deleting = outbox.walpost("replay --key k --dry-run --json").env("WALPOST_AFTER_PUBLISH", "delete");
+    assert!(deleting.succeeds(seconds(60)).stderr.contains("after_publish = \"delete\""));
+    outbox.lose_slots();
+    outbox.refuses("replay --key k --yes", 78);
+}
+
+#[test]
+fn rows_that_are_deleted_during_a_replay_make_it_fail() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let _relay = running_relay(&outbox, "setup");
+    let other = format!("{}.again", outbox.name);
+    Kafka::shared().create_topic(&other, 1, &[]);
+    let to_own_topic = frozen_replay(&outbox, "--all", &outbox.name);
+    let to_other_topic = frozen_replay(&outbox, &format!("--all --to {other}"), &other);
+    outbox.sql.execute("delete from outbox_messages where id = 4");
+    for replay in [&to_own_topic, &to_other_topic] {
+        replay.resume();
+    }
+    for replay in [&to_own_topic, &to_other_topic] {
+        assert_eq!(finish(&outbox, replay), 75);
+        assert!(replay.log().contains("1 selected row could not be sent"), "{}", replay.log());
+    }
+    assert!(to_own_topic.log().contains(&format!("old event: ({},k)", outbox.name)), "{}", to_own_topic.log());
+    assert_eq!(replayed(Kafka::shared(), &other), ["k=1", "k=2", "k=3"]);
 }

@@ -118,6 +118,7 @@ impl Trial {
 
     pub fn replay(&mut self, shell: Shell) {
         self.wait_streaming();
+        // Cleanup may delete rows beside the replay, which then fails.
         if self.run(shell, "replay --all --yes", &DONE_OR_DECLINED).code == 75 {
             self.catch_up();
             self.run(shell, "replay --all --yes", &DONE_OR_DECLINED);
