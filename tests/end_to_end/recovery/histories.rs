@@ -1,7 +1,7 @@
 //! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. Each
 //! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
 //! rows. Only the steps that the manual names may need a command. A scheduled event must be neither early nor lost,
-//! and must not arrive after its cancellation.
+//! and must not arrive after its cancellation. A replayed key must end with its newest event.
 
 use std::thread;
 
@@ -10,6 +10,7 @@ use kit::*;
 mod disturbances;
 mod history;
 mod long_jobs;
+mod replays;
 mod run;
 mod scheduled;
 
@@ -36,7 +37,7 @@ fn check(seed: u64) {
 /// `WALPOST_TEST_SEEDS=5,20..30` selects other histories.
 #[test]
 fn a_history_gives_the_same_records_with_and_without_a_lost_slot_slow() {
-    let range = std::env::var("WALPOST_TEST_SEEDS").unwrap_or_else(|_| "1..3".to_owned());
+    let range = std::env::var("WALPOST_TEST_SEEDS").unwrap_or_else(|_| "1,2,9".to_owned());
     let seeds = Vec::from_iter(range.split(',').flat_map(|range| {
         let (first, last) = range.split_once("..").unwrap_or((range, range));
         first.parse::<u64>().expect("a seed")..=last.parse().expect("a seed")

@@ -62,6 +62,8 @@ pub enum Step {
     /// The relay loses its SQL sessions and is restarted while no connection is free.
     UseUpConnections,
     DiscardParked,
+    /// Replays rows of a key. If a relay is running, the transaction writes to that key meanwhile.
+    Replay(Transaction, u64, u64),
     /// Begins a transaction that writes events, and stays open while later ones are published.
     BeginJob {
         in_savepoint: bool,
@@ -207,7 +209,26 @@ impl History {
         if !seed.is_multiple_of(4) {
             history.add_schedule(random);
         }
+        // A replay cannot see deleted rows, and does not order rows by their commit timestamps.
+        if matches!(history.cleanup.1, "keep" | "mark") && !matches!(history.order, CommitTimestamp) {
+            history.add_replays(random);
+        }
         history
+    }
+
+    /// Replays the key of about every second write, and a key after each outage.
+    fn add_replays(&mut self, random: &mut Random) {
+        for step in std::mem::take(&mut self.steps) {
+            self.steps.push(step);
+            let meanwhile = pick(random, &[Transaction::Plain, Transaction::Savepoint, Transaction::Crossed]);
+            match step {
+                Step::Write(_, table, key) if random.below(2) == 0 => {
+                    self.steps.push(Step::Replay(meanwhile, table, key))
+                }
+                Step::Start(_) => self.steps.push(Step::Replay(meanwhile, random.below(3), random.below(2))),
+                _ => {}
+            }
+        }
     }
 
     /// Schedules an event before each step, and changes one of the recent events after about every second step.

@@ -29,7 +29,8 @@ pub struct Run<'a> {
     /// The events that must arrive.
     pub owed: BTreeSet<u64>,
     /// The event that the topic rejects. There is at most one at a time.
-    too_large: Option<u64>,
+    pub too_large: Option<u64>,
+    pub replayed_keys: BTreeSet<String>,
     pub has_discarded: bool,
     /// Whether the next recovery must name the dropped tenant.
     owes_warning: bool,
@@ -56,6 +57,7 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
         events: 0,
         owed: BTreeSet::new(),
         too_large: None,
+        replayed_keys: BTreeSet::new(),
         has_discarded: false,
         owes_warning: false,
         has_operator: false,
@@ -173,6 +175,7 @@ impl Run<'_> {
             }
             Step::UseUpConnections => self.use_up_connections(),
             Step::DiscardParked => self.discard(),
+            Step::Replay(meanwhile, table, key) => self.replay(meanwhile, index(table), key),
             Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
             Step::CommitJob => self.commit_job(),
             Step::Schedule(step) => self.apply_to_schedule(step),
@@ -365,6 +368,9 @@ impl Run<'_> {
         // The relay and the server still exist here, so a failure prints their logs.
         for (key, arrivals) in &arrivals {
             assert!(arrivals.first.is_sorted(), "key {key}: {arrivals:?}");
+            if self.replayed_keys.contains(key) {
+                assert_eq!(arrivals.first.last(), Some(&arrivals.last), "the last record of the replayed key {key}");
+            }
         }
         if self.history.has_schedule {
             self.check_ledger();
