@@ -43,6 +43,7 @@ mod token;
 pub mod pgoutput;
 pub mod message;
 pub mod postgres;
+pub mod stored_state;
 pub mod catalog;
 pub mod store;
 pub mod table;

@@ -1,11 +1,10 @@
 //! Reads `walpost.checkpoint`. `store::checkpoint` writes it.
 
-use std::fmt;
-
 use serde::Deserialize;
 
 use super::fingerprint::StoredFingerprint;
 use crate::postgres::{Client, QueryError, query};
+pub use crate::stored_state::holder::{CheckpointHolder, HoldingCommand};
 use crate::units::Lsn;
 
 /// The version of the schema `walpost` that this release reads and writes.
@@ -53,67 +52,6 @@ impl Checkpoint {
     /// Returns whether `command` set the state.
     pub fn is_held_by(&self, command: HoldingCommand) -> bool {
         self.holder.as_ref().is_some_and(|holder| holder.command == Some(command))
-    }
-}
-
-/// A command that sets the state of a checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HoldingCommand {
-    Recover,
-    /// A backfill remains the holder until a relay signs on, because only until then is there nothing more to backfill.
-    Backfill,
-    /// It becomes the holder once all rows are marked.
-    HandBack,
-    Replay,
-    /// A relay that recovers by itself.
-    Run,
-}
-
-impl HoldingCommand {
-    /// Returns the command line, with which the stored name of the holder begins.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            HoldingCommand::Recover => "walpost recover",
-            HoldingCommand::Backfill => "walpost backfill",
-            HoldingCommand::HandBack => "walpost hand-back",
-            HoldingCommand::Replay => "walpost replay",
-            HoldingCommand::Run => "walpost run",
-        }
-    }
-
-    /// Returns this process as a holder.
-    pub fn holder(self) -> CheckpointHolder {
-        CheckpointHolder { name: format!("{}, process {}", self.as_str(), std::process::id()), command: Some(self) }
-    }
-}
-
-/// The process that set the state of a checkpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(from = "String")]
-pub struct CheckpointHolder {
-    name: String,
-    /// `None` for a relay.
-    pub(super) command: Option<HoldingCommand>,
-}
-
-impl CheckpointHolder {
-    /// Returns the stored name.
-    pub fn as_str(&self) -> &str {
-        &self.name
-    }
-}
-
-impl From<String> for CheckpointHolder {
-    fn from(name: String) -> CheckpointHolder {
-        use HoldingCommand::{Backfill, HandBack, Recover, Replay, Run};
-        let command = [Recover, Backfill, HandBack, Replay, Run].into_iter().find(|it| name.starts_with(it.as_str()));
-        CheckpointHolder { name, command }
-    }
-}
-
-impl fmt::Display for CheckpointHolder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
     }
 }
 
@@ -165,23 +103,4 @@ pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, Que
 pub(super) async fn read_with_version(client: &Client, slot: &str) -> Result<(i32, Option<Checkpoint>), QueryError> {
     let version = known_version(client).await?;
     Ok((version, query::checkpoint(client, "read").json(statement!(checkpoint, read), &[&slot]).await?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stored_holder_names_its_command() {
-        for (stored, command) in [
-            ("walpost recover, process 7", Some(HoldingCommand::Recover)),
-            ("walpost backfill, process 7", Some(HoldingCommand::Backfill)),
-            ("walpost hand-back, process 7", Some(HoldingCommand::HandBack)),
-            ("walpost replay, process 7", Some(HoldingCommand::Replay)),
-            ("walpost pid 7 1790000000", None),
-        ] {
-            let holder = CheckpointHolder::from(stored.to_owned());
-            assert_eq!((holder.as_str(), holder.command), (stored, command));
-        }
-    }
 }

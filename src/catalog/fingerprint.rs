@@ -2,17 +2,12 @@
 //! computes it, and the checkpoint stores it.
 
 use std::fmt;
-use std::ops::Deref;
-
-use serde::Deserialize;
 
 use super::COLUMN_LISTS;
 use crate::names::quote_literal;
 use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill;
-
-/// The suffix of a stored fingerprint that must never match again.
-const CHANGED: &str = " changed";
+pub use crate::stored_state::fingerprint::{ObjectNewerThanSlot, StoredFingerprint};
 
 /// Returns the SQL expression that computes the fingerprint. `$1` is the publication, `$2` the table's schema and `$3`
 /// its name.
@@ -40,88 +35,6 @@ pub async fn read(
 ) -> Result<String, QueryError> {
     let statement = format!("SELECT {}", expression(version));
     query::read(client, "the publication's fingerprint").one(&statement, &[&publication, &schema, &table]).await
-}
-
-/// An object that was created after the slot, so that the slot cannot send all rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ObjectNewerThanSlot {
-    Publication,
-    /// The table's entry in the publication.
-    Table,
-}
-
-impl ObjectNewerThanSlot {
-    /// Returns the text that is appended to the stored fingerprint.
-    fn suffix(self) -> &'static str {
-        match self {
-            ObjectNewerThanSlot::Publication => " younger=publication",
-            ObjectNewerThanSlot::Table => " younger=table",
-        }
-    }
-}
-
-/// The fingerprint in a checkpoint, which may end with markers that keep it from ever matching again. It dereferences to
-/// the stored text.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "String")]
-pub struct StoredFingerprint {
-    text: String,
-    newer_than_slot: Option<ObjectNewerThanSlot>,
-    has_changed: bool,
-}
-
-impl StoredFingerprint {
-    /// Returns the fingerprint to store once rows may be missing from the stream, either because of a change or because
-    /// an object is newer than the slot.
-    pub fn changed(&self, newer_than_slot: Option<ObjectNewerThanSlot>) -> StoredFingerprint {
-        if self.has_changed {
-            return self.clone();
-        }
-        format!("{}{}{CHANGED}", self.text, newer_than_slot.map_or("", ObjectNewerThanSlot::suffix)).into()
-    }
-
-    /// Returns the versions of the recorded entries. A long list is hashed, and then names none that exists.
-    pub(super) fn entries(&self) -> Vec<&str> {
-        value(self, "tables").map_or_else(Vec::new, |entries| entries.split(',').collect())
-    }
-
-    /// Returns whether a change was recorded, which remains true after the change is reverted.
-    pub fn has_changed(&self) -> bool {
-        self.has_changed
-    }
-
-    pub fn newer_than_slot(&self) -> Option<ObjectNewerThanSlot> {
-        self.newer_than_slot
-    }
-}
-
-impl From<String> for StoredFingerprint {
-    fn from(text: String) -> StoredFingerprint {
-        let objects = [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table];
-        let newer_than_slot = objects.into_iter().find(|object| text.contains(object.suffix()));
-        StoredFingerprint { newer_than_slot, has_changed: text.ends_with(CHANGED), text }
-    }
-}
-
-impl From<&str> for StoredFingerprint {
-    fn from(text: &str) -> StoredFingerprint {
-        text.to_owned().into()
-    }
-}
-
-impl Deref for StoredFingerprint {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.text
-    }
-}
-
-/// Compares with the current fingerprint.
-impl PartialEq<String> for StoredFingerprint {
-    fn eq(&self, current: &String) -> bool {
-        self.text == *current
-    }
 }
 
 /// One way in which two fingerprints differ.
@@ -199,7 +112,7 @@ pub fn difference(recorded: &StoredFingerprint, now: &str) -> FingerprintDiffere
     FingerprintDifference(match changes[..] {
         // A dropped table would have been removed from the publication. A publication for all tables lists none.
         [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
-        [] if recorded.has_changed => vec![PublicationChange::Undone],
+        [] if recorded.has_changed() => vec![PublicationChange::Undone],
         [] => vec![PublicationChange::Unknown],
         _ => changes,
     })
@@ -218,6 +131,11 @@ fn oid<'a>(fingerprint: &'a str, key: &str) -> Option<&'a str> {
 /// Returns the OID of the publication, or `None` if there was no publication.
 pub fn publication(fingerprint: &str) -> Option<&str> {
     oid(fingerprint, "publication")
+}
+
+/// Returns the versions of the publication's entries. A long list is hashed, and then names none that exists.
+pub(super) fn entries(fingerprint: &str) -> Vec<&str> {
+    value(fingerprint, "tables").map_or_else(Vec::new, |entries| entries.split(',').collect())
 }
 
 /// Returns whether a fingerprint of several tables includes this table.
@@ -241,7 +159,7 @@ pub(super) fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
 /// Returns whether two fingerprints differ at most in the tables that the publication lists.
 pub(super) fn only_tables_differ(recorded: &StoredFingerprint, now: &str) -> bool {
     let is_unlogged = value(now, "table").is_some_and(|table| table.ends_with("/u"));
-    agree(recorded, now, &["publication", "children", "ancestor", "schemas"]) && !recorded.has_changed && !is_unlogged
+    agree(recorded, now, &["publication", "children", "ancestor", "schemas"]) && !recorded.has_changed() && !is_unlogged
 }
 
 /// Like [`only_tables_differ`], but the first table must also be the same.

@@ -233,7 +233,7 @@ impl MemberChange {
 
     /// Returns the members that the recorded fingerprint lists, if the publication has only gained others.
     fn members_before_others(&self) -> Option<Vec<Member>> {
-        let entries = self.recorded.entries();
+        let entries = fingerprint::entries(&self.recorded);
         let kept = Vec::from_iter(self.members.iter().filter(|it| entries.contains(&&*it.version)).cloned());
         let has_gained = kept.len() == entries.len() && kept.len() < self.members.len();
         (has_gained && fingerprint::only_entries_differ(&self.recorded, &self.current)).then_some(kept)

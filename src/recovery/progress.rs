@@ -15,11 +15,10 @@ use crate::catalog::{Inspection, TableFacts};
 use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::checkpoint::Checkpoint;
-use crate::store::notes;
+use crate::store::notes::{self, Note};
 use crate::table::recovery;
 use crate::units::Lsn;
 
-const KEY: &str = "progress";
 /// Tables without rows at risk are stored together, at this interval.
 const STORE_EVERY: Duration = Duration::from_secs(1);
 
@@ -90,7 +89,7 @@ impl Progress {
 
     pub(super) async fn set_kept_slot(&mut self, client: &Client, kept: KeptSlot) -> Fallible {
         self.note.kept = Some(kept);
-        notes::write(client, &self.slot_name, KEY, &self.note).await?;
+        notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
         Ok(())
     }
 
@@ -105,7 +104,7 @@ impl Progress {
     /// Spares later attempts the wait for open transactions, which may then include a long migration.
     pub(super) async fn set_visible(&mut self, client: &Client) -> Fallible {
         self.note.is_visible = true;
-        notes::write(client, &self.slot_name, KEY, &self.note).await?;
+        notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
         Ok(())
     }
 
@@ -113,7 +112,7 @@ impl Progress {
     pub(super) async fn complete(&mut self, client: &Client, table: &TableFacts, had_rows: bool) -> Fallible {
         self.note.done.insert(table.oid);
         if had_rows || self.stored_at.elapsed() >= STORE_EVERY {
-            notes::write(client, &self.slot_name, KEY, &self.note).await?;
+            notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
             self.stored_at = Instant::now();
         }
         Ok(())
@@ -129,7 +128,7 @@ impl Recovery<'_> {
         let Some(checkpoint) = database.checkpoint.as_ref().filter(is_continued) else { return Ok(None) };
         let slot = database.slot.as_ref().filter(|slot| slot.lost().is_none());
         let Some(position) = slot.and_then(|slot| slot.confirmed_flush_lsn) else { return Ok(None) };
-        let note: Option<ProgressNote> = notes::read(&self.control, &checkpoint.slot_name, KEY).await?;
+        let note: Option<ProgressNote> = notes::read(&self.control, &checkpoint.slot_name, Note::Progress).await?;
         let Some(mut note) = note else { return Ok(None) };
         note.kept.take_if(|kept| kept.position != position.0);
         let consistent_point = note.kept.as_ref().map_or(position, |kept| Lsn(kept.to));
@@ -159,7 +158,7 @@ impl Recovery<'_> {
             is_visible: kept.is_some(),
             kept,
         };
-        notes::write(&self.control, name, KEY, &note).await?;
+        notes::write(&self.control, name, Note::Progress, &note).await?;
         tracing::info!(
             "slot {name} {outcome}; rows that committed before {lsn} are read from the table, and later rows will be \
              streamed"
@@ -169,7 +168,7 @@ impl Recovery<'_> {
 
     /// Removes the note, so that no later attempt relies on it and the checkpoint's row stays small.
     pub(super) async fn forget_progress(&self) -> Fallible {
-        notes::write(&self.control, &self.outbox.postgres.slot, KEY, &None::<ProgressNote>).await?;
+        notes::write(&self.control, &self.outbox.postgres.slot, Note::Progress, &None::<ProgressNote>).await?;
         Ok(())
     }
 
@@ -178,5 +177,16 @@ impl Recovery<'_> {
             if let RecoveryKind::Operator(choices) = self.kind { choices } else { OperatorChoices::default() };
         let description = format!("{choices:?} {:?}", self.outbox.differences_from_relay());
         hex::encode(openssl::sha::sha256(description.as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored_state::released;
+
+    #[test]
+    fn released_progress_is_read_and_written_unchanged() {
+        released::assert_round_trip::<Option<ProgressNote>>(Note::Progress.key());
     }
 }

@@ -50,6 +50,7 @@ use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
 use crate::store::{leader, owner};
+use crate::stored_state;
 use crate::table::added_entries::{self, Acceptor};
 use crate::table::polling_relay::skipped_backfill;
 use crate::units::Lsn;
@@ -467,5 +468,5 @@ fn holder() -> String {
     unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) };
     let host = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
     let started = UNIX_EPOCH.elapsed().unwrap_or_default();
-    format!("{host} pid {} {}", std::process::id(), started.as_nanos())
+    stored_state::holder::of_relay(&host, std::process::id(), started)
 }

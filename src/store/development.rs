@@ -1,6 +1,7 @@
 //! The stored state of `walpost run --dev`, which discards an outbox's state whenever the database is reset.
 
-use super::{checkpoint, interval, notes, pre_slot_rows, receipts, take_over};
+use super::notes::{self, Note};
+use super::{checkpoint, interval, pre_slot_rows, receipts, take_over};
 use crate::catalog::has_own_table;
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
@@ -9,7 +10,7 @@ const PARKED: &str = "walpost.parked_messages";
 
 /// Records whether the checkpoint belongs to a relay in development mode.
 pub(crate) async fn note(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
-    notes::write(client, &settings.postgres.slot, "development", &settings.is_development).await
+    notes::write(client, &settings.postgres.slot, Note::Development, &settings.is_development).await
 }
 
 /// Returns a slot of this database that an ordinary relay has served.

@@ -14,11 +14,6 @@ use crate::sql::fill;
 
 const WHAT: &str = "walpost.earlier_rows";
 
-/// A value of `walpost.first_rows` that means that the earlier rows are unknown.
-pub(super) const UNLISTED: i64 = i64::MAX;
-/// A value of `walpost.first_rows` that means that the earlier rows are listed.
-pub(super) const LISTED: i64 = i64::MAX - 1;
-
 /// The hash by which the list identifies a row.
 pub(super) struct RowHashExpression {
     /// The SQL expression of the hash.

@@ -6,17 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::notes;
+use super::notes::{self, Note};
 use super::shard_layout::{self, ShardState};
 use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
-const TIMELINES: &str = "timelines";
-pub(crate) const TOPICS: &str = "topics";
-/// Unlike [`TOPICS`], this note also has the topics of the current and earlier templates.
-pub(crate) const USED_TOPICS: &str = "used_topics";
-const PHANTOMS: &str = "phantoms";
 const FAILOVERS_MAX: usize = 5;
 /// Only the last epochs of a timeline can reach its end.
 const EPOCHS_MAX: usize = 4;
@@ -68,19 +63,19 @@ pub(crate) async fn note(
     slot: &str,
     known: Vec<StreamedTimeline>,
 ) -> Result<Option<bool>, QueryError> {
-    let stored: Vec<StreamedTimeline> = notes::read(client, slot, TIMELINES).await?.unwrap_or_default();
+    let stored: Vec<StreamedTimeline> = notes::read(client, slot, Note::Timelines).await?.unwrap_or_default();
     let now = known.last().cloned().unwrap_or_default();
     let is_ancestor =
         |it: &StreamedTimeline| it.system_identifier == now.system_identifier && it.timeline <= now.timeline;
     if !stored.iter().all(is_ancestor) {
         // After an upgrade or a move, the numbers of the timelines are used again.
-        notes::write(client, slot, PHANTOMS, &json!([])).await?;
+        notes::write(client, slot, Note::Phantoms, &json!([])).await?;
     }
     let mut timelines = merged(stored.iter().cloned().chain(known).filter(is_ancestor));
     for timeline in &mut timelines {
         timeline.epochs = timeline.epochs.iter().rev().take(EPOCHS_MAX).copied().collect();
     }
-    let is_stored = timelines == stored || notes::write(client, slot, TIMELINES, &timelines).await?;
+    let is_stored = timelines == stored || notes::write(client, slot, Note::Timelines, &timelines).await?;
     Ok(is_stored.then_some(timelines.len() > 1))
 }
 
@@ -118,15 +113,15 @@ pub(crate) async fn read(client: &Client, outbox_name: &str) -> Result<FailoverH
     let mut entries: Vec<StreamedTimeline> = Vec::new();
     let mut topics = BTreeSet::new();
     for slot in &slots {
-        topics.extend(notes::read::<Vec<String>>(client, slot, TOPICS).await?.unwrap_or_default());
-        entries.extend(notes::read::<Vec<StreamedTimeline>>(client, slot, TIMELINES).await?.unwrap_or_default());
+        topics.extend(notes::read::<Vec<String>>(client, slot, Note::Topics).await?.unwrap_or_default());
+        entries.extend(notes::read::<Vec<StreamedTimeline>>(client, slot, Note::Timelines).await?.unwrap_or_default());
     }
     let is_known = !entries.is_empty();
     let server = catalog::identity(client).await?;
     entries.retain(|entry| entry.system_identifier == server.system_identifier);
     let began_ms = jiff::Timestamp::now().as_millisecond();
     entries.extend(server.timeline.map(|timeline| StreamedTimeline { timeline, began_ms, ..Default::default() }));
-    let counts: Vec<PhantomCount> = notes::read(client, slots[0], PHANTOMS).await?.unwrap_or_default();
+    let counts: Vec<PhantomCount> = notes::read(client, slots[0], Note::Phantoms).await?.unwrap_or_default();
     let failover = |pair: &[StreamedTimeline]| {
         let count = counts.iter().find(|count| count.timeline == pair[0].timeline).cloned();
         Failover { old: pair[0].clone(), new: pair[1].clone(), count }
@@ -142,7 +137,7 @@ pub(crate) async fn store_count(
     slot: &str,
     count: &mut PhantomCount,
 ) -> Result<Option<u64>, QueryError> {
-    let stored: Value = notes::read(client, slot, PHANTOMS).await?.unwrap_or_default();
+    let stored: Value = notes::read(client, slot, Note::Phantoms).await?.unwrap_or_default();
     let mut counts = Vec::<PhantomCount>::deserialize(&stored).unwrap_or_default();
     let before = counts.iter().find(|it| it.timeline == count.timeline).map_or(0, |it| it.records);
     if before > count.records {
@@ -153,8 +148,9 @@ pub(crate) async fn store_count(
     counts.sort_by_key(|it| it.timeline);
     let new = json!(counts[counts.len().saturating_sub(FAILOVERS_MAX)..]).to_string();
     let write = query::checkpoint(client, "write");
-    let changed =
-        write.execute(statement!(failovers, replace_note), &[&slot, &PHANTOMS, &stored.to_string(), &new]).await?;
+    let changed = write
+        .execute(statement!(failovers, replace_note), &[&slot, &Note::Phantoms.key(), &stored.to_string(), &new])
+        .await?;
     Ok((changed > 0).then_some(count.records - before))
 }
 
@@ -164,4 +160,16 @@ pub(crate) async fn last_replayed_ms(client: &Client, fork: Lsn) -> Result<Optio
     let replayed: Option<i64> = read.one(statement!(failovers, last_replayed), &[&fork]).await?;
     let ahead_ms = catalog::clock_ahead_ms(client).await?;
     Ok(replayed.map(|at| at - ahead_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored_state::released;
+
+    #[test]
+    fn released_notes_are_read_and_written_unchanged() {
+        released::assert_round_trip::<Vec<StreamedTimeline>>(Note::Timelines.key());
+        released::assert_round_trip::<Vec<PhantomCount>>(Note::Phantoms.key());
+    }
 }

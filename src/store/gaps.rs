@@ -14,12 +14,11 @@ use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, QueryError};
+use crate::stored_state::parked::gap_row;
+pub(crate) use crate::stored_state::parked::{CLOSED_GAP as CLOSED, OPEN_GAP as OPEN};
 use crate::units::Lsn;
 
 const WHAT: &str = "walpost.parked_messages";
-/// The message ids of an open and of a closed gap. The first is also the reason of the message.
-pub(crate) const OPEN: &str = "gap";
-pub(crate) const CLOSED: &str = "closed gap";
 
 /// The stored form of the rows of a gap.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -64,9 +63,8 @@ impl GapDetails {
         if let StoredRange::Since(lost) = &self.rows { Some(lost) } else { None }
     }
 
-    /// The empty `in_table` keeps every release from taking the message for a record.
     fn to_json(&self) -> String {
-        format!(r#"{{"gap":{},"in_table":{{}}}}"#, serde_json::json!(self))
+        gap_row(&serde_json::json!(self))
     }
 
     fn error(&self) -> String {
@@ -178,4 +176,20 @@ pub(crate) fn problem(gaps: &[Gap]) -> Option<Diagnosis> {
         format!("the rows of {tables} are waiting for a recovery, while the other tables continue: {reason}"),
         remedy,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::parked_queues::ParkedRow;
+    use crate::stored_state::released;
+
+    #[test]
+    fn a_released_gap_is_read_and_written_unchanged_and_is_no_record() {
+        for stored in released::values("gap") {
+            let details = GapDetails::deserialize(&stored.json()["gap"]).unwrap();
+            assert_eq!(details.to_json(), stored.text);
+            assert_eq!(ParkedRow::parse(stored.text.to_owned()), None);
+        }
+    }
 }

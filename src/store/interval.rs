@@ -14,6 +14,7 @@ use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
+use crate::stored_state::tables::{LISTED, UNLISTED};
 
 mod former;
 
@@ -73,8 +74,8 @@ pub(crate) async fn read(
     let read = of_table(statement!(interval, read), outbox_name, facts.oid, &[]);
     let without_id = |contains| Interval { contains, first_id: None };
     Ok(match (first, column) {
-        (earlier_rows::UNLISTED, _) => None,
-        (earlier_rows::LISTED, _) => {
+        (UNLISTED, _) => None,
+        (LISTED, _) => {
             let is_earlier = RowHashExpression::new(outbox_name, facts, mapping).is_earlier(client).await?;
             is_earlier.map(|is_earlier| without_id(format!("NOT ({is_earlier})")))
         }
@@ -171,7 +172,7 @@ pub(super) async fn adopt(
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let Some((1..earlier_rows::LISTED, None)) = stored(client, outbox_name, facts.oid).await? else { return Ok(()) };
+    let Some((1..LISTED, None)) = stored(client, outbox_name, facts.oid).await? else { return Ok(()) };
     let Some(column) = id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed) else {
         return end(client, outbox_name, Some(facts.oid)).await;
     };
@@ -232,10 +233,7 @@ pub(super) async fn suspend(
     outbox_name: &str,
     table_oid: u32,
 ) -> Result<Option<SuspendedInterval>, QueryError> {
-    let words = [
-        ("unlisted", &*earlier_rows::UNLISTED.to_string()),
-        ("attached", &attached_partitions(outbox_name, table_oid)),
-    ];
+    let words = [("unlisted", &*UNLISTED.to_string()), ("attached", &attached_partitions(outbox_name, table_oid))];
     query::write(client, WHAT).json(&of_table(statement!(interval, suspend), outbox_name, table_oid, &words), &[]).await
 }
 
@@ -253,7 +251,7 @@ impl SuspendedInterval {
         }
         let words = [
             ("first_id", &*self.first_id.to_string()),
-            ("unlisted", &earlier_rows::UNLISTED.to_string()),
+            ("unlisted", &UNLISTED.to_string()),
             ("attached", &attached_partitions(outbox_name, table_oid)),
         ];
         query::write(client, WHAT).batch(&of_table(statement!(interval, resume), outbox_name, table_oid, &words)).await

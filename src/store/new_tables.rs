@@ -1,7 +1,8 @@
 //! Remembers the tables that walpost's own SQL has created before their slot, until a relay has published their first
 //! rows. A table that existed before must never be noted, because another relay may have published its rows.
 //!
-//! The notes are rows of `walpost.table_lists`, which earlier releases ignore.
+//! The notes are rows of `walpost.table_lists`, which earlier releases ignore. See
+//! [`NEW_TABLE`](crate::stored_state::tables::NEW_TABLE).
 
 use std::collections::BTreeMap;
 
@@ -119,4 +120,19 @@ pub(crate) async fn try_lock(client: &Client, settings: &Settings) -> Result<boo
 pub(crate) async fn unlock(client: &Client, settings: &Settings) -> Result<(), QueryError> {
     let query = query::to(client, "release", "the lock of the first start");
     query.execute(statement!(new_tables, unlock), &[&settings.postgres.slot]).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored_state::released;
+
+    #[test]
+    fn a_released_new_table_is_read_and_its_slots_are_written_unchanged() {
+        for stored in released::values("new_table") {
+            let table: NewTable = serde_json::from_str(stored.text).unwrap();
+            assert_eq!(serde_json::json!(table.slots), stored.json()["slots"]);
+            assert_eq!(table.publication, "walpost");
+        }
+    }
 }

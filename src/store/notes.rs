@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
+pub(crate) use crate::stored_state::notes::Note;
 
 /// Returns whether notes can be stored. After an upgrade, the owner of the schema must complete it first.
 pub(crate) async fn is_available(client: &Client) -> Result<bool, QueryError> {
@@ -16,18 +17,22 @@ pub(crate) async fn is_available(client: &Client) -> Result<bool, QueryError> {
 }
 
 /// Returns one note of a slot.
-pub(crate) async fn read<T: DeserializeOwned>(client: &Client, slot: &str, key: &str) -> Result<Option<T>, QueryError> {
-    query::checkpoint(client, "read").json(statement!(notes, read), &[&slot, &key]).await
+pub(crate) async fn read<T: DeserializeOwned>(
+    client: &Client,
+    slot: &str,
+    note: Note,
+) -> Result<Option<T>, QueryError> {
+    query::checkpoint(client, "read").json(statement!(notes, read), &[&slot, &note.key()]).await
 }
 
 /// Replaces one note of a slot. Returns false if the column or the checkpoint does not exist.
 pub(crate) async fn write(
     client: &Client,
     slot: &str,
-    key: &str,
-    note: &(impl Serialize + Sync),
+    note: Note,
+    value: &(impl Serialize + Sync),
 ) -> Result<bool, QueryError> {
-    let note = serde_json::json!(note).to_string();
+    let value = serde_json::json!(value).to_string();
     Ok(is_available(client).await?
-        && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &key, &note]).await?)
+        && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &note.key(), &value]).await?)
 }

@@ -17,6 +17,7 @@ pub use crate::config::ParkedLimits;
 use crate::message::identity::RowIdentity;
 use crate::message::router::{Header, PositionToken, Record};
 use crate::pgoutput::JsonColumnValue;
+use crate::stored_state::parked::{TABLE_KEY, is_table_topic, table_topic};
 use crate::units::Lsn;
 
 pub mod reroute;
@@ -41,10 +42,9 @@ impl OrderingScope {
     }
 
     /// Returns the scope of a whole table, whose rows have neither topic nor key while its columns cannot be read. It
-    /// uses the OID, because the table may be renamed. It cannot collide with a topic, whose name never contains a
-    /// space.
+    /// uses the OID, because the table may be renamed.
     pub fn table(oid: u32) -> OrderingScope {
-        OrderingScope { topic: format!("{TABLE}{oid}").into(), key: Bytes::from_static(b"*") }
+        OrderingScope { topic: table_topic(oid).into(), key: Bytes::from_static(TABLE_KEY) }
     }
 
     pub fn contains(&self, record: &Record) -> bool {
@@ -52,11 +52,9 @@ impl OrderingScope {
     }
 
     pub fn is_table(&self) -> bool {
-        self.topic.starts_with(TABLE)
+        is_table_topic(&self.topic)
     }
 }
-
-const TABLE: &str = "table ";
 
 /// The position of a row within one WAL history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -357,6 +355,13 @@ mod tests {
         assert!(queues.has_room(limits, 2, 0) && !queues.has_room(limits, 3, 0));
         queues.removed(1, 60);
         assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn released_headers_are_read_and_written_unchanged() {
+        for stored in crate::stored_state::released::values("headers") {
+            assert_eq!(headers_to_json(&headers_from_json(stored.text).unwrap()), stored.text);
+        }
     }
 
     #[test]

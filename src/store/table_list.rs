@@ -12,13 +12,10 @@ use crate::config::{Outbox, Settings, TableEntry, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::Params;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::tables::{ANNOUNCED, NO_TABLES};
 use crate::units::counted;
 
 const WHAT: &str = "walpost.table_lists";
-/// The key of the moment at which none of the outbox's tables existed. It is removed when a relay first streams.
-const NO_TABLES: &str = "";
-/// The prefix of the key for an entry that only `setup` or a standby knows so far. No table's name begins with it.
-const ANNOUNCED: &str = ".announced ";
 /// After this time, an entry that no leader has adopted counts as abandoned.
 const ANNOUNCEMENT_SECONDS: i64 = 7 * 86_400;
 /// The catalog's 32-bit transaction ids are trusted up to this age.
@@ -283,4 +280,20 @@ pub(crate) fn some_of(names: &[String]) -> String {
     let (shown, rest) = names.split_at(names.len().min(5));
     let shown = shown.join(", ").replace(char::is_control, "?");
     if rest.is_empty() { shown } else { format!("{shown} and {}", counted(rest.len() as u64, "more table")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored_state::released;
+
+    #[test]
+    fn released_watches_are_read_and_written_unchanged() {
+        let stored = released::assert_round_trip::<BTreeMap<String, Moment>>("watches").into_iter().flatten().collect();
+        let now = Moment { transaction: 2_000, time: 0 };
+        let watches = Watches { stored, keys: Vec::new(), last_run: None, now, next_transaction: now.transaction };
+        assert_eq!(watches.without_tables().map(|moment| moment.transaction), Some(740));
+        assert_eq!(watches.of("tenant_*.outbox").transaction, 750);
+        assert_eq!(watches.of("billing.outbox").transaction, 812, "this entry is only announced");
+    }
 }

@@ -5,8 +5,8 @@ use crate::{RepositoryFile, assert_no_violations, code_lines, files, production_
 
 /// Top-level modules, lowest first.
 const LAYERS: &str = "injected_bug diagnosis units printable files subprocess sql names config token pgoutput message \
-                      postgres catalog store table kafka status failure relay operations recovery cleanup commands \
-                      allocator main lib";
+                      postgres stored_state catalog store table kafka status failure relay operations recovery cleanup \
+                      commands allocator main lib";
 
 /// Crates that may be named only under these paths.
 const DRIVERS: &[(&str, &[&str])] = &[
@@ -21,8 +21,8 @@ const DRIVERS: &[(&str, &[&str])] = &[
 /// A module, and lower modules that it must not import.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("postgres", &["message"]),
-    ("kafka", &["pgoutput", "message::outbox", "postgres", "catalog", "store", "table"]),
-    ("status", &["pgoutput", "postgres", "catalog", "store", "table", "kafka"]),
+    ("kafka", &["pgoutput", "message::outbox", "postgres", "stored_state", "catalog", "store", "table"]),
+    ("status", &["pgoutput", "postgres", "stored_state", "catalog", "store", "table", "kafka"]),
     ("message::outbox", &["message::router"]),
     ("relay::ack", &["pgoutput", "message", "postgres", "status"]),
 ];

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{ResumeFacts, ResumeVerdict, judge, other_database};
 use crate::catalog::checkpoint::HoldingCommand;
 use crate::config::AutoRecover;
+use crate::stored_state::notes::Note;
 
 /// The number of recoveries in a row that may end in a crash or a permanent error, before the relay waits for an operator.
 pub const ATTEMPTS_MAX: u32 = 5;
@@ -47,7 +48,7 @@ pub struct RecoveryNote {
 
 impl RecoveryNote {
     /// The key of this note.
-    pub const KEY: &str = "recovery";
+    pub const KEY: Note = Note::Recovery;
 
     /// Returns the note that must be stored before another recovery begins.
     pub fn with_attempt(self, cause: RecoveryCause) -> RecoveryNote {

@@ -23,9 +23,9 @@ use crate::pgoutput::oid::TIMESTAMPTZ;
 use crate::postgres::query::{Json, Params};
 use crate::postgres::{QueryError, SqlSession, query};
 use crate::status::LeaderStatus;
-use crate::store::failovers::{TOPICS, USED_TOPICS};
+use crate::store::leader;
+use crate::store::notes::{self, Note};
 use crate::store::receipts::{self, ReceiptAccess};
-use crate::store::{leader, notes};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::table::evidence::created_at;
@@ -132,8 +132,8 @@ async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFac
         let stopped = stopped.map(|it| jiff::Timestamp::now().as_millisecond() - (it.age_seconds * 1000.0) as i64);
         relay.stopped_ms = relay.stopped_ms.zip(stopped).map(|(one, other)| one.max(other));
         if database.checkpoint.is_some() {
-            for key in [TOPICS, USED_TOPICS] {
-                relay.topics.extend(notes::read::<Vec<String>>(session, slot, key).await?.unwrap_or_default());
+            for note in [Note::Topics, Note::UsedTopics] {
+                relay.topics.extend(notes::read::<Vec<String>>(session, slot, note).await?.unwrap_or_default());
             }
         }
         relay.kafka_cluster_id = database.checkpoint.and_then(|it| it.kafka_cluster_id);

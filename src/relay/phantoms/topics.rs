@@ -11,8 +11,7 @@ use crate::config::Outbox;
 use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
 use crate::status::metrics::{OTHER, TOPICS_MAX};
-use crate::store::failovers::{TOPICS, USED_TOPICS};
-use crate::store::notes;
+use crate::store::notes::{self, Note};
 
 /// Adds the topics of one session to the checkpoint's notes.
 pub struct TopicNoteWriter {
@@ -35,14 +34,14 @@ impl TopicNoteWriter {
         let of_rows = BTreeSet::from_iter(
             used.iter().filter(|topic| !self.configured.iter().any(|it| it.is_match(topic))).cloned(),
         );
-        for (key, topics) in [(TOPICS, &of_rows), (USED_TOPICS, &used)] {
-            let stored: BTreeSet<String> = notes::read(client, slot, key).await?.unwrap_or_default();
+        for (note, topics) in [(Note::Topics, &of_rows), (Note::UsedTopics, &used)] {
+            let stored: BTreeSet<String> = notes::read(client, slot, note).await?.unwrap_or_default();
             let mut all = topics | &stored;
             if all.len() > TOPICS_MAX || all.contains(OTHER) {
                 all = BTreeSet::from([OTHER.to_owned()]);
             }
             if all != stored {
-                notes::write(client, slot, key, &all).await?;
+                notes::write(client, slot, note, &all).await?;
             }
         }
         self.written = used;

@@ -32,8 +32,8 @@ pub struct RecordDetails {
     pub in_table: Option<ValueReference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceRow>,
-    /// Whether the record comes from the stream and only waits for its topic. The statement `groups` expects this field
-    /// at the end, and earlier releases ignore it.
+    /// Whether the record comes from the stream and only waits for its topic. This field must be the last one (see
+    /// [`DEFERRED_END`](crate::stored_state::parked::DEFERRED_END)). Earlier releases ignore it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deferred: bool,
 }
@@ -110,20 +110,23 @@ impl SourceRow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stored_state::parked::DEFERRED_END;
+    use crate::stored_state::released;
 
     #[test]
     fn every_released_format_is_read_and_written_unchanged() {
-        let reference = r#""in_table":{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}"#;
-        for (json, is_record) in [
-            (r#"[["k",25,"a"]]"#.to_owned(), false),
-            (r#"{"oid":7,"schema":"s","table":"t","columns":[["k",25,"a"]]}"#.to_owned(), false),
-            (r#"{"partition_hash":3}"#.to_owned(), true),
-            (r#"{"partition_hash":3,"deferred":true}"#.to_owned(), true),
-            (format!("{{{reference}}}"), true),
-            (format!(r#"{{"partition_hash":3,"timestamp":5,{reference}}}"#), true),
-        ] {
-            let row = ParkedRow::parse(json.clone()).unwrap();
-            assert_eq!((row.details().is_some(), row.bytes(), row.to_json()), (is_record, json.len(), json));
+        for (kind, is_record) in [("columns", false), ("record", true), ("deferred_record", true)] {
+            for stored in released::values(kind) {
+                let row = ParkedRow::parse(stored.text.to_owned()).unwrap();
+                assert_eq!((row.details().is_some(), row.bytes()), (is_record, stored.text.len()));
+                assert_eq!(row.details().is_some_and(|details| details.deferred), kind == "deferred_record");
+                assert_eq!(row.to_json(), stored.text);
+            }
+        }
+        for stored in released::values("columns") {
+            let row = Row::from_json(stored.text).unwrap();
+            let written = if stored.text.starts_with('[') { row.to_json() } else { row_of_table_to_json(&row, None) };
+            assert_eq!(written, stored.text);
         }
         for odd in ["null", "7", r#"{"in_table":{}}"#] {
             assert_eq!(ParkedRow::parse(odd.to_owned()), None, "{odd}");
@@ -131,10 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_statement_groups_recognizes_a_deferred_record_by_the_end_of_its_json() {
-        // The statement compares text, because Postgres would parse every row, and refuses JSON that contains U+0000.
-        const END: &str = r#","deferred":true}"#;
-        assert!(statement!(parked, groups).contains(&format!("right(row::text, {}) = '{END}'", END.len())));
+    fn a_deferred_record_is_recognized_by_the_end_of_its_json() {
         let reference = r#"{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}"#;
         for deferred in [true, false] {
             // Every field is named and set, so that a new one cannot follow `deferred` unnoticed.
@@ -148,7 +148,7 @@ mod tests {
             let least = RecordDetails { partition_hash: Some(3), deferred, ..RecordDetails::default() };
             for details in [full, least] {
                 let json = details.into_row().unwrap().to_json();
-                assert_eq!(json.ends_with(END), deferred, "{json}");
+                assert_eq!(json.ends_with(DEFERRED_END), deferred, "{json}");
             }
         }
     }
