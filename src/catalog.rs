@@ -93,28 +93,3 @@ pub async fn clock_ahead_ms(client: &Client) -> Result<i64, QueryError> {
     let server: i64 = query::read(client, "the server's clock").one(statement!(catalog, clock), &[]).await?;
     Ok(server - jiff::Timestamp::now().as_millisecond())
 }
-
-/// Returns whether the schema `walpost` has this table and the role can see it.
-pub(crate) async fn has_own_table(client: &Client, name: &str) -> Result<bool, QueryError> {
-    query::read(client, "the tables of schema walpost").one(statement!(catalog, schema_table), &[&name]).await
-}
-
-/// Returns whether `walpost.checkpoint` has the column `leader_status`, which version 0.1.0 did not create.
-pub(crate) async fn has_leader_status(client: &Client) -> Result<bool, QueryError> {
-    has_own_column(client, "checkpoint", "leader_status").await
-}
-
-/// Returns whether the schema has the columns of `sql/013_added_columns.sql`, of which this one is added last.
-pub(crate) async fn has_identity_columns(client: &Client) -> Result<bool, QueryError> {
-    has_own_column(client, "first_rows", "id_column").await
-}
-
-/// Returns whether the schema has everything up to `sql/015_table_lists.sql`, which is added last.
-pub(crate) async fn has_current_format(client: &Client) -> Result<bool, QueryError> {
-    has_own_table(client, "last_rows").await
-}
-
-pub(crate) async fn has_own_column(client: &Client, table: &str, column: &str) -> Result<bool, QueryError> {
-    let columns = query::read(client, "the columns in schema walpost");
-    columns.one(statement!(catalog, schema_column), &[&table, &column]).await
-}

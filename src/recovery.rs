@@ -38,8 +38,8 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::definition::{self, DefinitionWriter};
-use crate::store::gaps;
 use crate::store::parked::ParkedStore;
+use crate::stored_state::Schema;
 use crate::table::reader::TableReader;
 
 pub(crate) mod automatic;
@@ -80,6 +80,8 @@ pub(crate) struct Recovery<'a> {
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: SqlSession,
+    /// A recovery reads this again after it has tried to complete the schema.
+    schema: Cell<Schema>,
     /// The session of `earlier_rows`, with its process id.
     searcher: OnceCell<(SqlSession, i32)>,
     cluster_id: Option<String>,
@@ -97,13 +99,14 @@ pub(crate) fn start_sink(settings: &Settings) -> Fallible<KafkaSink> {
 impl<'a> Recovery<'a> {
     pub(crate) async fn connect(outbox: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(outbox, kind.application_name()).await?;
-        let can_leave_gaps =
-            outbox.kind().tables_can_change() && !kind.reads_all_rows() && gaps::are_available(&control).await?;
+        let schema = Schema::read(&control).await?;
+        let can_leave_gaps = outbox.kind().tables_can_change() && !kind.reads_all_rows() && schema.allows_gaps;
         Ok(Recovery {
             outbox,
             kind,
             connector,
             control,
+            schema: Cell::new(schema),
             searcher: OnceCell::new(),
             cluster_id: None,
             is_unfinished: Cell::new(false),
@@ -158,7 +161,7 @@ impl<'a> Recovery<'a> {
             TableReadingCommand::Recover
         });
         publisher.telemetry = self.kind.relay();
-        publisher.defers_topics = !self.kind.reads_all_rows() && gaps::are_available(&self.control).await?;
+        publisher.defers_topics = !self.kind.reads_all_rows() && self.schema.get().allows_gaps;
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(self.outbox.settings(), None, false));

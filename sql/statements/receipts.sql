@@ -1,11 +1,3 @@
--- name: access
--- Returns whether the role may write receipts, or no row if the table does not exist or the role may not use its
--- schema.
-SELECT has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
-   AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')
-FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-WHERE n.nspname = 'walpost' AND c.relname = 'receipts' AND has_schema_privilege(n.oid, 'USAGE')
-
 -- name: may_alter
 -- Returns whether the role may add columns to the tables of the schema walpost.
 SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'walpost.parked_messages'::regclass

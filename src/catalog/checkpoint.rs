@@ -9,8 +9,6 @@ use crate::units::Lsn;
 
 /// The version of the schema `walpost` that this release reads and writes.
 pub const SCHEMA_VERSION: i32 = 2;
-/// The value of `walpost.schema_version.format`. Releases with the same version can use each other's formats.
-pub const SCHEMA_FORMAT: i32 = 6;
 
 /// A slot's row in `walpost.checkpoint`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

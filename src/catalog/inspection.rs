@@ -16,6 +16,7 @@ use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 
 /// A snapshot of the table, publication, slot and checkpoint that the settings name.
 #[derive(Debug)]
@@ -41,6 +42,7 @@ pub struct Inspection {
     /// The version of the schema `walpost`, or `None` if it is not set up. A schema that the role cannot read is
     /// assumed to be current.
     pub schema_version: Option<i32>,
+    pub schema: Schema,
     /// See [`CurrentState::lacks_added_tables`].
     pub lacks_added_tables: bool,
     pub checkpoint: Option<Checkpoint>,
@@ -79,9 +81,11 @@ impl Inspection {
             Err(error @ QueryError::NotPermitted { .. }) => (Some(SCHEMA_VERSION), None, Some(error)),
             Err(error) => (None, None, Some(error)),
         };
+        let schema = Schema::read(client).await?;
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) = checkpoint.as_mut().filter(|it| it.fingerprint != fingerprint)
-            && let Some(change) = members::harmless_change(client, version, &table.outbox, &recorded, &[]).await?
+            && let Some(change) =
+                members::harmless_change(client, version, schema, &table.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
@@ -90,7 +94,7 @@ impl Inspection {
         let mut foreign_tables = Vec::new();
         if let Some(publication) = publication.as_mut().filter(|it| !it.other_tables.is_empty())
             && checkpoint.is_some()
-            && let Some(change) = members::compare(client, version, &table.outbox, &recorded).await?
+            && let Some(change) = members::compare(client, version, schema, &table.outbox, &recorded).await?
         {
             let omitted = change.members.into_iter().filter(|it| it.is_foreign && !it.is_skipped);
             let omitted = Vec::from_iter(omitted.map(|it| RelationName { oid: 0, schema: it.schema, name: it.name }));
@@ -114,7 +118,7 @@ impl Inspection {
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
-            lacks_added_tables: checkpoint_error.is_none() && !has_complete_schema(client).await?,
+            lacks_added_tables: checkpoint_error.is_none() && !schema.is_complete,
             table_name: name.clone(),
             version,
             lookup,
@@ -122,6 +126,7 @@ impl Inspection {
             fingerprint,
             slot,
             schema_version,
+            schema,
             checkpoint,
             checkpoint_error,
         })
@@ -326,15 +331,6 @@ impl Inspection {
         }
         Ok(self.publication.as_ref().and_then(PublicationFacts::unusable).map_or(Ok(tables), Err))
     }
-}
-
-/// Returns whether the schema `walpost` has everything that was added without a change of its version.
-async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
-    Ok(catalog::has_own_table(client, "receipts").await?
-        && catalog::has_identity_columns(client).await?
-        && catalog::has_own_table(client, "take_overs").await?
-        && catalog::has_current_format(client).await?
-        && catalog::has_leader_status(client).await?)
 }
 
 #[cfg(test)]

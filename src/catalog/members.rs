@@ -10,6 +10,7 @@ use crate::config::{Outbox, TABLES_MAX, TableList};
 use crate::names::TableName;
 use crate::postgres::query::{Json, Params};
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 
 /// A table that is in the publication, or that the settings select.
 #[derive(Clone, Debug, Deserialize)]
@@ -109,8 +110,8 @@ pub(crate) struct Member {
 }
 
 /// Returns the members that the publication of a slot had when they were last stored.
-pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
-    if !super::has_current_format(client).await? {
+pub(crate) async fn stored(client: &Client, schema: Schema, slot: &str) -> Result<Vec<Member>, QueryError> {
+    if !schema.has_table_lists {
         return Ok(Vec::new());
     }
     let members: Option<_> =
@@ -142,12 +143,13 @@ pub(crate) struct MemberChange {
 pub(crate) async fn compare(
     client: &Client,
     version: u32,
+    schema: Schema,
     outbox: &Outbox,
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
-    let stores_members = super::has_current_format(client).await?;
+    let stores_members = schema.has_table_lists;
     let last = if stores_members { statement!(table_list, stored_members) } else { "NULL" };
-    let stores_definitions = stores_members && super::has_own_table(client, "definitions").await?;
+    let stores_definitions = stores_members && schema.has_definitions;
     let was_served = if stores_definitions { statement!(table_list, was_served) } else { "true" };
     let statement = statement!(table_list, compare)
         .replace("{last}", last)
@@ -172,11 +174,12 @@ pub(crate) async fn compare(
 pub(crate) async fn harmless_change(
     client: &Client,
     version: u32,
+    schema: Schema,
     outbox: &Outbox,
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<Option<MemberChange>, QueryError> {
-    let Some(mut change) = compare(client, version, outbox, first).await? else { return Ok(None) };
+    let Some(mut change) = compare(client, version, schema, outbox, first).await? else { return Ok(None) };
     change.members.iter_mut().filter(|it| joining.contains(&it.oid)).for_each(|it| it.is_skipped = false);
     if change.recorded == change.current {
         return Ok(Some(change));

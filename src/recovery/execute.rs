@@ -27,7 +27,8 @@ use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::table_list::some_of;
-use crate::store::{definition, gaps, interval, notes, parked, pre_slot_rows, table_list};
+use crate::store::{definition, interval, parked, pre_slot_rows, table_list};
+use crate::stored_state::Schema;
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint};
@@ -85,7 +86,7 @@ impl Recovery<'_> {
     async fn carry_out_requests(&self, plan: &RecoveryPlan) -> Fallible<bool> {
         let slot = &plan.checkpoint.slot_name;
         if self.kind.is_backfill()
-            || !gaps::are_available(&self.control).await?
+            || !self.schema.get().allows_gaps
             || !parked::has_requests(&self.control, slot).await?
         {
             return Ok(false);
@@ -103,6 +104,8 @@ impl Recovery<'_> {
         definition::forget_refused_run(&self.control, self.outbox, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.outbox)).await?;
         publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?).await?;
+        // That step may have completed the schema of an earlier release.
+        self.schema.set(Schema::read(&self.control).await?);
         let mut progress = self.stored_progress(&plan.database).await?;
         // A relay has done this before it took the lock.
         if self.kind.relay().is_none() {
@@ -131,7 +134,7 @@ impl Recovery<'_> {
             publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
-        let stores_last_rows = plan.horizon.is_some() && notes::is_available(&self.control).await?;
+        let stores_last_rows = plan.horizon.is_some() && self.schema.get().has_notes;
         let slot_position = progress.as_ref().map(Progress::slot_position).or(consistent_point);
         let publishing = async {
             for rewrites in 1.. {
@@ -304,7 +307,16 @@ impl Recovery<'_> {
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let is_harmless = fingerprint::agree(&database.fingerprint, &current, &["publication"])
-                && members::harmless_change(&self.control, database.version, self.outbox, table, &[]).await?.is_some();
+                && members::harmless_change(
+                    &self.control,
+                    database.version,
+                    self.schema.get(),
+                    self.outbox,
+                    table,
+                    &[],
+                )
+                .await?
+                .is_some();
             if !is_harmless {
                 // The new slot may have omitted rows, even if the change is undone before the next attempt.
                 self.forget_progress().await?;

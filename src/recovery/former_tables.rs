@@ -3,6 +3,7 @@
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, members};
 use crate::config::{Outbox, Settings, TableState};
 use crate::postgres::{Client, QueryError};
+use crate::stored_state::Schema;
 
 /// Returns the tables that were renamed out of their pattern. They are still in the publication, so the stream would
 /// have sent their rows.
@@ -22,10 +23,11 @@ pub(super) async fn renamed(
 /// their OIDs and their names.
 pub(super) async fn lost(
     client: &Client,
+    schema: Schema,
     settings: &Settings,
     read: &[InspectedTable],
 ) -> Result<Vec<TableFacts>, QueryError> {
-    let mut lost = members::stored(client, &settings.postgres.slot).await?;
+    let mut lost = members::stored(client, schema, &settings.postgres.slot).await?;
     lost.retain(|member| !member.is_skipped && read.iter().all(|table| table.facts.oid != member.oid));
     let facts = |members::Member { oid, schema, name, .. }| TableFacts { oid, schema, name, ..TableFacts::default() };
     Ok(lost.into_iter().map(facts).collect())

@@ -164,7 +164,7 @@ impl Recovery<'_> {
             is_held_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill)),
             is_late_backfill: self.kind.is_backfill()
                 && has_streamed
-                && pre_slot_rows::is_pending(&self.control, slot).await?,
+                && pre_slot_rows::is_pending(&self.control, database.schema, slot).await?,
         })
     }
 
@@ -190,7 +190,7 @@ impl Recovery<'_> {
 
         let mut candidates = self.current_tables(outbox, only_table, &database, is_replaced).await?;
         candidates.extend(former_tables::renamed(&self.control, outbox, &database).await?);
-        let lost = former_tables::lost(&self.control, outbox, &candidates).await?;
+        let lost = former_tables::lost(&self.control, database.schema, outbox, &candidates).await?;
         let dropped: Vec<TableFacts> =
             lost.iter().filter(|table| outbox.list.with_oid(table.oid).is_some()).cloned().collect();
 
@@ -279,7 +279,7 @@ impl Recovery<'_> {
         candidates: &[InspectedTable],
         situation: &SlotSituation<'_>,
     ) -> Fallible<Vec<TableRowSelection>> {
-        let joined = JoinRecord::read_all(&self.control, outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, plan.database.schema, outbox).await?;
         let is_late_backfill = situation.is_late_backfill;
         let undecided = if is_late_backfill { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
         let range = rules::row_range(self.kind, plan.horizon);
@@ -350,7 +350,7 @@ impl Recovery<'_> {
         if plan.tables().any(|rows| rows.row_filter.is_some()) {
             return Ok(false);
         }
-        Ok(owner::sent_every_row(&self.control, &checkpoint.slot_name).await?)
+        Ok(owner::sent_every_row(&self.control, database.schema, &checkpoint.slot_name).await?)
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table
@@ -369,7 +369,7 @@ impl Recovery<'_> {
                 || fingerprint::has_same_only_entry(&checkpoint.fingerprint, &database.fingerprint)
                 || fingerprint::names(&checkpoint.fingerprint, facts.oid));
         }
-        let watches = Watches::read(&self.control, table).await?;
+        let watches = Watches::read_with(&self.control, database.schema, table).await?;
         let slot_start = Moment { transaction: horizon.cast_signed(), ..watches.now };
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
             || !joining::has_history(&self.control, facts, &columns::mapping(table, facts)?).await?)

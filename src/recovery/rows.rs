@@ -210,7 +210,7 @@ impl Recovery<'_> {
             && let Some(checkpoint) = &database.checkpoint
             && checkpoint.horizon == horizon
         {
-            snapshot = checkpoint::settled_snapshot(client, checkpoint).await?;
+            snapshot = checkpoint::settled_snapshot(client, database.schema, checkpoint).await?;
         }
         let selection = select(&SelectionFacts {
             kind: self.kind,

@@ -46,7 +46,7 @@ pub(crate) struct ClosedGaps {
 
 impl Recovery<'_> {
     pub(crate) async fn gaps(&self) -> Fallible<Vec<Gap>> {
-        if self.kind.is_backfill() || !gaps::are_available(&self.control).await? {
+        if self.kind.is_backfill() || !self.schema.get().allows_gaps {
             return Ok(Vec::new());
         }
         let mut gaps = gaps::list(&self.control, &self.outbox.postgres.slot).await?;
@@ -58,7 +58,7 @@ impl Recovery<'_> {
     pub(crate) async fn count_gaps(&self) -> Fallible<RowCounts> {
         query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
         let database = self.inspect(self.outbox).await?;
-        let joined = JoinRecord::read_all(&self.control, self.outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, database.schema, self.outbox).await?;
         let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         for gap in self.gaps().await? {
@@ -90,7 +90,7 @@ impl Recovery<'_> {
         let unlimited = ParkedLimits { max_rows: u64::MAX / 2, max_bytes: u64::MAX / 2 };
         let outbox = definition::apply(&self.control, self.outbox).await?.with_settings(|it| it.parked = unlimited);
         let database = self.inspect(&outbox).await?;
-        let joined = JoinRecord::read_all(&self.control, &outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, database.schema, &outbox).await?;
         for gap in self.gaps().await? {
             let name = &gap.details.table_name;
             let listed = outbox.tables_where(|table| table.oid_or(database.recorded.oid) == gap.details.table_oid);

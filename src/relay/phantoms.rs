@@ -20,6 +20,7 @@ use crate::postgres::query::within;
 use crate::postgres::{Client, Connector};
 use crate::status::{PhantomStatus, Telemetry};
 use crate::store::failovers::{self, Failover, FailoverHistory, PhantomCount, StreamedTimeline};
+use crate::stored_state::Schema;
 use crate::units::{counted, utc};
 
 mod query;
@@ -57,6 +58,7 @@ impl PhantomWatch {
     pub(crate) async fn signed_on(
         &mut self,
         client: &Client,
+        schema: Schema,
         outbox: &Arc<Outbox>,
         server: &DatabaseIdentity,
         found: Option<&Checkpoint>,
@@ -84,7 +86,7 @@ impl PhantomWatch {
         let counter =
             Counter { connector: self.connector.clone(), outbox: outbox.clone(), telemetry: self.telemetry.clone() };
         let known = previous.into_iter().chain(found).chain([current]).collect();
-        match failovers::note(client, &outbox.postgres.slot, known).await {
+        match failovers::note(client, schema, &outbox.postgres.slot, known).await {
             Ok(Some(true)) if self.task.is_empty() => _ = self.task.spawn(counter.run()),
             Ok(None) if has_changed => counter.report(now_ms, 0, 0, Some(NO_NOTES.to_owned())),
             Ok(_) => {}

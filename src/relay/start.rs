@@ -404,7 +404,7 @@ impl SessionStarter {
                 return Ok(inspection);
             }
             let version = inspection.version;
-            owner::follow(client, outbox).await?;
+            owner::follow(client, inspection.schema, outbox).await?;
             if holds_slot {
                 added_entries::accept(client, version, outbox).await?;
             } else {

@@ -13,6 +13,7 @@ use crate::catalog::fingerprint::{self, ObjectNewerThanSlot, StoredFingerprint};
 use crate::config::{AutoRecover, Settings, WaitUntilVisible};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -236,8 +237,12 @@ pub struct SettledSnapshot {
 }
 
 /// Returns the snapshot that belongs to this version of the checkpoint, if a relay has stored it.
-pub async fn settled_snapshot(client: &Client, checkpoint: &Checkpoint) -> Result<Option<SettledSnapshot>, QueryError> {
-    if !super::notes::is_available(client).await? {
+pub async fn settled_snapshot(
+    client: &Client,
+    schema: Schema,
+    checkpoint: &Checkpoint,
+) -> Result<Option<SettledSnapshot>, QueryError> {
+    if !schema.has_notes {
         return Ok(None);
     }
     let horizon = checkpoint.horizon.map(u64::cast_signed);
@@ -280,7 +285,7 @@ pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, Que
 
 /// Deletes the checkpoint during a teardown. Returns false if there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
-    if crate::catalog::has_current_format(client).await? {
+    if Schema::read(client).await?.has_table_lists {
         execute(client, statement!(table_list, forget), &[&slot]).await?;
     }
     execute(client, statement!(checkpoint, end), &[&slot]).await

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use super::interval;
-use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, TableFacts, checkpoint, columns};
@@ -22,6 +21,7 @@ use crate::message::outbox::{Field, FieldReader, Mapping};
 use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, Params, QueryError};
+use crate::stored_state::{ReceiptAccess, Schema};
 
 mod joined;
 mod list;
@@ -154,10 +154,14 @@ pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox
 
 /// Returns one table, completed with its stored definition.
 pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
+    complete_table(client, Schema::read(client).await?, table).await
+}
+
+async fn complete_table(client: &Client, schema: Schema, table: &Table) -> Result<Table, QueryError> {
     let mut table = table.clone();
     let Ok(name) = TableName::parse(&table.own.name) else { return Ok(table) };
     let lookup = catalog::table(client, &name).await?;
-    let stored = read(client, &table, lookup.found()).await?;
+    let stored = read(client, schema, &table, lookup.found()).await?;
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table_facts| table_facts.oid == *oid);
     let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&table, is_same_table(oid)));
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
@@ -205,10 +209,11 @@ async fn describe(
 /// that such a role can still use `tail` and `doctor`.
 async fn read(
     client: &Client,
+    schema: Schema,
     table: &Table,
     facts: Option<&TableFacts>,
 ) -> Result<Option<(u32, StoredTableDefinition)>, QueryError> {
-    if !catalog::has_own_table(client, "definitions").await? {
+    if !schema.has_definitions {
         return Ok(None);
     }
     let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.map_or(0, |facts| facts.oid)];
@@ -266,10 +271,11 @@ pub(crate) async fn store(
 ) -> Result<Option<Diagnosis>, QueryError> {
     let relation = facts.relation();
     let Ok(mapping) = Mapping::resolve(&relation, &table.own.columns, table.own.preset) else { return Ok(None) };
-    if receipts::access(client).await? != ReceiptAccess::Writable {
+    let schema = Schema::read(client).await?;
+    if schema.receipts != ReceiptAccess::Writable {
         return Ok(None);
     }
-    let stored = read(client, table, Some(facts)).await?;
+    let stored = read(client, schema, table, Some(facts)).await?;
     let mut definition = StoredTableDefinition::new(table, facts, &mapping, writer, stored.as_ref());
     joined::follow_sibling(client, table, &mut definition.mapping).await?;
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(table, facts, &stored, &definition)) {
@@ -288,7 +294,7 @@ pub(crate) async fn store(
             "the key of {name} changes from {old} to {new}; records with the new key are not ordered with earlier ones"
         );
     }
-    interval::adopt(client, table, facts, &mapping).await?;
+    interval::adopt(client, schema, table, facts, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
     let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.oid, &json];
@@ -298,10 +304,13 @@ pub(crate) async fn store(
 /// Returns whether a topic check stopped the slot's last run.
 pub(crate) async fn topic_refusal(
     client: &Client,
+    schema: Schema,
     table: &Table,
     facts: Option<&TableFacts>,
 ) -> Result<Option<ProgressWhenCheckFailed>, QueryError> {
-    Ok(read(client, table, facts).await?.and_then(|(_, stored)| stored.refusals.get(&table.postgres.slot).copied()))
+    Ok(read(client, schema, table, facts)
+        .await?
+        .and_then(|(_, stored)| stored.refusals.get(&table.postgres.slot).copied()))
 }
 
 pub(crate) async fn set_topic_refusal(

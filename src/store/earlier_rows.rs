@@ -6,11 +6,12 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::{TableFacts, has_own_table};
+use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
+use crate::stored_state::Schema;
 
 const WHAT: &str = "walpost.earlier_rows";
 
@@ -54,8 +55,13 @@ impl RowHashExpression {
     }
 }
 
-pub(super) async fn forget(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
-    if has_own_table(client, "earlier_rows").await? {
+pub(super) async fn forget(
+    client: &Client,
+    schema: Schema,
+    outbox_name: &str,
+    table_oid: Option<u32>,
+) -> Result<(), QueryError> {
+    if schema.has_earlier_rows {
         query::write(client, WHAT).execute(statement!(interval, forget_list), &[&outbox_name, &table_oid]).await?;
     }
     Ok(())

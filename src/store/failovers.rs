@@ -10,6 +10,7 @@ use super::notes::{self, Note};
 use super::shard_layout::{self, ShardState};
 use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 const FAILOVERS_MAX: usize = 5;
@@ -60,6 +61,7 @@ pub(crate) struct PhantomCount {
 /// of `known` is the current timeline. Returns `None` if the checkpoint cannot hold notes.
 pub(crate) async fn note(
     client: &Client,
+    schema: Schema,
     slot: &str,
     known: Vec<StreamedTimeline>,
 ) -> Result<Option<bool>, QueryError> {
@@ -69,13 +71,13 @@ pub(crate) async fn note(
         |it: &StreamedTimeline| it.system_identifier == now.system_identifier && it.timeline <= now.timeline;
     if !stored.iter().all(is_ancestor) {
         // After an upgrade or a move, the numbers of the timelines are used again.
-        notes::write(client, slot, Note::Phantoms, &json!([])).await?;
+        notes::write(client, schema, slot, Note::Phantoms, &json!([])).await?;
     }
     let mut timelines = merged(stored.iter().cloned().chain(known).filter(is_ancestor));
     for timeline in &mut timelines {
         timeline.epochs = timeline.epochs.iter().rev().take(EPOCHS_MAX).copied().collect();
     }
-    let is_stored = timelines == stored || notes::write(client, slot, Note::Timelines, &timelines).await?;
+    let is_stored = timelines == stored || notes::write(client, schema, slot, Note::Timelines, &timelines).await?;
     Ok(is_stored.then_some(timelines.len() > 1))
 }
 

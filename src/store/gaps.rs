@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::interval::{self, SuspendedInterval};
 use super::parked_queues::OrderingScope;
 use super::table_list::{RowRange, some_of};
-use crate::catalog::{TableFacts, has_current_format};
+use crate::catalog::TableFacts;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::{self, Json, Params};
@@ -96,14 +96,6 @@ pub async fn list(client: &Client, slot: &str) -> Result<Vec<Gap>, QueryError> {
         .into_iter()
         .map(gap)
         .collect())
-}
-
-/// Returns whether the schema and the role's privileges allow gaps to be stored.
-pub(crate) async fn are_available(client: &Client) -> Result<bool, QueryError> {
-    let may_write = "SELECT has_table_privilege('walpost.parked_messages', 'INSERT')";
-    Ok(super::receipts::access(client).await? == super::receipts::ReceiptAccess::Writable
-        && has_current_format(client).await?
-        && query::read(client, WHAT).one(may_write, &[]).await?)
 }
 
 /// Opens a gap for the existing rows of an added table. This is part of the client's transaction, which must commit

@@ -9,6 +9,7 @@ use crate::config::{Outbox, table_section};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 
 /// Returns whether a gap is that of a held table, whose rows these settings cannot read.
 pub(crate) fn is_held(gap: &Gap, outbox: &Outbox) -> bool {
@@ -16,7 +17,11 @@ pub(crate) fn is_held(gap: &Gap, outbox: &Outbox) -> bool {
 }
 
 pub(crate) async fn list(client: &Client, outbox: &Outbox) -> Result<Vec<Gap>, QueryError> {
-    if !gaps::are_available(client).await? {
+    list_with(client, Schema::read(client).await?, outbox).await
+}
+
+async fn list_with(client: &Client, schema: Schema, outbox: &Outbox) -> Result<Vec<Gap>, QueryError> {
+    if !schema.allows_gaps {
         return Ok(Vec::new());
     }
     let mut held = gaps::list(client, &outbox.postgres.slot).await?;
@@ -26,8 +31,8 @@ pub(crate) async fn list(client: &Client, outbox: &Outbox) -> Result<Vec<Gap>, Q
 
 /// Says what to do about each held table. One that has become the only table is released, because that change has taken
 /// a recovery or an accepted gap, which has dealt with its earlier rows.
-pub(crate) async fn review(client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
-    for gap in list(client, outbox).await? {
+pub(crate) async fn review(client: &Client, schema: Schema, outbox: &Outbox) -> Result<(), QueryError> {
+    for gap in list_with(client, schema, outbox).await? {
         if gap.details.table_oid == catalog::recorded_table(client, outbox).await?.oid {
             gap.close(client).await?;
             continue;

@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use super::earlier_rows::{self, RowHashExpression};
-use crate::catalog::{self, ColumnFacts, TableFacts, has_own_table};
+use crate::catalog::{ColumnFacts, TableFacts};
 use crate::config::{Settings, Table};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
+use crate::stored_state::Schema;
 use crate::stored_state::tables::{LISTED, UNLISTED};
 
 mod former;
@@ -51,8 +52,13 @@ fn of_table(statement: &str, outbox_name: &str, table_oid: u32, words: &[(&str, 
 }
 
 /// Returns the first id and the attribute number of its column, which earlier releases did not store.
-async fn stored(client: &Client, outbox_name: &str, table_oid: u32) -> Result<Option<(i64, Option<i32>)>, QueryError> {
-    if !has_own_table(client, "first_rows").await? {
+async fn stored(
+    client: &Client,
+    schema: Schema,
+    outbox_name: &str,
+    table_oid: u32,
+) -> Result<Option<(i64, Option<i32>)>, QueryError> {
+    if !schema.has_intervals {
         return Ok(None);
     }
     query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox_name, table_oid, &[]), &[]).await
@@ -66,7 +72,8 @@ pub(crate) async fn read(
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let Some((first, number)) = stored(client, outbox_name, facts.oid).await? else { return Ok(None) };
+    let schema = Schema::read(client).await?;
+    let Some((first, number)) = stored(client, schema, outbox_name, facts.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
         None => id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed),
@@ -84,7 +91,7 @@ pub(crate) async fn read(
             let words = [("row_id", &*id), ("id_name", &quote_literal(&column.name)), ("read", &read)];
             let mut contains = of_table(statement!(interval, contains), outbox_name, facts.oid, &words);
             if first > 0 {
-                contains = former::extend(client, outbox_name, facts.oid, &id, contains).await?;
+                contains = former::extend(client, schema, outbox_name, facts.oid, &id, contains).await?;
             }
             Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
         }
@@ -156,7 +163,7 @@ async fn set(
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];
     let mut statements = vec![statement!(interval, set)];
-    if catalog::has_identity_columns(client).await? {
+    if Schema::read(client).await?.has_identities {
         statements.push(statement!(interval, set_column));
     }
     // A batch is one transaction.
@@ -167,16 +174,17 @@ async fn set(
 /// This must precede a change of the stored definition, which is the only record of that column.
 pub(super) async fn adopt(
     client: &Client,
+    schema: Schema,
     table: &Table,
     facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let Some((1..LISTED, None)) = stored(client, outbox_name, facts.oid).await? else { return Ok(()) };
+    let Some((1..LISTED, None)) = stored(client, schema, outbox_name, facts.oid).await? else { return Ok(()) };
     let Some(column) = id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed) else {
         return end(client, outbox_name, Some(facts.oid)).await;
     };
-    if !catalog::has_identity_columns(client).await? {
+    if !schema.has_identities {
         return Ok(());
     }
     // The update makes the interval look younger than the partitions that have been attached since it began.
@@ -193,11 +201,12 @@ pub(super) async fn adopt(
 /// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
 /// needs no privileges if there is no interval, so it can be part of any transaction.
 pub(crate) async fn end(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
-    if has_own_table(client, "first_rows").await?
+    let schema = Schema::read(client).await?;
+    if schema.has_intervals
         && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox_name, &table_oid]).await?
     {
         query::write(client, WHAT).execute(statement!(interval, end), &[&outbox_name, &table_oid]).await?;
-        earlier_rows::forget(client, outbox_name, table_oid).await?;
+        earlier_rows::forget(client, schema, outbox_name, table_oid).await?;
     }
     Ok(())
 }

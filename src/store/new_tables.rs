@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use super::pre_slot_rows::SlotCreationSnapshot;
 use super::table_list::RowRange;
-use crate::catalog::{TableFacts, has_current_format};
+use crate::catalog::TableFacts;
 use crate::config::Settings;
 use crate::names::quote_literal;
 use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill_line;
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 const WHAT: &str = "walpost.table_lists";
@@ -73,7 +74,7 @@ pub(crate) async fn note(client: &Client, settings: &Settings, table: &TableFact
 
 /// Returns the new tables of all outboxes in the database.
 pub(crate) async fn all(client: &Client) -> Result<Vec<NewTable>, QueryError> {
-    if !has_current_format(client).await? {
+    if !Schema::read(client).await?.has_table_lists {
         return Ok(Vec::new());
     }
     match query::read(client, WHAT).all::<Json<NewTable>>(statement!(new_tables, read), &[]).await {

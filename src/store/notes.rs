@@ -7,14 +7,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 pub(crate) use crate::stored_state::notes::Note;
-
-/// Returns whether notes can be stored. After an upgrade, the owner of the schema must complete it first.
-pub(crate) async fn is_available(client: &Client) -> Result<bool, QueryError> {
-    catalog::has_current_format(client).await
-}
 
 /// Returns one note of a slot.
 pub(crate) async fn read<T: DeserializeOwned>(
@@ -28,11 +23,12 @@ pub(crate) async fn read<T: DeserializeOwned>(
 /// Replaces one note of a slot. Returns false if the column or the checkpoint does not exist.
 pub(crate) async fn write(
     client: &Client,
+    schema: Schema,
     slot: &str,
     note: Note,
     value: &(impl Serialize + Sync),
 ) -> Result<bool, QueryError> {
     let value = serde_json::json!(value).to_string();
-    Ok(is_available(client).await?
+    Ok(schema.has_notes
         && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &note.key(), &value]).await?)
 }

@@ -1,9 +1,10 @@
 //! Handles a new owner of the publication, as after `REASSIGN OWNED`. That gives the publication a new `xmin`, which can
 //! hide an earlier change that was reverted. The checkpoint's notes store the owner and the options for comparison.
 
-use super::{checkpoint, notes};
+use super::checkpoint;
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 
 fn sql(statement: &str) -> String {
     statement
@@ -13,8 +14,8 @@ fn sql(statement: &str) -> String {
 }
 
 /// Stores the owner, the options and the use of row filters, if the publication matches the checkpoint.
-pub(crate) async fn remember(client: &Client, settings: &Settings) -> Result<(), QueryError> {
-    if notes::is_available(client).await? {
+pub(crate) async fn remember(client: &Client, schema: Schema, settings: &Settings) -> Result<(), QueryError> {
+    if schema.has_notes {
         let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
         checkpoint::execute(client, &sql(statement!(owner, remember)), params).await?;
     }
@@ -22,8 +23,8 @@ pub(crate) async fn remember(client: &Client, settings: &Settings) -> Result<(),
 }
 
 /// Returns whether the publication has another owner than the stored one, and the same options.
-pub(crate) async fn has_changed(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
-    if !notes::is_available(client).await? {
+pub(crate) async fn has_changed(client: &Client, schema: Schema, settings: &Settings) -> Result<bool, QueryError> {
+    if !schema.has_notes {
         return Ok(false);
     }
     let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
@@ -31,14 +32,13 @@ pub(crate) async fn has_changed(client: &Client, settings: &Settings) -> Result<
 }
 
 /// Returns whether the checkpoint's publication is known to have sent every row up to the horizon.
-pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, QueryError> {
-    Ok(notes::is_available(client).await?
-        && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
+pub(crate) async fn sent_every_row(client: &Client, schema: Schema, slot: &str) -> Result<bool, QueryError> {
+    Ok(schema.has_notes && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
 }
 
 /// Accepts a new owner, if there is one. That takes a recovery, because no catalog shows what else has changed.
-pub(crate) async fn follow(client: &Client, settings: &Settings) -> Result<(), QueryError> {
-    if !has_changed(client, settings).await? {
+pub(crate) async fn follow(client: &Client, schema: Schema, settings: &Settings) -> Result<(), QueryError> {
+    if !has_changed(client, schema, settings).await? {
         return Ok(());
     }
     let (table, postgres) = (query::checkpoint(client, "write"), &settings.postgres);

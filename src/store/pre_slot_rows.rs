@@ -3,14 +3,14 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::{self, TableFacts, checkpoint};
+use crate::catalog::{TableFacts, checkpoint};
 use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::query::{self, QueryError};
+use crate::stored_state::Schema;
 
 const WHAT: &str = "walpost.backlogs";
-const BACKLOGS: &str = "backlogs";
 
 /// The remedy for unpublished rows that are older than the slot.
 pub(crate) const REMEDY: &str = "after the polling relay has stopped, publish them with `walpost backfill \
@@ -146,7 +146,7 @@ pub(crate) async fn read(
     slot: &str,
     table_oid: u32,
 ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
-    if !catalog::has_own_table(client, BACKLOGS).await? {
+    if !Schema::read(client).await?.has_pre_slot_rows {
         return Ok(None);
     }
     Ok(query::read(client, WHAT)
@@ -156,8 +156,8 @@ pub(crate) async fn read(
 }
 
 /// Returns whether pre-slot rows were recorded for one of the slot's tables, and no backfill has sent them yet.
-pub(crate) async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
-    Ok(catalog::has_own_table(client, BACKLOGS).await?
+pub(crate) async fn is_pending(client: &Client, schema: Schema, slot: &str) -> Result<bool, QueryError> {
+    Ok(schema.has_pre_slot_rows
         && query::read(client, WHAT).one(statement!(pre_slot_rows, is_pending), &[&slot]).await?)
 }
 
@@ -174,7 +174,7 @@ pub(crate) async fn note(
 
 /// Removes the entry after a backfill or a teardown.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
-    if catalog::has_own_table(client, BACKLOGS).await? {
+    if Schema::read(client).await?.has_pre_slot_rows {
         query::write(client, WHAT).execute(statement!(pre_slot_rows, forget), &[&slot]).await?;
     }
     Ok(())

@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 use super::interval;
 use super::parked::RetryBatchResults;
 use crate::catalog::neighbors::LogicalReplicas;
-use crate::catalog::{self, setup_plan};
+use crate::catalog::setup_plan;
 use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{IdentityColumns, KeyValues, RowIdentity, RowKey};
@@ -21,6 +21,8 @@ use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::grants_command;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
+pub use crate::stored_state::ReceiptAccess;
+use crate::stored_state::Schema;
 
 const WHAT: &str = "walpost.receipts";
 
@@ -31,33 +33,24 @@ const QUEUED_MAX: usize = 250_000;
 /// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
 
-/// What the session's role can do with `walpost.receipts`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReceiptAccess {
-    /// An earlier release set up the schema, so the table does not exist.
-    #[default]
-    Missing,
-    NotWritable,
-    Writable,
-}
-
+/// Returns the role's current access, which a `GRANT` or `walpost setup` may change while a relay runs.
 pub(crate) async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
-    Ok(match query::read(client, WHAT).first(statement!(receipts, access), &[]).await? {
-        None => ReceiptAccess::Missing,
-        Some(false) => ReceiptAccess::NotWritable,
-        Some(true) => ReceiptAccess::Writable,
-    })
+    Ok(Schema::read(client).await?.receipts)
 }
 
 /// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
 /// replica would receive them.
 pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> Result<ReceiptAccess, QueryError> {
-    let found = access(client).await?;
-    if found != ReceiptAccess::Missing
-        && (catalog::has_current_format(client).await?
-            || !query::read(client, WHAT).one::<bool>(statement!(receipts, may_alter), &[]).await?)
-    {
-        return Ok(found);
+    let schema = Schema::read(client).await?;
+    let found = schema.receipts;
+    if found != ReceiptAccess::Missing {
+        if schema.has_additions {
+            return Ok(found);
+        }
+        let may_alter: bool = query::read(client, WHAT).one(statement!(receipts, may_alter), &[]).await?;
+        if !may_alter {
+            return Ok(found);
+        }
     }
     if LogicalReplicas::read(client, settings).await?.may_exist() {
         tracing::warn!(
@@ -78,8 +71,7 @@ pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> R
 /// then protect every row with their message id.
 pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<String, QueryError> {
     let value = format!(", {}", statement!(receipts, identity_value));
-    let [column, value] =
-        if catalog::has_identity_columns(client).await? { [", row_identity", &value] } else { [""; 2] };
+    let [column, value] = if Schema::read(client).await?.has_identities { [", row_identity", &value] } else { [""; 2] };
     Ok(fill(statement, &[("identity_column", column), ("identity_value", value)]))
 }
 

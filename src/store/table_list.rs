@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::checkpoint;
 use super::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::catalog::{TableFacts, has_current_format, members};
+use crate::catalog::{TableFacts, members};
 use crate::config::{Outbox, Settings, TableEntry, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::Params;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 use crate::stored_state::tables::{ANNOUNCED, NO_TABLES};
 use crate::units::counted;
 
@@ -59,6 +60,10 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<Watches, QueryError> {
+        Watches::read_with(client, Schema::read(client).await?, settings).await
+    }
+
+    pub(crate) async fn read_with(client: &Client, schema: Schema, settings: &Settings) -> Result<Watches, QueryError> {
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&settings.postgres.publication]).await?;
@@ -69,7 +74,7 @@ impl Watches {
             now: Moment { transaction, time },
             next_transaction,
         };
-        if has_current_format(client).await? {
+        if schema.has_table_lists {
             let stored: Option<_> =
                 table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox_name()]).await?;
             watches.stored = stored.unwrap_or_default();
@@ -193,7 +198,8 @@ async fn write_watches(
     watches: &BTreeMap<String, Moment>,
     replaced: &[String],
 ) -> Result<(), QueryError> {
-    if has_current_format(client).await? {
+    // `setup` reads the watches before it creates the schema.
+    if Schema::read(client).await?.has_table_lists {
         let params: Params<'_> =
             &[&settings.postgres.outbox_name(), &serde_json::json!(watches).to_string(), &replaced];
         query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
@@ -209,10 +215,12 @@ pub(crate) async fn follow(
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    while let Some(change) = members::harmless_change(client, version, outbox, first, joining).await? {
+    let schema = Schema::read(client).await?;
+    while let Some(change) = members::harmless_change(client, version, schema, outbox, first, joining).await? {
         // A single table has no stored members until its publication has others.
         let needs_members = outbox.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
-        let stores_members = change.stored.is_some() || needs_members && has_current_format(client).await?;
+        let begins_members = needs_members && schema.has_table_lists;
+        let stores_members = change.stored.is_some() || begins_members;
         if change.is_up_to_date() || change.recorded == change.current && !stores_members {
             return Ok(true);
         }
@@ -222,7 +230,7 @@ pub(crate) async fn follow(
         let statement = if stores_members { statement!(table_list, follow_with_members) } else { "{follow}" };
         if checkpoint::execute(client, &statement.replace("{follow}", statement!(table_list, follow)), params).await? {
             // A table may have joined with a row filter.
-            super::owner::remember(client, outbox).await?;
+            super::owner::remember(client, schema, outbox).await?;
             for table in change.dropped.iter().filter_map(|oid| outbox.list.with_oid(*oid)) {
                 tracing::info!("table {} was dropped, and the others continue", table.name);
             }
@@ -247,7 +255,7 @@ pub(crate) async fn leave_rows(
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
 pub(crate) async fn undecided(client: &Client, settings: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
-    if !has_current_format(client).await? {
+    if !Schema::read(client).await?.has_table_lists {
         return Ok(Vec::new());
     }
     query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox_name()]).await

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{has_own_table, slot};
+use crate::catalog::slot;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 const WHAT: &str = "walpost.take_overs";
-const TABLE: &str = "take_overs";
 
 /// The progress of all takeovers of one outbox. The default value stands for an outbox that has replaced no connector.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ pub(crate) async fn read(client: &Client, outbox_name: &str, system_identifier: 
 }
 
 async fn read_any(client: &Client, outbox_name: &str) -> Result<Option<TakeOver>, QueryError> {
-    if !has_own_table(client, TABLE).await? {
+    if !Schema::read(client).await?.has_take_overs {
         return Ok(None);
     }
     query::read(client, WHAT).json(statement!(take_over, read), &[&outbox_name]).await
@@ -136,7 +136,7 @@ pub(crate) async fn abandon(client: &Client, outbox_name: &str) -> Result<Vec<St
 
 /// Removes the record during a teardown.
 pub(crate) async fn forget(client: &Client, outbox_name: &str) -> Result<(), QueryError> {
-    if has_own_table(client, TABLE).await? {
+    if Schema::read(client).await?.has_take_overs {
         query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox_name]).await?;
     }
     Ok(())

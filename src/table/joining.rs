@@ -23,6 +23,7 @@ use crate::sql::fill;
 use crate::store::definition::{self, DefinitionWriter, JoinRecord};
 use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, development, interval};
+use crate::stored_state::Schema;
 
 /// The schema and the name of the table that carries the rows.
 pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
@@ -234,7 +235,7 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
     let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
     if !owns_table
         || publication.as_ref().is_some_and(|publication| !publication.owned)
-        || !catalog::has_current_format(client).await?
+        || !Schema::read(client).await?.has_table_lists
     {
         return Err(JoinError::NotPermitted(Diagnosis::new(
             "only an owner can add a table to the publication",

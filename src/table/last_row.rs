@@ -22,8 +22,9 @@ use crate::names::quote_ident;
 use crate::pgoutput::oid::{INTEGERS, UUID};
 use crate::postgres::query::{self, FromRow, Params, QueryError};
 use crate::sql::fill;
+use crate::store::pre_slot_rows;
 use crate::store::receipts::SettledRows;
-use crate::store::{notes, pre_slot_rows};
+use crate::stored_state::Schema;
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
@@ -245,7 +246,7 @@ impl LastRowWatch {
 
 /// Reads the last row of each of a slot's tables. The result is empty if the schema cannot hold them.
 async fn stored(client: &Client, tables: &[LastRowWatch]) -> Result<Vec<Option<LastRow>>, QueryError> {
-    if tables.is_empty() || !notes::is_available(client).await? {
+    if tables.is_empty() || !Schema::read(client).await?.has_notes {
         return Ok(Vec::new());
     }
     let oids = Vec::from_iter(tables.iter().map(|watch| watch.table.oid));

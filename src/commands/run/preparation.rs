@@ -23,6 +23,7 @@ use crate::status::State;
 use crate::store::new_tables::{self, NewTable};
 use crate::store::table_list::{Moment, RowRange, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
+use crate::stored_state::Schema;
 
 /// The [`SetupHook`] of one relay.
 pub(super) struct Preparation {
@@ -219,13 +220,13 @@ impl Preparation {
                 tracing::info!("the database has been reset, so walpost discards its slot and its parked messages");
                 slot::drop(session, &outbox.postgres.slot).await?;
             }
-            development::forget(session, &outbox.postgres.slot).await?;
+            development::forget(session, database.schema, &outbox.postgres.slot).await?;
             self.sets_up = true;
         }
         if self.sets_up {
             self.set_up(session).await?;
         }
-        if !development::note(session, outbox).await? {
+        if !development::note(session, Schema::read(session).await?, outbox).await? {
             self.sets_up = true;
             return refuse("--dev needs the schema walpost", "connect as the owner of the database");
         }

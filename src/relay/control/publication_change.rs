@@ -9,6 +9,7 @@ use crate::postgres::query::within;
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::table_list::{self, some_of};
 use crate::store::{checkpoint, owner};
+use crate::stored_state::Schema;
 use crate::table::added_entries;
 
 /// Updates the checkpoint for the tables that have come or gone. Returns false if rows may be missing.
@@ -46,7 +47,8 @@ pub(super) async fn harmless_reason(
     recorded: &StoredFingerprint,
     now: &str,
 ) -> Option<String> {
-    if within(owner::has_changed(session, outbox)).await.unwrap_or(false) {
+    let has_new_owner = async { owner::has_changed(session, Schema::read(session).await?, outbox).await };
+    if within(has_new_owner).await.unwrap_or(false) {
         return Some("the publication has a new owner".to_owned());
     }
     if !only_name_differs(recorded, now) {

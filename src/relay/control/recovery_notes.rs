@@ -9,6 +9,7 @@ use crate::postgres::{Client, QueryError};
 use crate::relay::phantoms::TopicNoteWriter;
 use crate::store::notes;
 use crate::store::receipts::{ReceiptStore, SettledRows};
+use crate::stored_state::Schema;
 use crate::table::last_row::{self, LastRowWatch};
 
 /// Writes the notes of one session.
@@ -16,6 +17,8 @@ pub struct RecoveryNoteWriter {
     /// The note that is still to be written. It waits if the column is missing, which `walpost setup` may add at any
     /// time.
     unwritten: Option<RecoveryNote>,
+    /// The schema as it was at the last attempt to write that note.
+    schema: Schema,
     slot: String,
     tables: Vec<LastRowWatch>,
     topics: TopicNoteWriter,
@@ -30,6 +33,7 @@ impl RecoveryNoteWriter {
     ) -> RecoveryNoteWriter {
         RecoveryNoteWriter {
             unwritten: Some(RecoveryNote { address, attempts: None }),
+            schema: Schema::default(),
             topics,
             slot: outbox.postgres.slot.clone(),
             tables: tables.iter().map(|inspected| LastRowWatch::new(&inspected.table, &inspected.facts)).collect(),
@@ -56,13 +60,14 @@ impl RecoveryNoteWriter {
     /// Notes that this relay is streaming, unless that is already done, and stores these last rows.
     pub(super) async fn write(&mut self, client: &Client, settled: &SettledRows) -> Result<(), QueryError> {
         if let Some(note) = &self.unwritten {
-            if !notes::write(client, &self.slot, RecoveryNote::KEY, note).await? {
+            self.schema = Schema::read(client).await?;
+            if !notes::write(client, self.schema, &self.slot, RecoveryNote::KEY, note).await? {
                 return Ok(());
             }
             self.unwritten = None;
             last_row::expect_cleanup(client, &mut self.tables).await?;
         }
-        self.topics.write(client, &self.slot).await?;
+        self.topics.write(client, self.schema, &self.slot).await?;
         last_row::store(client, &mut self.tables, settled).await
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::catalog;
 use crate::postgres::{Client, QueryError};
 use crate::status::{State, Telemetry};
 use crate::store::leader::{self, LeaderReport};
+use crate::stored_state::Schema;
 
 /// Publishes the state of the leader in its checkpoint, and skips the write if nothing has changed.
 pub struct StatusWriter {
@@ -36,7 +36,7 @@ impl StatusWriter {
         if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
             return Ok(());
         }
-        if self.lacks_column && !catalog::has_leader_status(client).await? {
+        if self.lacks_column && !Schema::read(client).await?.has_leader_status {
             return Ok(());
         }
         match leader::write(client, slot, &self.holder, &report).await {

@@ -23,7 +23,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptAccess;
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, gaps, held_tables, notes, owner};
+use crate::store::{development, gaps, held_tables, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -39,48 +39,55 @@ impl SessionStarter {
             table_list::follow(&control, plan.inspection.version, &self.outbox, &plan.inspection.recorded, &[]).await?;
         }
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
-        let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, recorded, .. } =
+        let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, schema, recorded, .. } =
             plan.inspection;
         let slot = self.outbox.postgres.slot.clone();
         let publication = self.outbox.postgres.publication.clone();
-        let TableFacts { schema, name: table, .. } = recorded.clone();
+        let TableFacts { schema: table_schema, name: table, .. } = recorded.clone();
         let waiting = self.outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
-        let can_have_gaps = checkpoint_error.is_none() && gaps::are_available(&control).await?;
+        let can_have_gaps = checkpoint_error.is_none() && schema.allows_gaps;
         let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
         self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
         let replication_check = ReplicationCheck::new(version, &publication, &recorded, fingerprint.clone());
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
-            let mut writer = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
-            if notes::is_available(&control).await? {
+            let mut writer =
+                CheckpointWriter::new(version, &publication, (&table_schema, &table), &slot, epoch, &holder);
+            if schema.has_notes {
                 writer = writer.with_snapshots(version);
             }
             let found = plan.inspection.checkpoint.as_ref();
-            self.phantoms.signed_on(&control, &self.outbox, &identity, found, epoch).await;
+            self.phantoms.signed_on(&control, schema, &self.outbox, &identity, found, epoch).await;
             // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
             checkpoint::make_durable(&control, self.outbox.postgres.wait_until_visible).await?;
             if !writer.sign_on(&control, Some(&fingerprint)).await? {
                 return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
             }
-            owner::remember(&control, &self.outbox).await?;
-            development::note(&control, &self.outbox).await?;
-            Watches::read(&control, &self.outbox).await?.store(&control, &self.outbox, true).await?;
+            owner::remember(&control, schema, &self.outbox).await?;
+            development::note(&control, schema, &self.outbox).await?;
+            Watches::read_with(&control, schema, &self.outbox).await?.store(&control, &self.outbox, true).await?;
             if plan.inspection.checkpoint.is_none() {
                 table_list::follow(&control, version, &self.outbox, &recorded, &[]).await?;
             }
-            held_tables::review(&control, &self.outbox).await?;
+            held_tables::review(&control, schema, &self.outbox).await?;
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
             (OptionalCheckpointWriter::Enabled(writer), Some(store).zip(queues))
         } else {
-            (OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version }, None)
+            (
+                OptionalCheckpointWriter::Disabled { publication, schema: table_schema, table, fingerprint, version },
+                None,
+            )
         };
         let (parked, queues) = parking.unzip();
         let (receipts, policies) = match checkpoint_error {
-            None => self.receipts(&control, &plan.tables).await.map(|(store, policies)| (Some(store), policies))?,
+            None => self
+                .receipts(&control, schema.receipts, &plan.tables)
+                .await
+                .map(|(store, policies)| (Some(store), policies))?,
             Some(_) => (None, Vec::new()),
         };
         let list = receipts.as_ref().filter(|_| self.outbox.kind().tables_can_change()).map(|store| {

@@ -146,8 +146,14 @@ impl SessionStarter {
         inspection: &Inspection,
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
-            let was_refused =
-                definition::topic_refusal(client, &self.outbox.reference_table(), inspection.table()).await?.is_some();
+            let was_refused = definition::topic_refusal(
+                client,
+                inspection.schema,
+                &self.outbox.reference_table(),
+                inspection.table(),
+            )
+            .await?
+            .is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
                 is_first.then(|| TopicGate::new(self.outbox.settings(), Some(self.connector.clone()), was_refused));
@@ -158,9 +164,9 @@ impl SessionStarter {
     pub(super) async fn receipts(
         &mut self,
         client: &Client,
+        access: ReceiptAccess,
         tables: &[InspectedTable],
     ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
-        let access = receipts::access(client).await?;
         let mut policies = Vec::new();
         if access == ReceiptAccess::Writable {
             policies = ReceiptPolicy::read_all(client, tables).await?;

@@ -9,8 +9,8 @@ use crate::catalog;
 use crate::config::{InferredMapping, Settings, Table, TableState};
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, QueryError};
-use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::table_list::RowRange;
+use crate::stored_state::{ReceiptAccess, Schema};
 use crate::units::Lsn;
 
 /// Says which rows a table brought when it joined, so that a recovery omits the others too.
@@ -26,8 +26,12 @@ pub(crate) struct JoinRecord {
 
 impl JoinRecord {
     /// Returns the records by the OIDs of their tables.
-    pub(crate) async fn read_all(client: &Client, settings: &Settings) -> Result<HashMap<u32, JoinRecord>, QueryError> {
-        if receipts::access(client).await? != ReceiptAccess::Writable {
+    pub(crate) async fn read_all(
+        client: &Client,
+        schema: Schema,
+        settings: &Settings,
+    ) -> Result<HashMap<u32, JoinRecord>, QueryError> {
+        if schema.receipts != ReceiptAccess::Writable {
             return Ok(HashMap::new());
         }
         let rows =

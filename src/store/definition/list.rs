@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::settings::DefinitionRow;
-use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, apply_to_table};
+use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, complete_table};
 use crate::catalog::members::{self, SurveyedTable};
 use crate::catalog::{self, InspectedTable, columns};
 use crate::config::{ListedTable, Outbox, Settings, StoredColumnFacts, TABLES_MAX, TableList, TableOrigin, TableState};
@@ -13,6 +13,7 @@ use crate::names::TableName;
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::store::table_list::Watches;
+use crate::stored_state::Schema;
 
 /// The number of dropped tables whose definitions are loaded. The rows of older ones are mapped by the settings alone.
 const DROPPED_MAX: i64 = 500;
@@ -22,11 +23,12 @@ type Definitions = HashMap<String, (u32, StoredTableDefinition)>;
 
 async fn read(
     client: &Client,
+    schema: Schema,
     settings: &Settings,
     labels: &[String],
     oids: &[u32],
 ) -> Result<Definitions, QueryError> {
-    if !catalog::has_own_table(client, "definitions").await? {
+    if !schema.has_definitions {
         return Ok(Definitions::new());
     }
     let params: Params<'_> = &[&settings.postgres.outbox_name(), &labels, &oids, &DROPPED_MAX];
@@ -48,17 +50,18 @@ pub(crate) async fn refresh(client: &Client, outbox: &Outbox) -> Result<Option<O
 
 async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
     let Some((digest, found)) = members::survey(client, outbox, &known.digest).await? else { return Ok(None) };
-    let watches = Watches::read(client, outbox).await?;
+    let schema = Schema::read(client).await?;
+    let watches = Watches::read_with(client, schema, outbox).await?;
     let list = &outbox.list;
     if watches.last_run.is_none() && found.iter().filter(|table| table.entry.is_some()).count() > TABLES_MAX {
         return Err(QueryError::TooManyTables);
     }
     let named = list.entries().iter().map(|entry| entry.settings.name.clone());
     let labels = Vec::from_iter(found.iter().map(|table| table.table_name().to_string()).chain(named));
-    let stored = read(client, outbox, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
+    let stored = read(client, schema, outbox, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
     let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    let members = members::stored(client, &outbox.postgres.slot).await?;
+    let members = members::stored(client, schema, &outbox.postgres.slot).await?;
     let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
     let mut tables = Vec::new();
     for table in classify(list, &found, &stored, &watches, &skipped) {
@@ -72,7 +75,7 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
         let definition = by_oid.get(&table.oid);
         let has_past = !completed.is_pattern_match() || stored.contains_key(&completed.own.name);
         if completed.own.connect.is_used() || definition.is_none() && has_past {
-            completed = apply_to_table(client, &completed).await?;
+            completed = complete_table(client, schema, &completed).await?;
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
             completed.own.columns.stored =
@@ -152,7 +155,11 @@ pub(crate) async fn store_all(
 ) -> Result<Option<Diagnosis>, QueryError> {
     let writer = DefinitionWriter::Relay;
     let oids = Vec::from_iter(tables.iter().filter(|it| it.table.is_pattern_match()).map(|it| it.facts.oid));
-    let stored = if oids.is_empty() { Definitions::new() } else { read(client, outbox, &[], &oids).await? };
+    let stored = if oids.is_empty() {
+        Definitions::new()
+    } else {
+        read(client, Schema::read(client).await?, outbox, &[], &oids).await?
+    };
     for InspectedTable { table, facts, .. } in tables {
         let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());
         let is_unchanged = stored.zip(columns::mapping(table, facts).ok()).is_some_and(|((_, old), mapping)| {

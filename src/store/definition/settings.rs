@@ -14,6 +14,7 @@ use crate::names::TableName;
 use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::store::receipts::{self, ReceiptAccess};
+use crate::stored_state::Schema;
 
 /// The stored settings of an outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +108,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
         return Ok(settings);
     }
     Arc::make_mut(&mut settings.record_settings).comparison = Some(SettingsComparison::default());
-    if !catalog::has_own_table(client, "definitions").await? {
+    if !Schema::read(client).await?.has_definitions {
         return Ok(settings);
     }
     let definitions = query::read(client, WHAT);

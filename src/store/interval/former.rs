@@ -10,7 +10,7 @@ use super::of_table;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::stored_state::{ReceiptAccess, Schema};
 
 const WHAT: &str = "the former intervals in walpost.definitions";
 
@@ -21,6 +21,7 @@ fn list() -> String {
 /// Extends `current`, the condition of a table's interval, to its former intervals. `id` is the quoted id column.
 pub(super) async fn extend(
     client: &Client,
+    schema: Schema,
     outbox_name: &str,
     table_oid: u32,
     id: &str,
@@ -28,7 +29,7 @@ pub(super) async fn extend(
 ) -> Result<String, QueryError> {
     let [list, read] =
         [&*list(), statement!(interval, read)].map(|statement| of_table(statement, outbox_name, table_oid, &[]));
-    if receipts::access(client).await? != ReceiptAccess::Writable
+    if schema.receipts != ReceiptAccess::Writable
         || !query::read(client, WHAT).one::<bool>(&format!("SELECT EXISTS ({list})"), &[]).await?
     {
         return Ok(current);
