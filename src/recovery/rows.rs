@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::selection::{SelectionFacts, changing_columns, select};
+use super::selection::{Selection, SelectionFacts, changing_columns, select};
 use super::{Recovery, RecoveryKind, SlotHandling, earlier_rows, log_lock_wait, replication_failed, try_again};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
@@ -17,15 +17,17 @@ use crate::operations::slot_admin::{refuse, refuse_if};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, ConnectError, ErrorKind, grants_command, query};
 use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
+use crate::store::checkpoint::{self, SettledSnapshot};
 use crate::store::definition::JoinRecord;
-use crate::store::gaps::Gap;
+use crate::store::gaps::{Gap, GapDetails};
+use crate::store::new_tables::{self, NewTable};
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{checkpoint, interval, new_tables, pre_slot_rows, shards};
+use crate::store::{interval, pre_slot_rows, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
-use crate::table::order;
+use crate::table::order::{self, RecentOrder};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RowSelection, StreamedColumn, Successors};
 use crate::table::unsent::UnsentKind;
@@ -144,6 +146,28 @@ impl TableRowSelection {
     }
 }
 
+/// One table that is about to be read, with the facts that all steps of [`Recovery::table_rows`] use.
+struct TableToRead<'a> {
+    client: &'a Client,
+    kind: RecoveryKind<'a>,
+    occasion: Occasion<'a>,
+    database: &'a Inspection,
+    table: &'a Table,
+    facts: &'a TableFacts,
+    mapping: &'a Mapping,
+    columns: &'a [StreamedColumn],
+    row_filter: Option<&'a str>,
+    outbox: &'a InspectedOutbox,
+}
+
+/// The facts that narrow down the rows at risk. See the fields of [`SelectionFacts`] with the same names.
+#[derive(Default)]
+struct RiskFacts {
+    new_children: Vec<u32>,
+    inserted_by: Option<TrustedColumn>,
+    snapshot: Option<SettledSnapshot>,
+}
+
 impl Recovery<'_> {
     pub(super) async fn table_rows(
         &self,
@@ -154,98 +178,173 @@ impl Recovery<'_> {
         joined: Option<&JoinRecord>,
     ) -> Fallible<TableRowSelection> {
         let InspectedTable { table, facts, .. } = inspected;
-        let client = &self.control;
+        let (client, kind) = (&self.control, self.kind);
         let mapping = columns::mapping(table, facts)?;
         let columns = recovery::columns(client, facts.oid).await?;
         let relation = Arc::new(relation(inspected, &columns, database.version));
-        let row_filter = inspected.row_filter().map(|filter| shards::reopened(filter).to_owned());
+        let row_filter = inspected.row_filter().map(shards::reopened);
         let outbox = outbox::inspect(client, table, facts.clone()).await?;
-        let gap = if let Occasion::Gap(gap) = occasion { Some(gap) } else { None };
-        let horizon = if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None };
-        let recent = order::of_new_rows(client, table, facts, &mapping, &columns, horizon).await?;
-        let is_late_backfill = matches!(occasion, Occasion::Slot { is_late_backfill: true, .. });
-        let new_table = match self.kind {
-            RecoveryKind::FirstRows(_) => new_tables::find(client, facts.oid).await?,
-            _ => None,
-        };
-        let range = new_tables::first_rows(new_table.as_ref(), range);
-        let is_left_to_slot = match occasion {
-            // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
-            _ if is_late_backfill => outbox.scope.condition.clone(),
-            // The slot may also repeat rows outside the interval, which can be identified only in a new table.
-            Occasion::Slot { slot: SlotHandling::Keep, .. } => {
-                let is_in_interval =
-                    interval::read(client, table, facts, &mapping).await?.map(|interval| interval.contains);
-                let is_in_slot = match (&new_table, &database.checkpoint) {
-                    (Some(new_table), Some(checkpoint)) => new_table.is_in_slot(facts, checkpoint.confirmed_lsn),
-                    _ => None,
-                };
-                is_in_interval.into_iter().chain(is_in_slot).reduce(|first, second| format!("({first}) OR ({second})"))
-            }
-            _ => None,
-        };
-        // A gap has suspended the table's interval, and has kept the last row of that time.
-        let (last_row, is_covered) = match gap.map(|gap| (gap.details.lost_slot(), &gap.details.interval)) {
-            Some((Some(lost), interval)) => {
-                let start = interval.as_ref().and_then(|interval| interval.first_id(facts));
-                (Some(&lost.last_row), start.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))))
-            }
-            _ => (None, outbox.scope.condition.clone()),
-        };
-        let (mut new_children, mut inserted_by) = (Vec::new(), None);
-        if let Some(horizon) = horizon {
-            new_children = recovery::new_children(client, facts, &table.postgres.publication, horizon).await?;
-            if let Some(checkpoint) = database.checkpoint.as_ref().filter(|_| self.kind.is_after_upgrade()) {
-                new_children.retain(|child| !fingerprint::names(&checkpoint.fingerprint, *child));
-            }
-            let watch = &LastRowWatch::new(table, facts);
-            let is_after_upgrade = self.kind.is_after_upgrade();
-            let history =
-                ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered: is_covered.as_deref() };
-            inserted_by = self.trusted_column(table, &outbox, &columns, history).await?;
-        }
-        let mut snapshot = None;
-        let may_use_snapshot = inserted_by.is_some() && gap.is_none() && !self.kind.is_after_upgrade();
-        if may_use_snapshot
-            && let Some(checkpoint) = &database.checkpoint
-            && checkpoint.horizon == horizon
-        {
-            snapshot = checkpoint::settled_snapshot(client, database.schema, checkpoint).await?;
-        }
-        let selection = select(&SelectionFacts {
-            kind: self.kind,
-            range,
+        let source = TableToRead {
+            client,
+            kind,
+            occasion,
+            database,
             table,
             facts,
             mapping: &mapping,
-            row_filter: row_filter.as_deref(),
-            new_children: &new_children,
+            columns: &columns,
+            row_filter,
+            outbox: &outbox,
+        };
+        let recent = order::of_new_rows(client, table, facts, &mapping, &columns, horizon_of(range)).await?;
+        let (selection, inserted_by) = source.selection(range, joined, &recent).await?;
+        if let rows @ 1.. = count(client, facts, selection.undecided.as_deref()).await? {
+            return Err(filter_needs_decision(table, &outbox, row_filter, rows));
+        }
+        let select = source.statement(&relation, &selection, &recent).await?;
+        let names = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
+        Ok(TableRowSelection {
+            select_at_risk: format!("SELECT {names} FROM {} WHERE {}", facts.sql(), selection.at_risk),
+            table: table.clone(),
+            facts: facts.clone(),
+            mapping,
+            relation,
+            select,
+            row_filter: row_filter.map(str::to_owned),
+            given_up: count(client, facts, selection.given_up.as_deref()).await?,
+            order_warning: recent.warning,
+            sequence: recent.column.filter(|it| it.is_sequence && !kind.is_backfill()).map(|column| column.name),
+            history: selection.history,
+            inserted_by,
+        })
+    }
+}
+
+impl TableToRead<'_> {
+    fn gap(&self) -> Option<&GapDetails> {
+        if let Occasion::Gap(gap) = self.occasion { Some(&gap.details) } else { None }
+    }
+
+    fn is_late_backfill(&self) -> bool {
+        matches!(self.occasion, Occasion::Slot { is_late_backfill: true, .. })
+    }
+
+    /// Returns the conditions for the rows, and the column by which they identify the rows at risk.
+    async fn selection(
+        &self,
+        range: RowRange,
+        joined: Option<&JoinRecord>,
+        recent: &RecentOrder,
+    ) -> Fallible<(Selection, Option<TrustedColumn>)> {
+        let TableToRead { client, kind, table, facts, mapping, outbox, .. } = *self;
+        let new_table = match kind {
+            RecoveryKind::FirstRows(_) => new_tables::find(client, facts.oid).await?,
+            _ => None,
+        };
+        let is_left_to_slot = self.is_left_to_slot(new_table.as_ref()).await?;
+        let is_covered = self.is_covered();
+        let risk = match horizon_of(range) {
+            Some(horizon) => self.risk_facts(horizon, is_covered.as_deref()).await?,
+            None => RiskFacts::default(),
+        };
+        let is_late_backfill = self.is_late_backfill();
+        let selection = select(&SelectionFacts {
+            kind,
+            range: new_tables::first_rows(new_table.as_ref(), range),
+            table,
+            facts,
+            mapping,
+            row_filter: self.row_filter,
+            new_children: &risk.new_children,
             joined,
-            inserted_by: inserted_by.as_ref(),
-            snapshot: snapshot.as_ref(),
+            inserted_by: risk.inserted_by.as_ref(),
+            snapshot: risk.snapshot.as_ref(),
             order: recent.column.as_ref(),
             is_left_to_slot: is_left_to_slot.as_deref(),
             is_late_backfill,
             is_covered: is_covered.as_deref(),
-            is_earlier: earlier_rows::condition(&outbox, &columns, gap.map(|gap| &gap.details)).as_deref(),
-            is_given_up: is_given_up(client, table, &outbox, is_late_backfill).await?.as_deref(),
+            is_earlier: earlier_rows::condition(outbox, self.columns, self.gap()).as_deref(),
+            is_given_up: is_given_up(client, table, outbox, is_late_backfill).await?.as_deref(),
             has_no_receipt: &outbox.has_no_receipt(client).await?,
         });
+        Ok((selection, risk.inserted_by))
+    }
 
-        if let rows @ 1.. = count(client, facts, selection.undecided.as_deref()).await? {
-            return Err(filter_needs_decision(table, &outbox, row_filter.as_deref(), rows));
+    /// Returns [`SelectionFacts::is_left_to_slot`].
+    async fn is_left_to_slot(&self, new_table: Option<&NewTable>) -> Fallible<Option<String>> {
+        if self.is_late_backfill() {
+            // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
+            return Ok(self.outbox.scope.condition.clone());
         }
-        let mark = mapping.mark().map(|mark| mark.value.as_str());
-        let is_backfill_of_queue = matches!(self.kind, RecoveryKind::Backfill) && pre_slot_rows::is_queue(table, facts);
-        let order_by = if is_backfill_of_queue || (self.kind.is_backfill() && mark.is_some()) {
-            let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
-            order::of_old_rows(client, facts, &mapping, &columns, &is_unpublished).await?
-        } else {
-            recent.order_by
+        if !matches!(self.occasion, Occasion::Slot { slot: SlotHandling::Keep, .. }) {
+            return Ok(None);
+        }
+        let interval = interval::read(self.client, self.table, self.facts, self.mapping).await?;
+        let is_in_interval = interval.map(|interval| interval.contains);
+        // The slot may also repeat rows outside the interval, which can be identified only in a new table.
+        let is_in_slot = match (new_table, &self.database.checkpoint) {
+            (Some(new_table), Some(checkpoint)) => new_table.is_in_slot(self.facts, checkpoint.confirmed_lsn),
+            _ => None,
         };
-        let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), &mapping)?;
+        Ok(is_in_interval.into_iter().chain(is_in_slot).reduce(|first, second| format!("({first}) OR ({second})")))
+    }
+
+    /// Returns [`SelectionFacts::is_covered`]. The gap of a lost slot has suspended the table's interval.
+    fn is_covered(&self) -> Option<String> {
+        let Some(gap) = self.gap().filter(|gap| gap.lost_slot().is_some()) else {
+            return self.outbox.scope.condition.clone();
+        };
+        let (id, first) = gap.interval.as_ref()?.first_id(self.facts)?;
+        Some(format!("{} >= {first}", quote_ident(&id)))
+    }
+
+    async fn risk_facts(&self, horizon: u64, is_covered: Option<&str>) -> Fallible<RiskFacts> {
+        let TableToRead { client, database, table, facts, .. } = *self;
+        let is_after_upgrade = self.kind.is_after_upgrade();
+        let mut new_children = recovery::new_children(client, facts, &table.postgres.publication, horizon).await?;
+        if is_after_upgrade && let Some(checkpoint) = &database.checkpoint {
+            new_children.retain(|child| !fingerprint::names(&checkpoint.fingerprint, *child));
+        }
+        let watch = &LastRowWatch::new(table, facts);
+        // A gap has kept the last row of the time at which the slot was lost.
+        let last_row = self.gap().and_then(GapDetails::lost_slot).map(|lost| &lost.last_row);
+        let inserted_by =
+            self.trusted_column(ColumnHistory { horizon, is_after_upgrade, watch, last_row, is_covered }).await?;
+        let mut snapshot = None;
+        let may_use_snapshot = inserted_by.is_some() && self.gap().is_none() && !is_after_upgrade;
+        if may_use_snapshot
+            && let Some(checkpoint) = &database.checkpoint
+            && checkpoint.horizon == Some(horizon)
+        {
+            snapshot = checkpoint::settled_snapshot(client, database.schema, checkpoint).await?;
+        }
+        Ok(RiskFacts { new_children, inserted_by, snapshot })
+    }
+
+    async fn trusted_column(&self, history: ColumnHistory<'_>) -> Fallible<Option<TrustedColumn>> {
+        match TrustedColumn::read(self.client, self.table, &self.outbox.mapping, self.columns, history).await {
+            Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => Err(error.into()),
+            // A later step waits for the lock, or reports why the table cannot be read.
+            Err(error) if error.sqlstate().is_some() => Ok(None),
+            column => Ok(column?),
+        }
+    }
+
+    /// Returns the statement that reads the selected rows in the order in which they are published.
+    async fn statement(&self, relation: &Relation, selection: &Selection, recent: &RecentOrder) -> Fallible<String> {
+        let TableToRead { client, kind, table, facts, mapping, .. } = *self;
+        let mark = mapping.mark().map(|mark| mark.value.as_str());
+        let is_backfill_of_queue = matches!(kind, RecoveryKind::Backfill) && pre_slot_rows::is_queue(table, facts);
+        let is_backfill_with_marks = kind.is_backfill() && mark.is_some();
+        let order_by = if is_backfill_of_queue || is_backfill_with_marks {
+            let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
+            order::of_old_rows(client, facts, mapping, self.columns, &is_unpublished).await?
+        } else {
+            recent.order_by.clone()
+        };
+        let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), mapping)?;
         let successors = selection.successors.as_deref().zip(recent.column.as_ref());
-        let select = RowSelection {
+        let rows = RowSelection {
             table: facts,
             columns: &relation.columns,
             condition: &selection.rows,
@@ -256,39 +355,13 @@ impl Recovery<'_> {
                 key: &key,
                 position: &column.name,
             }),
-        }
-        .sql();
-        let names = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
-        Ok(TableRowSelection {
-            select_at_risk: format!("SELECT {names} FROM {} WHERE {}", facts.sql(), selection.at_risk),
-            table: table.clone(),
-            facts: facts.clone(),
-            mapping,
-            relation,
-            select,
-            row_filter,
-            given_up: count(client, facts, selection.given_up.as_deref()).await?,
-            order_warning: recent.warning,
-            sequence: recent.column.filter(|it| it.is_sequence && !self.kind.is_backfill()).map(|column| column.name),
-            history: selection.history,
-            inserted_by,
-        })
+        };
+        Ok(rows.sql())
     }
+}
 
-    async fn trusted_column(
-        &self,
-        table: &Table,
-        outbox: &InspectedOutbox,
-        columns: &[StreamedColumn],
-        history: ColumnHistory<'_>,
-    ) -> Fallible<Option<TrustedColumn>> {
-        match TrustedColumn::read(&self.control, table, &outbox.mapping, columns, history).await {
-            Err(error) if error.is_lock_timeout() && self.kind.relay().is_some() => Err(error.into()),
-            // A later step waits for the lock, or reports why the table cannot be read.
-            Err(error) if error.sqlstate().is_some() => Ok(None),
-            column => Ok(column?),
-        }
-    }
+fn horizon_of(range: RowRange) -> Option<u64> {
+    if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None }
 }
 
 /// Describes the table as the stream would. A table that was renamed out of its pattern keeps its former name.

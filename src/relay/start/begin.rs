@@ -1,4 +1,6 @@
-//! Takes over the checkpoint after the slot has been acquired, and assembles the session.
+//! Signs on to the checkpoint after the slot has been acquired, and assembles the session.
+
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
@@ -6,9 +8,9 @@ use super::blocked::{RETRIES, transient};
 use super::{SessionStarter, StartBlocked, StartPlan};
 use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{self, Inspection, TableFacts, synchronous};
-use crate::config::TableState;
+use crate::config::{Outbox, TableState};
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{ConnectError, ErrorKind, SqlSession};
+use crate::postgres::{ConnectError, ErrorKind, QueryError, SqlSession};
 use crate::relay::control::{
     ConnectorWatch, ControlConnection, ControlContext, ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter,
     ReplicationCheck, Scheduler, StatusWriter, TableWatch,
@@ -17,13 +19,15 @@ use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::Joiner;
 use crate::relay::phantoms::TopicNoteWriter;
 use crate::relay::protocol::PgoutputMode;
-use crate::relay::receipts::ReceiptIssuer;
+use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::relay::session::{KnownTables, SessionStart};
 use crate::store::checkpoint::{self, CheckpointWriter};
+use crate::store::gaps::{self, Gap};
 use crate::store::parked::ParkedStore;
-use crate::store::receipts::ReceiptAccess;
+use crate::store::parked_queues::ParkedQueues;
+use crate::store::receipts::{ReceiptAccess, ReceiptStore};
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, gaps, held_tables, owner};
+use crate::store::{development, held_tables, owner};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -34,99 +38,26 @@ impl SessionStarter {
         mut plan: StartPlan,
         kafka_cluster: Option<&str>,
     ) -> Result<SessionStart, StartBlocked> {
+        let version = plan.inspection.version;
         let unpublished_from = plan.inspection.identity.flush_lsn;
+        let closes_at = plan.closes_at;
         if plan.inspection.checkpoint.is_some() {
-            table_list::follow(&control, plan.inspection.version, &self.outbox, &plan.inspection.recorded, &[]).await?;
+            table_list::follow(&control, version, &self.outbox, &plan.inspection.recorded, &[]).await?;
         }
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
-        let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, schema, recorded, .. } =
-            plan.inspection;
-        let slot = self.outbox.postgres.slot.clone();
-        let publication = self.outbox.postgres.publication.clone();
-        let TableFacts { schema: table_schema, name: table, .. } = recorded.clone();
         let waiting = self.outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
-        let can_have_gaps = checkpoint_error.is_none() && schema.allows_gaps;
-        let gaps = if can_have_gaps { Some(gaps::list(&control, &slot).await?) } else { None };
-        self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
-        let replication_check = ReplicationCheck::new(version, &publication, &recorded, fingerprint.clone());
-        let (checkpointing, parking) = if checkpoint_error.is_none() {
-            let holder = self.resume_state.holder().to_owned();
-            let mut writer =
-                CheckpointWriter::new(version, &publication, (&table_schema, &table), &slot, epoch, &holder);
-            if schema.has_notes {
-                writer = writer.with_snapshots(version);
-            }
-            let found = plan.inspection.checkpoint.as_ref();
-            self.phantoms.signed_on(&control, schema, &self.outbox, &identity, found, epoch).await;
-            // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
-            checkpoint::make_durable(&control, self.outbox.postgres.wait_until_visible).await?;
-            if !writer.sign_on(&control, Some(&fingerprint)).await? {
-                return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
-            }
-            owner::remember(&control, schema, &self.outbox).await?;
-            development::note(&control, schema, &self.outbox).await?;
-            Watches::read_with(&control, schema, &self.outbox).await?.store(&control, &self.outbox, true).await?;
-            if plan.inspection.checkpoint.is_none() {
-                table_list::follow(&control, version, &self.outbox, &recorded, &[]).await?;
-            }
-            held_tables::review(&control, schema, &self.outbox).await?;
-            let system_identifier = identity.system_identifier.clone();
-            let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
-            let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
-            (OptionalCheckpointWriter::Enabled(writer), Some(store).zip(queues))
-        } else {
-            (
-                OptionalCheckpointWriter::Disabled { publication, schema: table_schema, table, fingerprint, version },
-                None,
-            )
-        };
-        let (parked, queues) = parking.unzip();
-        let (receipts, policies) = match checkpoint_error {
-            None => self
-                .receipts(&control, schema.receipts, &plan.tables)
-                .await
-                .map(|(store, policies)| (Some(store), policies))?,
-            Some(_) => (None, Vec::new()),
-        };
-        let list = receipts.as_ref().filter(|_| self.outbox.kind().tables_can_change()).map(|store| {
-            let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), self.outbox.clone()));
-            ListWatch::new(self.outbox.clone(), joiner.clone(), store.access == ReceiptAccess::Writable).with_gaps(gaps)
-        });
-        let watch = TableWatch::new(&self.outbox, &plan.tables, &policies, self.telemetry.clone());
-        let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.outbox, store, policies));
-        let outbox = self.outbox.clone();
-        let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
-        let address = self.connector.address_digest().map_err(ConnectError::from)?;
-        let topics = TopicNoteWriter::new(&outbox, self.telemetry.clone());
-        let mut scheduler = None;
-        if self.until_caught_up {
-            let outbox_oid = scheduled::streamed_outbox_oid(&outbox, &recorded);
-            self.scheduled_table = ScheduledTable::find(&control, &outbox, outbox_oid).await?;
-        } else {
-            scheduler = Some(Scheduler::new(self.connector.clone(), self.telemetry.clone()));
-        }
-        let context = ControlContext {
-            outbox,
-            server: identity,
-            recorded_table: recorded,
-            checkpointing,
-            replication_check,
-            parked,
-            receipts,
-            tables: watch,
-            list,
-            connectors: ConnectorWatch::new(self.telemetry.clone(), plan.take_over),
-            status,
-            notes: RecoveryNoteWriter::new(&self.outbox, &plan.tables, address, topics),
-            scheduler,
-        };
+
+        let (stores, queues) = self.open_stores(&control, &plan, &tables, epoch).await?;
+        let issuer =
+            stores.receipts.as_ref().map(|store| ReceiptIssuer::new(&self.outbox, store, stores.policies.clone()));
+        let recorded = plan.inspection.recorded.clone();
+        let context = self.control_context(plan, stores)?;
         // These rows may belong to a history that this server does not have.
         self.receipts.forget_last_rows();
-        if self.until_caught_up && self.goal.until.is_none() {
-            // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
-            self.goal.until = Some(catalog::identity(&control).await?.flush_lsn);
+        if self.until_caught_up {
+            self.determine_end(&control, &recorded).await?;
         }
         let clock_ahead_ms = catalog::clock_ahead_ms(&control).await?;
         Ok(SessionStart {
@@ -141,7 +72,7 @@ impl SessionStarter {
             remembered: self.resume_state.remembered().clone(),
             history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
-            goal: SessionGoal { closes_at: plan.closes_at, ..self.goal },
+            goal: SessionGoal { closes_at, ..self.goal },
             tables,
             queues,
             // A run that ends by itself must first carry out the stored requests to retry or discard.
@@ -149,5 +80,142 @@ impl SessionStarter {
             receipts: issuer.unwrap_or_default(),
             topic_gate: self.topic_gate.clone(),
         })
+    }
+
+    /// Signs on, and opens the tables of the schema `walpost`. Also returns the parked queues, if the session can park.
+    async fn open_stores(
+        &mut self,
+        control: &SqlSession,
+        plan: &StartPlan,
+        tables: &KnownTables,
+        epoch: i64,
+    ) -> Result<(SessionStores, Option<ParkedQueues>), StartBlocked> {
+        let inspection = &plan.inspection;
+        if inspection.checkpoint_error.is_some() {
+            self.has_gaps = false;
+            return Ok((SessionStores::without_schema(&self.outbox, inspection), None));
+        }
+        let slot = self.outbox.postgres.slot.clone();
+        let gaps = if inspection.schema.allows_gaps { Some(gaps::list(control, &slot).await?) } else { None };
+        self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
+        let writer = self.sign_on(control, inspection, epoch).await?;
+        self.update_stored_state(control, inspection).await?;
+
+        let system_identifier = inspection.identity.system_identifier.clone();
+        let parked =
+            ParkedStore { slot, system_identifier, epoch, holder: Some(self.resume_state.holder().to_owned()) };
+        let queues = self.parked_queues(control, inspection.schema_version, tables, &parked).await?;
+        let (receipts, policies) = self.receipts(control, inspection.schema.receipts, &plan.tables).await?;
+        let stores = SessionStores {
+            checkpointing: OptionalCheckpointWriter::Enabled(writer),
+            parked: queues.is_some().then_some(parked),
+            receipts: Some(receipts),
+            policies,
+            gaps,
+        };
+        Ok((stores, queues))
+    }
+
+    /// Makes this relay the holder of the checkpoint, unless that has changed since the inspection.
+    async fn sign_on(
+        &mut self,
+        control: &SqlSession,
+        inspection: &Inspection,
+        epoch: i64,
+    ) -> Result<CheckpointWriter, StartBlocked> {
+        let Inspection { version, schema, identity, recorded, checkpoint: found, .. } = inspection;
+        let postgres = &self.outbox.postgres;
+        let table = (recorded.schema.as_str(), recorded.name.as_str());
+        let holder = self.resume_state.holder();
+        let mut writer = CheckpointWriter::new(*version, &postgres.publication, table, &postgres.slot, epoch, holder);
+        if schema.has_notes {
+            writer = writer.with_snapshots(*version);
+        }
+        self.phantoms.signed_on(control, *schema, &self.outbox, identity, found.as_ref(), epoch).await;
+        // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
+        checkpoint::make_durable(control, postgres.wait_until_visible).await?;
+        if !writer.sign_on(control, Some(&inspection.fingerprint)).await? {
+            return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
+        }
+        Ok(writer)
+    }
+
+    /// Stores what later sessions must know about this relay's settings and its publication.
+    async fn update_stored_state(&self, control: &SqlSession, inspection: &Inspection) -> Result<(), QueryError> {
+        let (outbox, schema) = (&self.outbox, inspection.schema);
+        owner::remember(control, schema, outbox).await?;
+        development::note(control, schema, outbox).await?;
+        Watches::read_with(control, schema, outbox).await?.store(control, outbox, true).await?;
+        if inspection.checkpoint.is_none() {
+            table_list::follow(control, inspection.version, outbox, &inspection.recorded, &[]).await?;
+        }
+        held_tables::review(control, schema, outbox).await
+    }
+
+    /// Assembles the components that the control connection drives.
+    fn control_context(&mut self, plan: StartPlan, stores: SessionStores) -> Result<ControlContext, StartBlocked> {
+        let Inspection { version, identity, fingerprint, recorded, .. } = plan.inspection;
+        let SessionStores { checkpointing, parked, receipts, policies, gaps } = stores;
+        let (outbox, telemetry) = (&self.outbox, &self.telemetry);
+        let mut list = None;
+        if let Some(receipts) = &receipts
+            && outbox.kind().tables_can_change()
+        {
+            let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), outbox.clone()));
+            let is_writable = receipts.access == ReceiptAccess::Writable;
+            list = Some(ListWatch::new(outbox.clone(), joiner.clone(), is_writable).with_gaps(gaps));
+        }
+        let address = self.connector.address_digest().map_err(ConnectError::from)?;
+        let topics = TopicNoteWriter::new(outbox, telemetry.clone());
+        Ok(ControlContext {
+            outbox: outbox.clone(),
+            server: identity,
+            replication_check: ReplicationCheck::new(version, &outbox.postgres.publication, &recorded, fingerprint),
+            recorded_table: recorded,
+            checkpointing,
+            parked,
+            receipts,
+            tables: TableWatch::new(outbox, &plan.tables, &policies, telemetry.clone()),
+            list,
+            connectors: ConnectorWatch::new(telemetry.clone(), plan.take_over),
+            status: StatusWriter::new(telemetry.clone(), self.resume_state.holder()),
+            notes: RecoveryNoteWriter::new(outbox, &plan.tables, address, topics),
+            scheduler: (!self.until_caught_up).then(|| Scheduler::new(self.connector.clone(), telemetry.clone())),
+        })
+    }
+
+    /// Finds the table of scheduled events and the last position, for a run that ends by itself.
+    async fn determine_end(&mut self, control: &SqlSession, recorded: &TableFacts) -> Result<(), QueryError> {
+        let outbox_oid = scheduled::streamed_outbox_oid(&self.outbox, recorded);
+        self.scheduled_table = ScheduledTable::find(control, &self.outbox, outbox_oid).await?;
+        if self.goal.until.is_none() {
+            // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
+            self.goal.until = Some(catalog::identity(control).await?.flush_lsn);
+        }
+        Ok(())
+    }
+}
+
+/// A session's access to the schema `walpost`.
+struct SessionStores {
+    checkpointing: OptionalCheckpointWriter,
+    parked: Option<ParkedStore>,
+    receipts: Option<ReceiptStore>,
+    policies: Vec<Arc<ReceiptPolicy>>,
+    /// The open gaps, or `None` if the session cannot store any.
+    gaps: Option<Vec<Gap>>,
+}
+
+impl SessionStores {
+    /// A relay that cannot read the checkpoint stores nothing.
+    fn without_schema(outbox: &Outbox, inspection: &Inspection) -> SessionStores {
+        let checkpointing = OptionalCheckpointWriter::Disabled {
+            publication: outbox.postgres.publication.clone(),
+            schema: inspection.recorded.schema.clone(),
+            table: inspection.recorded.name.clone(),
+            fingerprint: inspection.fingerprint.clone(),
+            version: inspection.version,
+        };
+        SessionStores { checkpointing, parked: None, receipts: None, policies: Vec::new(), gaps: None }
     }
 }
