@@ -2,9 +2,9 @@
 //! This module returns values and logs. It never prints, prompts or chooses an exit code.
 //!
 //! A [`RecoveryKind`] says who has asked. `decision` and `selection` have the rules, without I/O. `plan`, `rows`,
-//! `former_tables` and `earlier_rows` collect their facts. `execute` changes the checkpoint and publishes, with the
-//! slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and through
-//! `first_rows` if it has started before its tables existed.
+//! `former_tables` and `rewritten_history` collect their facts. `execute` changes the checkpoint and publishes, with
+//! the slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and
+//! through `first_rows` if it has started before its tables existed.
 //!
 //! `old_slot` first publishes the events that only a readable slot has, which `deleted_rows` finds, unless `merge` puts
 //! them among their table's rows. A table that cannot be read gets a gap from `obstacles`, which `table_gaps` closes while
@@ -45,7 +45,7 @@ use crate::table::reader::TableReader;
 pub(crate) mod automatic;
 mod decision;
 mod deleted_rows;
-mod earlier_rows;
+mod rewritten_history;
 mod execute;
 pub(crate) mod first_rows;
 mod former_tables;
@@ -82,7 +82,7 @@ pub(crate) struct Recovery<'a> {
     control: SqlSession,
     /// A recovery reads this again after it has tried to complete the schema.
     schema: Cell<Schema>,
-    /// The session of `earlier_rows`, with its process id.
+    /// The session of `rewritten_history`, with its process id.
     searcher: OnceCell<(SqlSession, i32)>,
     cluster_id: Option<String>,
     is_unfinished: Cell<bool>,

@@ -18,7 +18,7 @@ pub(crate) mod owner;
 pub mod parked;
 pub mod shards;
 pub mod steps;
-pub(crate) mod held_tables;
+pub(crate) mod stranger_tables;
 pub(crate) mod table_list;
 pub(crate) mod take_over;
 pub(crate) mod development;

@@ -48,7 +48,7 @@ impl Checkpoint {
     }
 
     /// Returns whether `command` set the state.
-    pub fn is_held_by(&self, command: HoldingCommand) -> bool {
+    pub fn was_set_by(&self, command: HoldingCommand) -> bool {
         self.holder.as_ref().is_some_and(|holder| holder.command == Some(command))
     }
 }

@@ -182,7 +182,7 @@ pub fn judge(resume_facts: &ResumeFacts<'_>) -> ResumeVerdict {
         return lost(format!("Postgres has invalidated slot {name} ({reason}): {}", invalidation_advice(reason)));
     }
     let Some(slot_at) = slot.confirmed_flush_lsn else {
-        let by = slot.held_by().map_or(String::new(), |holder| format!(" by {holder}"));
+        let by = slot.describe_holder().map_or(String::new(), |holder| format!(" by {holder}"));
         let remedy = "wait until all transactions that were open when its creation began have ended";
         return ResumeVerdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
     };

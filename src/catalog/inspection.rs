@@ -169,7 +169,7 @@ impl Inspection {
 
     /// Describes the session that reads the slot.
     pub fn slot_holder(&self) -> Option<String> {
-        self.slot.as_ref()?.held_by()
+        self.slot.as_ref()?.describe_holder()
     }
 
     /// Returns whether the slot can still send the events that it holds. It cannot if it is older than the publication.

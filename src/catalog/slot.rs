@@ -147,7 +147,7 @@ impl SlotFacts {
     }
 
     /// Describes the session that holds the slot, if there is one.
-    pub fn held_by(&self) -> Option<String> {
+    pub fn describe_holder(&self) -> Option<String> {
         self.holder.as_ref().map(SlotHolder::to_string).or_else(|| self.active.then(|| "an unknown session".to_owned()))
     }
 }
@@ -348,12 +348,12 @@ mod tests {
 
     #[test]
     fn the_slot_holder_is_described_with_the_visible_fields() {
-        let mut held = slot("");
-        assert_eq!(held.held_by(), None);
-        held.active = true;
-        held.holder = Some(SlotHolder { pid: 7, ..SlotHolder::default() });
-        assert_eq!(held.held_by().as_deref(), Some("pid 7"));
-        held.holder = Some(SlotHolder {
+        let mut in_use = slot("");
+        assert_eq!(in_use.describe_holder(), None);
+        in_use.active = true;
+        in_use.holder = Some(SlotHolder { pid: 7, ..SlotHolder::default() });
+        assert_eq!(in_use.describe_holder().as_deref(), Some("pid 7"));
+        in_use.holder = Some(SlotHolder {
             pid: 7,
             user: None,
             application: Some("walpost".into()),
@@ -362,7 +362,7 @@ mod tests {
             wait_event: None,
         });
         assert_eq!(
-            held.held_by().as_deref(),
+            in_use.describe_holder().as_deref(),
             Some("pid 7 (walpost) from 10.0.0.1, connected since 2026-01-02 03:04:05 UTC")
         );
     }

@@ -76,7 +76,7 @@ impl HandBackArgs {
         }
         // An earlier run may have been interrupted after the last mark.
         let is_marked = database.checkpoint.map_or(database.slot.is_none(), |checkpoint| {
-            checkpoint.is_held_by(HoldingCommand::HandBack) && checkpoint.state == LastHolderState::Recovering
+            checkpoint.was_set_by(HoldingCommand::HandBack) && checkpoint.state == LastHolderState::Recovering
         });
         if !is_marked {
             self.publish_and_clean(&session, outbox, &relayed, console).await?;

@@ -19,7 +19,7 @@ use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::outcomes::OutcomeWatch;
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary, RemainingMessage};
 use crate::store::shards::is_slot_of;
-use crate::store::{definition, held_tables};
+use crate::store::{definition, stranger_tables};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// `show` prints this much of each field.
@@ -109,7 +109,7 @@ impl ParkedCommand {
             }
             ParkedCommand::Discard { which, yes, json } => {
                 require_all(&session, slots, which).await?;
-                let which = &with_queues_of_held_tables(&session, settings, which).await?;
+                let which = &with_queues_of_stranger_tables(&session, settings, which).await?;
                 if !yes {
                     let what = match which.all {
                         true => "all parked messages that need a decision".to_owned(),
@@ -151,7 +151,7 @@ async fn require_all(session: &SqlSession, slots: &[String], which: &ParkedSelec
 }
 
 /// Adds the rows behind the gap of a table that the relay does not serve, because it could publish none of them.
-async fn with_queues_of_held_tables(
+async fn with_queues_of_stranger_tables(
     session: &SqlSession,
     settings: &Settings,
     which: &ParkedSelection,
@@ -160,11 +160,11 @@ async fn with_queues_of_held_tables(
     if which.all {
         return Ok(which);
     }
-    let declared = held_tables::list(session, &Outbox::declared(settings)).await.map_err(missing)?;
+    let declared = stranger_tables::list(session, &Outbox::declared(settings)).await.map_err(missing)?;
     for gap in Vec::from_iter(declared.into_iter().filter(|gap| which.ids.contains(&gap.id))) {
         let outbox = definition::apply(session, settings).await?;
-        if held_tables::is_held(&gap, &outbox) {
-            let queue = held_tables::discardable(session, &outbox, &gap).await?;
+        if stranger_tables::is_stranger(&gap, &outbox) {
+            let queue = stranger_tables::discardable(session, &outbox, &gap).await?;
             which.ids.extend(queue.map_err(|why| Failure::diagnosed(FailureKind::Configuration, why))?);
         }
         which.ids.sort_unstable();

@@ -30,8 +30,8 @@ pub struct SlotInUseError {
 }
 
 impl From<SlotInUseError> for Failure {
-    fn from(held: SlotInUseError) -> Failure {
-        Failure::caused_by(FailureKind::Temporary, held)
+    fn from(in_use: SlotInUseError) -> Failure {
+        Failure::caused_by(FailureKind::Temporary, in_use)
             .with_remedy("stop that relay first, and then run this command again")
     }
 }
@@ -75,7 +75,8 @@ pub fn require_primary(database: &Inspection) -> Fallible {
 
 /// Fails if the slot is in use. A slot that does not exist is free.
 pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotInUseError> {
-    slot.and_then(|slot| Some(SlotInUseError { holder: slot.held_by()?, slot: slot.name.clone() })).map_or(Ok(()), Err)
+    slot.and_then(|slot| Some(SlotInUseError { holder: slot.describe_holder()?, slot: slot.name.clone() }))
+        .map_or(Ok(()), Err)
 }
 
 /// Takes the lock that excludes recoveries and resharding until the session ends. `activity` describes what another

@@ -46,7 +46,7 @@ pub(super) struct SlotSituation<'a> {
     /// Whether the slot has a checkpoint, and no relay has streamed from it.
     pub is_unused: bool,
     /// Whether a backfill is running, was interrupted, or has finished with no relay started since.
-    pub is_held_by_backfill: bool,
+    pub was_set_by_backfill: bool,
     /// Whether this is a backfill after a relay has streamed, and the rows from before the slot are still owed.
     pub is_late_backfill: bool,
 }
@@ -90,7 +90,7 @@ impl SlotSituation<'_> {
                 "first run `walpost setup`, which adopts the slot or reports what is missing",
             ),
             // A recovery would miss the rows that the polling relay left unpublished before the slot was created.
-            ResumeVerdict::Recovering(diagnosis) if self.is_held_by_backfill => {
+            ResumeVerdict::Recovering(diagnosis) if self.was_set_by_backfill => {
                 refuse(diagnosis.reason, "run `walpost backfill --where-unpublished` again")
             }
             ResumeVerdict::Resume { start_lsn } => {
@@ -117,7 +117,7 @@ impl SlotSituation<'_> {
             ResumeVerdict::Recovering(diagnosis) if !self.is_unused => {
                 refuse(diagnosis.reason, "run `walpost recover` again")
             }
-            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if self.is_held_by_backfill => {
+            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if self.was_set_by_backfill => {
                 Ok(Work::Nothing {
                     reason: format!("the backfill of slot {slot} is complete; `walpost run` continues from there"),
                 })
@@ -125,7 +125,7 @@ impl SlotSituation<'_> {
             ResumeVerdict::Lost(diagnosis)
             | ResumeVerdict::Gap { diagnosis, .. }
             | ResumeVerdict::PublicationChanged(diagnosis)
-                if self.is_held_by_backfill =>
+                if self.was_set_by_backfill =>
             {
                 refuse(diagnosis.reason, "the backfill is already complete, so run `walpost recover`")
             }
@@ -174,7 +174,7 @@ mod tests {
             contents: SlotContents::Complete,
             reader: None,
             is_unused: false,
-            is_held_by_backfill: false,
+            was_set_by_backfill: false,
             is_late_backfill: false,
         }
     }
@@ -211,7 +211,7 @@ mod tests {
     fn an_interrupted_attempt_is_completed_by_its_own_kind() {
         let recovery = broken(ResumeVerdict::Recovering, SlotContents::Incomplete);
         assert_eq!(outcome(&recovery, RecoveryKind::Backfill), Err("walpost recover".into()));
-        let backfill = SlotSituation { is_unused: true, is_held_by_backfill: true, ..recovery };
+        let backfill = SlotSituation { is_unused: true, was_set_by_backfill: true, ..recovery };
         assert_eq!(outcome(&backfill, operator()), Err("walpost backfill --where-unpublished".into()));
         assert_eq!(outcome(&backfill, RecoveryKind::Backfill), Ok(Some(SlotHandling::Replace)));
     }
@@ -220,7 +220,7 @@ mod tests {
     fn a_backfill_runs_once_and_leaves_a_slot_that_has_streamed() {
         let backfill = |situation| outcome(&situation, RecoveryKind::Backfill);
         assert_eq!(backfill(SlotSituation { is_unused: true, ..healthy() }), Ok(Some(SlotHandling::Replace)));
-        assert_eq!(backfill(SlotSituation { is_held_by_backfill: true, ..healthy() }), Ok(None));
+        assert_eq!(backfill(SlotSituation { was_set_by_backfill: true, ..healthy() }), Ok(None));
         assert_eq!(backfill(SlotSituation { is_late_backfill: true, ..healthy() }), Ok(Some(SlotHandling::Leave)));
         assert_eq!(backfill(healthy()), Err("walpost teardown".into()));
     }

@@ -46,15 +46,15 @@ impl Recovery<'_> {
         progress: Option<Progress>,
         reader: &mut TableReader,
     ) -> Fallible<(Progress, Snapshots)> {
-        let takeover_at = Instant::now() + TAKEOVER_DELAY;
+        let quiet_until = Instant::now() + TAKEOVER_DELAY;
         let mut prepared = None;
         if let Some(mut progress) = progress {
             tracing::info!("slot {}: continuing the interrupted recovery", self.outbox.postgres.slot);
-            wait_for_previous_relay(plan, takeover_at).await;
+            wait_for_previous_relay(plan, quiet_until).await;
             let snapshots = self.drain_again(plan, &mut progress, reader, 0).await?;
             prepared = Some((progress, snapshots));
         } else if let Some(tables) = &plan.only_copies {
-            wait_for_previous_relay(plan, takeover_at).await;
+            wait_for_previous_relay(plan, quiet_until).await;
             prepared = self.drain_slot(plan, tables, reader).await?;
         }
         let (mut progress, snapshots) = match prepared {
@@ -73,7 +73,7 @@ impl Recovery<'_> {
             self.report_wait(self.wait_until_visible(), reader.pid()).await??;
             progress.set_visible(&self.control).await?;
         }
-        wait_for_previous_relay(plan, takeover_at).await;
+        wait_for_previous_relay(plan, quiet_until).await;
         Ok((progress, snapshots))
     }
 
@@ -160,7 +160,7 @@ impl Recovery<'_> {
             let existing = slot::facts(&self.control, &self.outbox.postgres.slot).await?;
             match require_free(existing.as_ref()) {
                 Err(_) if was_read && Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
-                Err(held) => return Err(held.into()),
+                Err(in_use) => return Err(in_use.into()),
                 Ok(()) => return Ok(existing),
             }
         }
@@ -202,12 +202,12 @@ impl Recovery<'_> {
     }
 }
 
-pub(super) async fn wait_for_previous_relay(plan: &RecoveryPlan, takeover_at: Instant) {
-    if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < takeover_at {
+pub(super) async fn wait_for_previous_relay(plan: &RecoveryPlan, quiet_until: Instant) {
+    if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < quiet_until {
         tracing::info!(
             "waiting up to {} s for requests that the previous relay may have left in flight",
             TAKEOVER_DELAY.as_secs()
         );
-        sleep_until(takeover_at).await;
+        sleep_until(quiet_until).await;
     }
 }

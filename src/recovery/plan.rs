@@ -118,14 +118,14 @@ impl Recovery<'_> {
             };
             // After an interrupted recovery, the step that drops the slot waits for that recovery's session.
             let must_be_free = if situation.was_interrupted() { None } else { database.slot.as_ref() };
-            let Err(held) = require_free(must_be_free) else {
+            let Err(in_use) = require_free(must_be_free) else {
                 return self.select_rows(database, reason, &situation).await.map(Work::Rows);
             };
             if Instant::now() >= deadline {
-                return Err(held.into());
+                return Err(in_use.into());
             }
             if !std::mem::replace(&mut is_logged, true) {
-                tracing::info!("{held}: waiting up to {} s for its release", RELEASE_TIMEOUT.as_secs());
+                tracing::info!("{in_use}: waiting up to {} s for its release", RELEASE_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(500)).await;
         }
@@ -161,7 +161,7 @@ impl Recovery<'_> {
             contents,
             reader: database.slot_holder(),
             is_unused: checkpoint.is_some_and(Checkpoint::is_unused),
-            is_held_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.is_held_by(HoldingCommand::Backfill)),
+            was_set_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.was_set_by(HoldingCommand::Backfill)),
             is_late_backfill: self.kind.is_backfill()
                 && has_streamed
                 && pre_slot_rows::is_pending(&self.control, database.schema, slot).await?,

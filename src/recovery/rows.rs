@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::selection::{Selection, SelectionFacts, changing_columns, select};
-use super::{Recovery, RecoveryKind, SlotHandling, earlier_rows, log_lock_wait, replication_failed, try_again};
+use super::{Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, rewritten_history, try_again};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
 use crate::config::{AfterPublish, Table, TableState};
@@ -263,7 +263,7 @@ impl TableToRead<'_> {
             is_left_to_slot: is_left_to_slot.as_deref(),
             is_late_backfill,
             is_covered: is_covered.as_deref(),
-            is_earlier: earlier_rows::condition(outbox, self.columns, self.gap()).as_deref(),
+            is_earlier: rewritten_history::condition(outbox, self.columns, self.gap()).as_deref(),
             is_given_up: is_given_up(client, table, outbox, is_late_backfill).await?.as_deref(),
             has_no_receipt: &outbox.has_no_receipt(client).await?,
         });

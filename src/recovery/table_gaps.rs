@@ -24,7 +24,7 @@ use crate::store::gaps::{self, Gap};
 use crate::store::parked::ParkedStore;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::{self, RowRange};
-use crate::store::{held_tables, interval};
+use crate::store::{interval, stranger_tables};
 use crate::table::joining;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -50,7 +50,7 @@ impl Recovery<'_> {
             return Ok(Vec::new());
         }
         let mut gaps = gaps::list(&self.control, &self.outbox.postgres.slot).await?;
-        gaps.retain(|gap| !held_tables::is_held(gap, self.outbox));
+        gaps.retain(|gap| !stranger_tables::is_stranger(gap, self.outbox));
         Ok(gaps)
     }
 

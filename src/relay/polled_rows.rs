@@ -101,7 +101,7 @@ pub(crate) async fn skipped_backfill(
     tables: &[InspectedTable],
 ) -> Option<Diagnosis> {
     let checkpoint = database.checkpoint.as_ref()?;
-    let is_before_switch = checkpoint.is_unused() && !checkpoint.is_held_by(HoldingCommand::Backfill);
+    let is_before_switch = checkpoint.is_unused() && !checkpoint.was_set_by(HoldingCommand::Backfill);
     if !is_before_switch || outbox.is_development || !can_backfill(outbox, tables) {
         return None;
     }

@@ -64,17 +64,17 @@ mod shard;
 mod standby;
 mod tables;
 
-use blocked::{RETRIES, misconfigured, start_position, still_rerouting, take_over_hangs, transient};
-pub(crate) use blocked::{StartBlocked, held};
+use blocked::{RETRIES, acquisition_hangs, misconfigured, start_position, still_rerouting, transient};
+pub(crate) use blocked::{StartBlocked, slot_in_use};
 use checks::{check_settings, wait_until_released};
 
 /// The name of the connection in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
-/// The time limit for taking over the checkpoint. The stream gets no status updates until then, so the limit is below
+/// The time limit for acquiring the checkpoint. The stream gets no status updates until then, so the limit is below
 /// the server's timeout. It also keeps a wait for a lock from looking like a slow start.
-const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
+const ACQUISITION_WITHIN: Duration = Duration::from_secs(10);
 /// The time that each table adds to that limit.
-const TAKE_OVER_PER_TABLE: Duration = Duration::from_millis(20);
+const ACQUISITION_PER_TABLE: Duration = Duration::from_millis(20);
 
 /// The steps that the command `run` adds before each inspection, such as `--setup`.
 pub trait SetupHook: Send {
@@ -255,12 +255,12 @@ impl SessionStarter {
             if inspection.checkpoint_error.is_none() {
                 self.become_standby(&control).await?;
             }
-            return Err(held(&postgres.slot, &holder));
+            return Err(slot_in_use(&postgres.slot, &holder));
         }
         // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation
-        // only avoids a needless takeover, so a role that may not read pg_locks continues.
+        // only avoids a needless change of the leader, so a role that may not read pg_locks continues.
         if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
-            return Err(held(&postgres.slot, "a relay that is reconnecting"));
+            return Err(slot_in_use(&postgres.slot, "a relay that is reconnecting"));
         }
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
@@ -294,16 +294,16 @@ impl SessionStarter {
         }
         let stream = match replication.start_replication(&postgres.slot, &postgres.publication, from).await {
             Err(error) if error.kind() == ErrorKind::SlotInUse => {
-                let holder = slot::facts(&control, &postgres.slot).await?.and_then(|slot| slot.held_by());
-                return Err(held(&postgres.slot, holder.as_deref().unwrap_or("a session that has just ended")));
+                let holder = slot::facts(&control, &postgres.slot).await?.and_then(|slot| slot.describe_holder());
+                return Err(slot_in_use(&postgres.slot, holder.as_deref().unwrap_or("a session that has just ended")));
             }
             stream => stream?,
         };
 
-        let limit = TAKE_OVER_WITHIN + TAKE_OVER_PER_TABLE * tables.len() as u32;
+        let limit = ACQUISITION_WITHIN + ACQUISITION_PER_TABLE * tables.len() as u32;
         drop(tables);
         let rerouted = self.rerouting.position();
-        let taking_over = async {
+        let acquiring = async {
             // This relay now holds the slot, but another relay may have held it since the inspection.
             let plan = self.plan(&control, kafka_cluster, true).await?;
             if plan.from != from {
@@ -312,10 +312,10 @@ impl SessionStarter {
             self.joiner = joiner;
             self.begin(control, stream, protocol, plan, kafka_cluster).await
         };
-        match timeout(limit, taking_over).await {
+        match timeout(limit, acquiring).await {
             Ok(outcome) => outcome,
             Err(_) if self.rerouting.position() != rerouted => Err(still_rerouting()),
-            Err(_) => Err(take_over_hangs(&self.connector, limit).await),
+            Err(_) => Err(acquisition_hangs(&self.connector, limit).await),
         }
     }
 

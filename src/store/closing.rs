@@ -13,7 +13,7 @@ pub(crate) enum CloseOutcome {
     /// The slot must first be read up to this position.
     HasRows(Lsn),
     /// This session is reading the slot.
-    Held(String),
+    InUse(String),
 }
 
 /// Closes a closing shard of `outbox` if all of its rows are published or parked.
@@ -33,8 +33,8 @@ pub(crate) async fn close_if_drained(
     if checkpoint.map_or(facts.is_some(), has_rows) {
         return Ok(CloseOutcome::HasRows(end));
     }
-    if let Some(holder) = facts.and_then(|facts| facts.held_by()) {
-        return Ok(CloseOutcome::Held(holder));
+    if let Some(holder) = facts.and_then(|facts| facts.describe_holder()) {
+        return Ok(CloseOutcome::InUse(holder));
     }
     close(client, outbox, outbox_name, slot).await?;
     tracing::info!("slot {slot:?}: all its rows are published or parked; it is dropped, and the new shards take over");

@@ -46,7 +46,7 @@ pub(crate) struct GapDetails {
     pub interval: Option<SuspendedInterval>,
     /// The reason and the remedy of the last failure to read the rows.
     obstacle: Option<(String, String)>,
-    /// The schema and the name of a [held table](super::held_tables).
+    /// The schema and the name of a [stranger](super::stranger_tables).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stranger: Option<(String, String)>,
 }

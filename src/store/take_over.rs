@@ -89,7 +89,7 @@ impl TakeOver {
             let Some(stopped_at) = connector.stopped_at else { continue };
             let Some(slot) = slot::facts(client, name).await? else { continue };
             let moved = slot.confirmed_flush_lsn.filter(|at| *at > stopped_at);
-            let sign = slot.held_by().map(|holder| format!("is being read by {holder}"));
+            let sign = slot.describe_holder().map(|holder| format!("is being read by {holder}"));
             let sign = sign.or(moved.map(|at| format!("has advanced from {stopped_at} to {at}")));
             let diagnosis = sign.map(|sign| {
                 Diagnosis::new(

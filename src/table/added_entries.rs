@@ -107,7 +107,7 @@ async fn accept_change(
         missed.push(missed_rows(client, inspected, was_skipped).await?);
     }
     let slot = &outbox.postgres.slot;
-    // A held table already has a gap.
+    // A stranger already has a gap.
     let open_gaps = gaps::list(client, slot).await?;
 
     let checkpoint = query::checkpoint(client, "write");

@@ -28,7 +28,7 @@ pub(crate) async fn skipped_backfill(
     checkpoint: Option<&Checkpoint>,
     tables: &[InspectedTable],
 ) -> Option<Diagnosis> {
-    let checkpoint = checkpoint.filter(|it| it.is_unused() && !it.is_held_by(HoldingCommand::Backfill))?;
+    let checkpoint = checkpoint.filter(|it| it.is_unused() && !it.was_set_by(HoldingCommand::Backfill))?;
     if !can_backfill(outbox, tables) || outbox.skip_marked_rows || outbox.is_development {
         return None;
     }
@@ -200,7 +200,7 @@ impl RetryColumns {
 
 /// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes at once.
 #[derive(Debug, Default)]
-pub(crate) struct HeldRows {
+pub(crate) struct IneligibleRows {
     due_column: String,
     /// The rows that are not yet due, and have not failed.
     pub scheduled: u64,
@@ -212,8 +212,8 @@ pub(crate) struct HeldRows {
     statuses: BTreeMap<String, u64>,
 }
 
-impl HeldRows {
-    pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<HeldRows> {
+impl IneligibleRows {
+    pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<IneligibleRows> {
         let mapping = columns::mapping(table, facts).ok()?;
         let mark = mapping.mark();
         if mark.is_none() && !pre_slot_rows::is_queue(table, facts) {
@@ -248,19 +248,19 @@ impl HeldRows {
             .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
             .await
             .ok()?;
-        let mut held = HeldRows { due_column, failure_columns, ..HeldRows::default() };
+        let mut ineligible = IneligibleRows { due_column, failure_columns, ..IneligibleRows::default() };
         for (due, has_failed, status, rows) in groups {
             let rows = rows.unsigned_abs();
             if has_failed {
-                held.failed += rows;
+                ineligible.failed += rows;
             } else if due.is_some_and(|due| is_ahead(due.as_bytes(), SystemTime::now())) {
-                held.scheduled += rows;
+                ineligible.scheduled += rows;
             }
             if let Some(status) = status {
-                *held.statuses.entry(status).or_default() += rows;
+                *ineligible.statuses.entry(status).or_default() += rows;
             }
         }
-        Some(held)
+        Some(ineligible)
     }
 
     /// Describes the rows that the polling relay has failed to send or may have set aside.

@@ -64,7 +64,7 @@ impl CleanupScan {
         let mut ids = Vec::new();
         let mut due = 0;
         // The next scan starts at the first unconfirmed row, but not at a parked one, which may stay for days.
-        let mut is_held = self.done_to < self.at;
+        let mut is_blocked = self.done_to < self.at;
         for row in rows {
             due += usize::from(is_due(row));
             self.has_unsent |= row.parked;
@@ -72,10 +72,10 @@ impl CleanupScan {
             if swept {
                 ids.push(row.version.clone());
             }
-            if !is_held {
+            if !is_blocked {
                 let id = row.version.id;
-                is_held = !row.confirmed || !is_due(row);
-                self.done_to = if is_held { id.saturating_sub(1) } else { id };
+                is_blocked = !row.confirmed || !is_due(row);
+                self.done_to = if is_blocked { id.saturating_sub(1) } else { id };
             }
             self.at = row.version.id;
         }

@@ -37,7 +37,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let before = database.record().await;
     assert!(recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
     let checkpoint = database.record().await;
-    assert_eq!((checkpoint.state, checkpoint.is_held_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
+    assert_eq!((checkpoint.state, checkpoint.was_set_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
     assert_eq!(
         (checkpoint.horizon, checkpoint.epoch, checkpoint.confirmed_lsn),
         (before.horizon, before.epoch, before.confirmed_lsn)

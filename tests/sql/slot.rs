@@ -25,7 +25,7 @@ async fn blocked_slot_creation_times_out_names_the_blocker_and_leaves_no_slot() 
     assert_eq!((facts.plugin.as_deref(), facts.flags.two_phase, facts.lost()), (Some("pgoutput"), false, None));
     assert_eq!(facts.failover, database.version >= slot::FAILOVER_SLOTS);
     assert!(facts.retained_bytes().is_some() && facts.lag_bytes().is_some());
-    assert_eq!(facts.held_by(), None);
+    assert_eq!(facts.describe_holder(), None);
     let again = slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap_err();
     assert_eq!(again.sqlstate(), Some("42710"));
 

@@ -88,7 +88,7 @@ pub fn cause(
     address: &str,
 ) -> Result<Option<RecoveryCause>, RecoveryRefusal> {
     let Some(checkpoint) = resume_facts.checkpoint else { return Ok(None) };
-    let is_own = checkpoint.is_held_by(HoldingCommand::Run) && !injected_bug!(AbandonsItsRecovery);
+    let is_own = checkpoint.was_set_by(HoldingCommand::Run) && !injected_bug!(AbandonsItsRecovery);
     match judge(resume_facts) {
         ResumeVerdict::Lost(_) | ResumeVerdict::Gap { .. } => {}
         ResumeVerdict::Recovering(_) if is_own => {}

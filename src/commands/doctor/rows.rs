@@ -22,7 +22,7 @@ use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
 use crate::store::{checkpoint, definition, shard_layout};
 use crate::table::newest_rows;
-use crate::table::polling_relay::{HeldRows, RetryColumns};
+use crate::table::polling_relay::{IneligibleRows, RetryColumns};
 use crate::units::counted;
 
 mod headers;
@@ -42,7 +42,7 @@ pub(super) struct TableSample {
     /// It is examined only before the switch.
     pub progress: PollerProgress,
     /// The unmarked rows of the whole table. They are counted only before the switch.
-    pub held: HeldRows,
+    pub ineligible: IneligibleRows,
 }
 
 /// A row, and what walpost would make of it.
@@ -113,8 +113,16 @@ async fn read_table(
         SampledRow { row, is_marked, message: message.ok(), record }
     };
     let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
-    let held = if is_before_switch { HeldRows::count(session, &table, &facts).await } else { None };
-    Some(TableSample { table, facts, mapping, rows, is_before_switch, progress, held: held.unwrap_or_default() })
+    let ineligible = if is_before_switch { IneligibleRows::count(session, &table, &facts).await } else { None };
+    Some(TableSample {
+        table,
+        facts,
+        mapping,
+        rows,
+        is_before_switch,
+        progress,
+        ineligible: ineligible.unwrap_or_default(),
+    })
 }
 
 /// Returns the topics to which the rows go.
@@ -165,7 +173,7 @@ impl TableSample {
 
     /// Describes the rows that the application has scheduled. A row that has failed only waits for its next attempt.
     pub(super) fn schedule(&self) -> Option<Diagnosis> {
-        if let Some(waiting) = self.held.schedule() {
+        if let Some(waiting) = self.ineligible.schedule() {
             return Some(waiting);
         }
         let RetryColumns { due, attempts, .. } = RetryColumns::of(&self.facts, &self.mapping);

@@ -27,7 +27,7 @@ pub(crate) fn checks(
     let Some(slot) = resume_facts.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));
     checks.push(wal(server, slot));
-    checks.extend(held_by_others(open, slot));
+    checks.extend(retained_by_others(open, slot));
     checks.extend(catalog(slot));
     checks
 }
@@ -80,7 +80,7 @@ fn history(resume_facts: &ResumeFacts<'_>) -> CheckResult {
 
 fn holder(slot: &SlotFacts) -> CheckResult {
     let name = "slot.holder";
-    match (slot.held_by(), slot.health.inactive_seconds) {
+    match (slot.describe_holder(), slot.health.inactive_seconds) {
         (Some(holder), _) => {
             let application = slot.holder.as_ref().and_then(|holder| holder.application.as_deref());
             if application.is_none_or(|name| name.starts_with("walpost")) {
@@ -122,7 +122,7 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> CheckResult {
         // The slot already retains more than the limit, so the proposal starts from the larger value.
         let more = format!("{}MB", cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20));
         let setting = server.provider().setting("max_slot_wal_keep_size", &more);
-        let then = if slot.held_by().is_some() {
+        let then = if slot.describe_holder().is_some() {
             "run `walpost status` to see why the relay does not confirm its position"
         } else {
             "start the relay"
@@ -142,7 +142,7 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> CheckResult {
 }
 
 /// Checks for WAL that is retained although it is confirmed. The cause is then an open transaction and not the relay.
-fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<CheckResult> {
+fn retained_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<CheckResult> {
     let retained = slot.retained_bytes()?;
     let lag = slot.lag_bytes()?;
     let oldest = open.first()?;

@@ -87,7 +87,7 @@ fn compare(sample: &TableSample) -> Option<CheckResult> {
         findings.include(rows::ROWS, sample.unsendable());
     }
     findings.include(rows::SCHEDULE, sample.schedule());
-    findings.open.extend(sample.held.failures());
+    findings.open.extend(sample.ineligible.failures());
     Some(result(sample, pairs.len(), findings))
 }
 

@@ -18,7 +18,7 @@ use crate::relay::polled_rows::FirstWaitingRow;
 use crate::store::pre_slot_rows;
 use crate::table::last_row::LastRowWatch;
 use crate::table::poller_marks::PollerMarks;
-use crate::table::polling_relay::{self, HeldRows, queue_length};
+use crate::table::polling_relay::{self, IneligibleRows, queue_length};
 
 /// The queues must not shrink for this long. A polling relay with a longer interval can go unnoticed.
 const WATCH_FOR: Duration = Duration::from_secs(2);
@@ -35,8 +35,8 @@ impl RecoveryCommand {
         }
         for table in &outbox.sample_tables() {
             let Ok(facts) = outbox::find_table(session, table).await else { continue };
-            let Some(held) = HeldRows::count(session, table, &facts).await else { continue };
-            for warning in held.failures() {
+            let Some(ineligible) = IneligibleRows::count(session, table, &facts).await else { continue };
+            for warning in ineligible.failures() {
                 warn(&format!("{}: {warning}", facts.sql()));
             }
         }
@@ -85,8 +85,8 @@ impl RecoveryCommand {
 pub(super) async fn require_moved_schedule(session: &SqlSession, outbox: &Outbox) -> Fallible {
     let Some(scheduled) = ScheduledTable::of_outbox(session, outbox).await? else { return Ok(()) };
     let facts = &scheduled.outbox;
-    let held = HeldRows::count(session, &outbox.of_table(&facts.schema, &facts.name), facts).await;
-    let Some(future) = held.as_ref().and_then(HeldRows::schedule) else { return Ok(()) };
+    let ineligible = IneligibleRows::count(session, &outbox.of_table(&facts.schema, &facts.name), facts).await;
+    let Some(future) = ineligible.as_ref().and_then(IneligibleRows::schedule) else { return Ok(()) };
     Err(Failure::new(
         FailureKind::Configuration,
         format!("{} of {}, which the backfill would publish at once", future.reason, facts.sql()),

@@ -18,7 +18,7 @@ use crate::operations::shards;
 use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
-use crate::relay::start::{SetupHook, StartBlocked, held};
+use crate::relay::start::{SetupHook, StartBlocked, slot_in_use};
 use crate::status::State;
 use crate::store::new_tables::{self, NewTable};
 use crate::store::table_list::{Moment, RowRange, Watches};
@@ -299,7 +299,7 @@ async fn require_development_database(session: &SqlSession, settings: &Settings)
 fn blocked(error: Failure, slot: &str) -> StartBlocked {
     let holder = error.cause().map(|it: &RelayLacksTableError| &it.holder);
     if let Some(holder) = holder.or(error.cause().map(|it: &SlotInUseError| &it.holder)) {
-        return held(slot, holder);
+        return slot_in_use(slot, holder);
     }
     match error.kind() {
         _ if matches!(error.cause(), Some(QueryError::TooManyTables)) => StartBlocked::Refused(error.diagnosis),

@@ -24,12 +24,12 @@ use crate::operations::shards::row_filter;
 use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::Client;
 use crate::store::checkpoint::{self, Checkpoint};
-use crate::store::held_tables;
 use crate::store::parked::{self, ParkedStore, left_behind};
 use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
+use crate::store::stranger_tables;
 use crate::store::{closing, interval};
 use crate::table::recovery;
 use crate::units::counted;
@@ -197,7 +197,7 @@ impl Setup<'_> {
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, outbox: &Outbox) -> Fallible<TableFacts> {
         let only = &sharded_table(outbox)?;
-        if let Some(gap) = held_tables::list(self.client, outbox).await?.first() {
+        if let Some(gap) = stranger_tables::list(self.client, outbox).await?.first() {
             let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
             return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
         }

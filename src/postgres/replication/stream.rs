@@ -269,15 +269,15 @@ impl<S: Transport> Stream<S> {
     /// Ensures that reading can make progress, and returns how many bytes may be read. That is the rest of the buffer
     /// or of one oversized frame, or 0 if the buffer is full and holds a complete frame.
     fn make_room(&mut self) -> Result<usize, StreamError> {
-        let held = self.buffer.len();
+        let buffered = self.buffer.len();
         let needed = message_bytes(&self.buffer, MESSAGE_BYTES_MAX)?.unwrap_or(0);
-        if needed > CHUNK_BYTES && held < needed {
+        if needed > CHUNK_BYTES && buffered < needed {
             if self.buffer.capacity() < needed {
                 self.renew(needed);
             }
-            return Ok(needed - held);
+            return Ok(needed - buffered);
         }
-        let whole = needed > 0 && held >= needed;
+        let whole = needed > 0 && buffered >= needed;
         let room = |buffer: &BytesMut| buffer.capacity() - buffer.len();
         if room(&self.buffer) < ROOM_BYTES_MIN {
             if whole {
@@ -290,10 +290,10 @@ impl<S: Transport> Stream<S> {
 
     /// Continues in a buffer of `bytes`. The old buffer is reused if it has that size and no frame points into it.
     fn renew(&mut self, bytes: usize) {
-        let held = self.buffer.len();
-        let bytes = bytes.max(held + ROOM_BYTES_MIN);
+        let buffered = self.buffer.len();
+        let bytes = bytes.max(buffered + ROOM_BYTES_MIN);
         let fits = |buffer: &BytesMut| buffer.capacity() >= bytes && buffer.capacity() <= 2 * CHUNK_BYTES.max(bytes);
-        if fits(&self.buffer) || (self.buffer.try_reclaim(bytes - held) && fits(&self.buffer)) {
+        if fits(&self.buffer) || (self.buffer.try_reclaim(bytes - buffered) && fits(&self.buffer)) {
             return;
         }
         let mut chunk = BytesMut::with_capacity(bytes);

@@ -111,7 +111,7 @@ mod tests {
             contents: SlotContents::Incomplete,
             reader: None,
             is_unused: false,
-            is_held_by_backfill: false,
+            was_set_by_backfill: false,
             is_late_backfill: false,
         }
     }

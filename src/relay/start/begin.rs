@@ -27,7 +27,7 @@ use crate::store::parked::ParkedStore;
 use crate::store::parked_queues::ParkedQueues;
 use crate::store::receipts::{ReceiptAccess, ReceiptStore};
 use crate::store::table_list::{self, Watches};
-use crate::store::{development, held_tables, owner};
+use crate::store::{development, owner, stranger_tables};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -97,7 +97,7 @@ impl SessionStarter {
         }
         let slot = self.outbox.postgres.slot.clone();
         let gaps = if inspection.schema.allows_gaps { Some(gaps::list(control, &slot).await?) } else { None };
-        self.has_gaps = gaps.iter().flatten().any(|gap| !held_tables::is_held(gap, &self.outbox));
+        self.has_gaps = gaps.iter().flatten().any(|gap| !stranger_tables::is_stranger(gap, &self.outbox));
         let writer = self.sign_on(control, inspection, epoch).await?;
         self.update_stored_state(control, inspection).await?;
 
@@ -149,7 +149,7 @@ impl SessionStarter {
         if inspection.checkpoint.is_none() {
             table_list::follow(control, inspection.version, outbox, &inspection.recorded, &[]).await?;
         }
-        held_tables::review(control, schema, outbox).await
+        stranger_tables::review(control, schema, outbox).await
     }
 
     /// Assembles the components that the control connection drives.

@@ -63,7 +63,7 @@ pub(super) fn transient(kind: ErrorKind, reason: impl Into<String>, remedy: &str
 }
 
 /// Reports that another session is reading the slot.
-pub(crate) fn held(slot: &str, holder: &str) -> StartBlocked {
+pub(crate) fn slot_in_use(slot: &str, holder: &str) -> StartBlocked {
     StartBlocked::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
 }
 
@@ -96,8 +96,8 @@ pub(super) fn still_rerouting() -> StartBlocked {
     StartBlocked::Unfinished(Diagnosis::new(reason, ""))
 }
 
-/// Diagnoses a statement that does not finish while the relay takes over the checkpoint.
-pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> StartBlocked {
+/// Diagnoses a statement that does not finish while the relay acquires the checkpoint.
+pub(super) async fn acquisition_hangs(connector: &Connector, limit: Duration) -> StartBlocked {
     let text = format!(
         "walpost.checkpoint could not be taken over within {} s, so walpost is not reading any rows",
         limit.as_secs()

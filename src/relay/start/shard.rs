@@ -1,6 +1,6 @@
 //! Decides what a relay does with its slot if the outbox is sharded, or if new shards are taking over.
 
-use super::blocked::{StartBlocked, held};
+use super::blocked::{StartBlocked, slot_in_use};
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
@@ -48,7 +48,7 @@ pub(super) async fn closes_at(
         }
         (ShardRelayNextStep::Close, _) => match closing::close_if_drained(client, outbox, outbox_name, slot).await? {
             CloseOutcome::HasRows(end) => Some(end),
-            CloseOutcome::Held(holder) => return Err(held(slot, &holder)),
+            CloseOutcome::InUse(holder) => return Err(slot_in_use(slot, &holder)),
             CloseOutcome::Closed => return Err(StartBlocked::Closed),
         },
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{SessionStarter, StartBlocked, held};
+use super::{SessionStarter, StartBlocked, slot_in_use};
 use crate::catalog::slot;
 use crate::postgres::{QueryError, SqlSession, query};
 use crate::store::leader;
@@ -30,12 +30,12 @@ impl SessionStarter {
         let name = &self.outbox.postgres.slot;
         let slot = slot::facts(client, name).await?;
         let Some(holder) =
-            slot.as_ref().filter(|slot| slot.confirmed_flush_lsn.is_some()).and_then(slot::SlotFacts::held_by)
+            slot.as_ref().filter(|slot| slot.confirmed_flush_lsn.is_some()).and_then(slot::SlotFacts::describe_holder)
         else {
             return Ok(());
         };
         self.leader_status = leader::read(client, name).await?;
         (self.slot_facts, self.standby_since) = (Some(slot), Some(since));
-        Err(held(name, &holder))
+        Err(slot_in_use(name, &holder))
     }
 }

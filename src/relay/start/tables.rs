@@ -107,7 +107,7 @@ impl SessionStarter {
         }
         // A relay with the default settings does not read the table without a reason.
         let is_switch =
-            inspection.checkpoint.as_ref().is_none_or(|it| it.is_unused() || it.is_held_by(HoldingCommand::Backfill));
+            inspection.checkpoint.as_ref().is_none_or(|it| it.is_unused() || it.was_set_by(HoldingCommand::Backfill));
         if self.warned.insert(StartWarning::UnmarkedRows)
             && (is_switch || has_updates(client, &self.outbox, tables).await?)
             && let Some(warning) = unmarked_rows(client, &self.outbox).await

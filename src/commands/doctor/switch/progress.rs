@@ -96,7 +96,7 @@ fn verdict_on_queue(sample: &TableSample) -> CheckResult {
          \"delete\". No sent row is left, so the records were not compared",
         sample.facts.sql()
     );
-    for failure in sample.held.failures() {
+    for failure in sample.ineligible.failures() {
         saw += &format!("\n- {failure}");
     }
     CheckResult::warn(

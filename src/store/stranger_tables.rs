@@ -1,6 +1,6 @@
 //! Release 0.4.0 gave a [gap](super::gaps) to a table that entered the publication before the settings named it, and
-//! parked its rows behind that gap. Such a *held* table stays so until the settings name it or its gap is discarded. No
-//! table becomes held any more.
+//! parked its rows behind that gap. Such a table remains a *stranger* until the settings name it or its gap is
+//! discarded. No table becomes a stranger any more.
 
 use super::gaps::{self, Gap};
 use super::parked_queues::OrderingScope;
@@ -11,8 +11,8 @@ use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
 use crate::stored_state::Schema;
 
-/// Returns whether a gap is that of a held table, whose rows these settings cannot read.
-pub(crate) fn is_held(gap: &Gap, outbox: &Outbox) -> bool {
+/// Returns whether a gap is that of a stranger, whose rows these settings cannot read.
+pub(crate) fn is_stranger(gap: &Gap, outbox: &Outbox) -> bool {
     gap.details.stranger.is_some() && outbox.list.with_oid(gap.details.table_oid).is_none()
 }
 
@@ -24,12 +24,12 @@ async fn list_with(client: &Client, schema: Schema, outbox: &Outbox) -> Result<V
     if !schema.allows_gaps {
         return Ok(Vec::new());
     }
-    let mut held = gaps::list(client, &outbox.postgres.slot).await?;
-    held.retain(|gap| is_held(gap, outbox));
-    Ok(held)
+    let mut strangers = gaps::list(client, &outbox.postgres.slot).await?;
+    strangers.retain(|gap| is_stranger(gap, outbox));
+    Ok(strangers)
 }
 
-/// Says what to do about each held table. One that has become the only table is released, because that change has taken
+/// Says what to do about each stranger. One that has become the only table is released, because that change has taken
 /// a recovery or an accepted gap, which has dealt with its earlier rows.
 pub(crate) async fn review(client: &Client, schema: Schema, outbox: &Outbox) -> Result<(), QueryError> {
     for gap in list_with(client, schema, outbox).await? {
@@ -53,7 +53,7 @@ pub(crate) async fn review(client: &Client, schema: Schema, outbox: &Outbox) -> 
     Ok(())
 }
 
-/// Returns the ids of the messages in a held table's queue, or why they cannot be discarded yet.
+/// Returns the ids of the messages in a stranger's queue, or why they cannot be discarded yet.
 pub(crate) async fn discardable(
     client: &Client,
     outbox: &Outbox,
