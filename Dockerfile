@@ -13,13 +13,15 @@ COPY sql sql
 COPY src src
 # The commit that `walpost version` prints: --build-arg SOURCE_COMMIT=$(git rev-parse HEAD)
 ARG SOURCE_COMMIT
+# The profile `release` builds much faster, and the binary is slightly slower.
+ARG CARGO_PROFILE=dist
 # The cache mounts keep the compiled dependencies between builds. Cargo detects changes by modification time, and the
 # cache may come from a newer checkout, so `touch` makes it compile walpost itself every time.
 RUN --mount=type=cache,id=walpost-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=walpost-target,target=/build/target,sharing=locked \
     touch build.rs src/lib.rs src/main.rs \
- && cargo build --release --locked --no-default-features --features vendored --bin walpost \
- && cp target/release/walpost walpost
+ && cargo build --profile "$CARGO_PROFILE" --locked --no-default-features --features vendored --bin walpost \
+ && cp "target/$CARGO_PROFILE/walpost" walpost
 COPY scripts/image-root scripts/image-root
 RUN scripts/image-root walpost /image
 

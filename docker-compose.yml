@@ -54,7 +54,10 @@ services:
       retries: 24
 
   walpost:
-    build: .
+    build:
+      context: .
+      args:
+        CARGO_PROFILE: release
     command: ["run", "--setup"]
     environment:
       WALPOST_DATABASE_URL: "postgres://app:app@postgres:5432/app"
