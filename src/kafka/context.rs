@@ -21,7 +21,7 @@ use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
-use crate::kafka::refusal::{EVENT_HUBS_THROTTLES, OTHER_CLUSTER, code_of};
+use crate::kafka::refusal::{EVENT_HUBS_THROTTLES, OTHER_CLUSTER, code_of, no_producer_id};
 use crate::kafka::repeats::RepeatFilter;
 use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
@@ -158,6 +158,12 @@ impl ClientContext for ReportingContext {
             self.report_broker_error(message, Diagnosis::new(&disconnect, ""));
             self.mailbox.put(|inbox| inbox.disconnect = Some(disconnect));
         }
+        if facility == "GETPID"
+            && !self.muted.load(Relaxed)
+            && let Some(error) = refusal_of_producer_id(message)
+        {
+            self.mailbox.put(|inbox| inbox.error = Some(no_producer_id(error)));
+        }
         // A request that has timed out does not reach the error callback either.
         if facility == "REQTMOUT" && !self.muted.load(Relaxed) {
             let (connection, _) = message.split_once(": ").unwrap_or_default();
@@ -189,6 +195,15 @@ impl ClientContext for ReportingContext {
         self.report_broker_error(reason, diagnosis.clone());
         self.mailbox.put(|inbox| inbox.error = Some(diagnosis));
     }
+}
+
+/// Returns the broker's error from a warning about a producer id, unless it only says that the cluster is still starting.
+/// librdkafka reports this error nowhere else.
+fn refusal_of_producer_id(warning: &str) -> Option<&str> {
+    let (_, error) = warning.split_once("Broker: ")?;
+    let error = error.trim_end_matches(": retrying");
+    let is_starting = error.to_lowercase().contains("coordinator");
+    if is_starting { None } else { Some(error) }
 }
 
 impl ProducerContext for ReportingContext {

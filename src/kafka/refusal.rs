@@ -4,6 +4,7 @@
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
+use crate::diagnosis::Diagnosis;
 use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::cluster::OTHER_CLUSTER_REMEDY;
 
@@ -14,6 +15,15 @@ pub const OTHER_CLUSTER: Code = Code::Conflict;
 pub(super) const EVENT_HUBS_THROTTLES: &str = "Event Hubs throttles the namespace: PolicyViolation";
 /// The broker's message for the valid records of a rejected batch contains this text.
 const PART_OF_A_BATCH: &str = "part of a batch which had";
+
+/// Describes a cluster that answers the request for a producer id with `error`.
+pub(super) fn no_producer_id(error: impl std::fmt::Display) -> Diagnosis {
+    Diagnosis::new(
+        format!("the cluster refuses to assign a producer id ({error})"),
+        "use a cluster or a plan that supports idempotent producers, which walpost needs to keep the order of records; \
+         walpost retries automatically",
+    )
+}
 
 /// Why a delivery failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

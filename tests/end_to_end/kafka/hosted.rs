@@ -3,7 +3,7 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::thread;
 
 use kit::*;
@@ -91,11 +91,59 @@ fn a_large_row_and_heavy_throttling_do_not_block_event_hubs_slow() {
     assert!(relay.log().contains("Event Hubs throttles"), "{}", relay.log());
 }
 
-/// Passes requests on to a broker, except large ones, and answers the next `refusals` Produce requests itself.
-fn event_hubs_gateway(broker: u16, refusals: Arc<AtomicU32>) -> u16 {
+#[test]
+fn a_cluster_that_refuses_producer_ids_is_named_slow() {
+    let (kafka, postgres) = (Kafka::turn_on_two_brokers(), Postgres::start_major(MAJOR));
+    let refuses = Arc::new(AtomicBool::new(true));
+    for proxy in kafka.brokers().iter().map(|broker| broker.proxy.as_ref().expect("a proxy")) {
+        proxy.lead_to(gateway_without_producer_ids(proxy.upstream, refuses.clone()));
+    }
+    let outbox = NumberedOutbox::new(&postgres, &kafka);
+    let relay = outbox.fixture.walpost("run").env("WALPOST_BROKERS", kafka.proxied_bootstrap()).spawn();
+    outbox.insert([1]);
+    relay.wait_status(seconds(60), "the cause", |status| {
+        status["reason"].as_str()?.find("refuses to assign a producer id")?;
+        status["remedy"].as_str()?.find("idempotent producers")
+    });
+    refuses.store(false, SeqCst);
+    outbox.wait_arrived(&[1]);
+    relay.wait_streaming();
+}
+
+/// Passes requests on to a broker, and puts `INVALID_REQUEST` into the responses to InitProducerId while `refuses` is set.
+fn gateway_without_producer_ids(broker: u16, refuses: Arc<AtomicBool>) -> u16 {
+    gateway(move |mut client| {
+        let mut broker = TcpStream::connect(("127.0.0.1", broker))?;
+        loop {
+            let request = read_frame(&mut client)?;
+            write_frame(&mut broker, &request)?;
+            let mut response = read_frame(&mut broker)?;
+            if request.starts_with(&[0, 22]) && refuses.load(SeqCst) {
+                // The error follows the correlation id, the tags of newer versions, and the throttle time.
+                let error = 8 + usize::from(request[3] >= 2);
+                response[error..error + 2].copy_from_slice(&[0, 42]);
+            }
+            write_frame(&mut client, &response)?;
+        }
+    })
+}
+
+/// Serves each connection to a new port on a thread of its own, and returns the port.
+fn gateway(serve: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port();
-    let serve = move |mut client: TcpStream, refusals: &AtomicU32| -> io::Result<()> {
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let serve = serve.clone();
+            thread::spawn(move || serve(client));
+        }
+    });
+    port
+}
+
+/// Passes requests on to a broker, except large ones, and answers the next `refusals` Produce requests itself.
+fn event_hubs_gateway(broker: u16, refusals: Arc<AtomicU32>) -> u16 {
+    gateway(move |mut client| {
         let mut broker = TcpStream::connect(("127.0.0.1", broker))?;
         loop {
             let request = read_frame(&mut client)?;
@@ -110,14 +158,7 @@ fn event_hubs_gateway(broker: u16, refusals: Arc<AtomicU32>) -> u16 {
                 write_frame(&mut client, &read_frame(&mut broker)?)?;
             }
         }
-    };
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let refusals = refusals.clone();
-            thread::spawn(move || serve(client, &refusals));
-        }
-    });
-    port
+    })
 }
 
 fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {

@@ -32,6 +32,8 @@ pub enum Outcome {
         broker: i32,
         error: String,
     },
+    /// The cluster has refused to assign a producer id. The request is repeated.
+    NoProducerId(Code),
 }
 
 /// Why a batch has failed.
@@ -80,6 +82,7 @@ impl Outcome {
                 // The sink logs the first report as the reason for the restart.
                 inbox.failed[first..].sort_by_key(|report| report.code == Code::InvalidDifferentRecord);
             }
+            Outcome::NoProducerId(code) => inbox.error = Some(crate::kafka::refusal::no_producer_id(code)),
             Outcome::Throttled(delay) => inbox.add_throttle(delay),
             Outcome::Retried { broker, error } => _ = inbox.broker_errors.insert(broker, Diagnosis::new(error, "")),
         }

@@ -154,7 +154,10 @@ impl Engine {
                 self.lookups.hurry();
             }
             Err(code) if is_denied(code) => self.stop(code),
-            Err(code) => tracing::debug!(%code, "the cluster has not assigned a producer id yet"),
+            Err(code @ (Code::CoordinatorLoadInProgress | Code::CoordinatorNotAvailable | Code::NotCoordinator)) => {
+                tracing::debug!(%code, "the cluster has not assigned a producer id yet")
+            }
+            Err(code) => self.outcomes.push(Outcome::NoProducerId(code)),
         }
     }
 
