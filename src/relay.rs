@@ -237,7 +237,8 @@ impl Relay {
             self.backoff = backoff();
         }
         self.detect_repeated_failure(&end, result.progressed, result.confirmed);
-        let has_caught_up = goal.ends_run(result.confirmed);
+        let has_deferred = matches!(end, SessionEnd::Drained(DrainResult { has_deferred: true, .. }));
+        let has_caught_up = goal.ends_run(result.confirmed) && !has_deferred;
         self.starter.keep(result);
         if let Some(pause) = self.after(end)? {
             return Ok(ControlFlow::Continue(pause));

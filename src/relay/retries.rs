@@ -360,7 +360,7 @@ impl ParkedRetries {
         }
     }
 
-    /// Makes the polls skip a topic whose records have just been deferred.
+    /// Makes the polls skip a deferred topic until Kafka lists it.
     pub(super) fn await_topic(&mut self, topic: Arc<str>) {
         self.awaited.skip(topic.clone(), topic);
     }

@@ -99,6 +99,7 @@ impl<'a, S: Transport> Session<'a, S> {
             Publisher::new(outbox, router, sink, mode, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
                 .with_topic_gate(start.topic_gate);
+        publisher.await_deferred_topics();
         if start.parked_first {
             publisher.retry_before_reading();
         }
@@ -238,6 +239,9 @@ impl<'a, S: Transport> Session<'a, S> {
         self.read_state.expire(now);
         self.coalescer.expire(now);
         self.publisher.run_iteration(now);
+        if self.read_state.is_winding_down() {
+            self.publisher.make_way_for_next_session(now);
+        }
         self.publisher.observer_mut().flush(SystemTime::now);
         for reason in self.publisher.sink_mut().take_rebuilds() {
             self.telemetry.metrics.retry(Target::Kafka, reason);
@@ -455,7 +459,9 @@ impl<'a, S: Transport> Session<'a, S> {
         let reading =
             ReadProgress { pause: self.read_pause(), received: self.stream.received(), late_at: self.late_at };
         self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server, reading);
-        if self.publisher.tracker().is_idle() {
+        let (is_connected, _) = self.publisher.sink().connection();
+        let deferred_need_kafka = self.publisher.has_deferred() && !is_connected;
+        if self.publisher.tracker().is_idle() && !deferred_need_kafka {
             self.publisher.reset_stall_timer(now);
         }
     }

@@ -1,4 +1,5 @@
-//! Keeps a topic that rejects every record from filling the window under `on_route_error = "wait"`.
+//! Keeps a topic that rejects every record from filling the window, retaining WAL and delaying a graceful stop under
+//! `on_route_error = "wait"`.
 //!
 //! The topic's rows are *deferred*: they are parked, and [`crate::relay::retries`] publishes them without a request. All
 //! later rows of the topic are deferred too, until none is left, so each partition gets the same records in the same
@@ -17,9 +18,12 @@ use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
 use crate::message::router::Record;
 use crate::pgoutput::Row;
+use crate::relay::condition::TOPIC_PATIENCE;
 use crate::store::parked_queues::reference::KEPT_BYTES_MAX;
 use crate::store::parked_queues::{StreamPosition, kept_bytes};
 
+/// A topic that is being created accepts records sooner, so its rows need not pass through the table.
+const DEFER_AFTER: Duration = Duration::from_secs(5);
 /// Records that could not be deferred are counted again after this time.
 const RECOUNT_AFTER: Duration = Duration::from_secs(1);
 
@@ -39,14 +43,44 @@ impl<O: PublishObserver> Publisher<'_, O> {
         is_session && self.outbox.on_route_error == OnRouteError::Wait && self.policy() == OnPoison::Park
     }
 
-    /// Takes the records of these topics out of the window, before they hold up other topics.
+    /// Takes the records of these topics out of the window, before they hold up the slot or other topics.
     pub(super) fn make_way_for_other_topics(&mut self, refused: &[BlockedTopic], now: Instant) {
-        let topics: BTreeSet<&str> = refused.iter().map(|blocked| blocked.topic.as_str()).collect();
-        self.retries.postpone(&mut self.window, &topics);
-        let is_due = self.parking.recount_at.is_none_or(|at| now >= at);
         // The other half takes the rows that arrive while the deferred ones are written.
-        if self.may_defer() && is_due && self.window.is_half_full() {
-            self.defer_unsent(&topics, now);
+        let patience = if self.window.is_half_full() { Duration::ZERO } else { DEFER_AFTER };
+        self.defer_after(patience, refused, now);
+    }
+
+    /// Does the same at the first rejection, because the session is ending, and its successor must wait for that.
+    pub(crate) fn make_way_for_next_session(&mut self, now: Instant) {
+        if self.stopped.is_some() || self.outbox.on_route_error != OnRouteError::Wait {
+            return;
+        }
+        let refused = self.window.sink.refusing_topics(Duration::ZERO);
+        if !refused.is_empty() {
+            self.defer_after(Duration::ZERO, &refused, now);
+        }
+    }
+
+    /// Returns whether all rows in flight wait for topics that reject them, so that a graceful stop would wait in vain.
+    pub(crate) fn only_refused_are_left(&self) -> bool {
+        let refused = self.window.sink.refusing_topics(TOPIC_PATIENCE);
+        if refused.is_empty() {
+            return false;
+        }
+        let topics = names(&refused);
+        let waiting = self.window.unsent().filter(|(_, record)| topics.contains(&*record.topic)).count();
+        let (undelivered, _) = self.window.tracker.in_flight();
+        waiting == undelivered && undelivered > 0
+    }
+
+    /// Withdraws the retries for these topics, and defers the rows of those that have been rejected for `patience`.
+    fn defer_after(&mut self, patience: Duration, refused: &[BlockedTopic], now: Instant) {
+        self.retries.postpone(&mut self.window, &names(refused));
+        let is_overdue = |topic: &&BlockedTopic| topic.refused_since.is_some_and(|since| now >= since + patience);
+        let overdue: BTreeSet<&str> = refused.iter().filter(is_overdue).map(|blocked| blocked.topic.as_str()).collect();
+        let may_count = self.parking.recount_at.is_none_or(|at| now >= at);
+        if self.may_defer() && may_count && !overdue.is_empty() {
+            self.defer_unsent(&overdue, now);
         }
         self.retries.review_deferred_topics(&self.parking.queues, self.window.sink);
     }
@@ -99,6 +133,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.window.kept.keep_source(ticket, row);
         self.park_deferred(ticket, record);
     }
+}
+
+fn names(topics: &[BlockedTopic]) -> BTreeSet<&str> {
+    topics.iter().map(|blocked| blocked.topic.as_str()).collect()
 }
 
 /// Such a value would be parked as a reference to its row, which the application may delete. It waits in the WAL instead.

@@ -183,10 +183,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let problem = &blocked.problem;
         if policy == OnRouteError::Wait {
             match self.mode {
-                PublisherMode::Session { .. } => self.make_way_for_other_topics(&refused, now),
+                PublisherMode::Session { .. } | PublisherMode::Table(_) => {
+                    self.make_way_for_other_topics(&refused, now)
+                }
                 // The records keep waiting if they do not fit.
-                PublisherMode::Recovery(_) => _ = self.park_topics(&refused),
-                PublisherMode::CopiedSlot { .. } | PublisherMode::Table(_) => {}
+                PublisherMode::CopiedSlot { .. } | PublisherMode::Recovery(_) => _ = self.park_topics(&refused),
             }
         } else if policy == OnRouteError::Stop || !self.parking.enabled {
             self.window.sink.freeze_all();
@@ -219,12 +220,19 @@ impl<O: PublishObserver> Publisher<'_, O> {
                  parked.max_bytes"
             }
         };
+        let mut remedy = format!("list the parked messages (walpost parked list), {remedy}");
+        if let Some(topic) = self.parking.queues.deferred_topics().next() {
+            remedy = format!(
+                "create the topic {topic:?} or let it accept records, because parked messages are waiting for it; \
+                 otherwise, {remedy}"
+            );
+        }
         self.stop(Diagnosis::new(
             format!(
                 "no more messages can be parked (parked.max_rows {max_rows}, parked.max_bytes {max_bytes}); the next \
                  message is {row}"
             ),
-            format!("list the parked messages (walpost parked list), {remedy}"),
+            remedy,
         ));
     }
 }

@@ -9,11 +9,12 @@ pub(in crate::relay) enum PublisherMode {
     /// A session streams from the relay's slot. It defers the rows of a topic that rejects every record, and keeps
     /// retrying parked messages.
     Session { epoch: u64 },
-    /// A takeover or a recovery reads the copy of a slot, and waits for such a topic.
+    /// A takeover or a recovery reads the copy of a slot, and parks the records of such a topic for the next session
+    /// to retry.
     CopiedSlot { epoch: u64 },
     /// A command reads a table, and waits for such a topic.
     Table(TableReadingCommand),
-    /// A recovery reads a table, and parks the records of such a topic for the next session to retry.
+    /// A recovery reads a table, and does the same as with a copied slot.
     Recovery(TableReadingCommand),
 }
 

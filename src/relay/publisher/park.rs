@@ -28,13 +28,17 @@ const ROUTE: &str = "route";
 impl<O: PublishObserver> Publisher<'_, O> {
     fn park(&mut self, ticket: Ticket, mut message: ParkedMessage) {
         if let ParkingCause::Parked { reason, error } = &message.state {
+            let effect = match message.scope() {
+                Some(scope) if scope.is_table() => "later rows of its table are queued behind it",
+                Some(_) => "later messages with the same topic and key are queued behind it",
+                None => "it has no valid topic or no key, so no later message waits for it",
+            };
             tracing::error!(
                 reason,
                 topic = message.topic.as_deref(),
                 message_id = message.message_id.as_deref(),
                 commit_lsn = %message.position.commit_lsn,
-                "parked a message that cannot be sent in its current form; later messages with the same topic and key \
-                 are queued behind it (see walpost parked list): {error}"
+                "parked a message that cannot be sent in its current form; {effect} (see walpost parked list): {error}"
             );
         }
         self.observer.parked(&message.state);

@@ -14,6 +14,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.retries.precede_reading();
     }
 
+    /// Makes the first poll skip the topics that an earlier session has deferred, unless Kafka is known to list them.
+    /// Their retries would otherwise occupy the window, or precede reading, until Kafka has rejected them again.
+    pub(crate) fn await_deferred_topics(&mut self) {
+        for topic in self.parking.queues.deferred_topics() {
+            self.retries.await_topic(topic.clone());
+        }
+    }
+
     /// Whether reading must wait for the current round of retries.
     pub(crate) fn retries_come_first(&self) -> bool {
         self.retries.come_first(&self.parking, self.window.sink)

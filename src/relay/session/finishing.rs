@@ -44,12 +44,14 @@ impl<S: Transport> Session<'_, S> {
             Ending::ParkedFirst => SessionEnd::ParkedFirst,
             Ending::Fail { error, .. } => SessionEnd::Failed(error.into()),
             Ending::Switch { request, .. } => SessionEnd::SwitchesProtocol(request),
-            Ending::Drain { .. } if progress.allows_clean_stop() => {
-                SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false })
-            }
             Ending::Drain { .. } => {
-                let stopped = self.publisher.stopped().is_some();
-                SessionEnd::Drained(DrainResult { undelivered: progress.undelivered, confirmed: false, stopped })
+                let confirmed = progress.allows_clean_stop();
+                SessionEnd::Drained(DrainResult {
+                    undelivered: progress.undelivered,
+                    confirmed,
+                    stopped: !confirmed && self.publisher.stopped().is_some(),
+                    has_deferred: self.publisher.has_deferred(),
+                })
             }
         })
     }
@@ -73,6 +75,7 @@ impl<S: Transport> Session<'_, S> {
             is_delivered: publisher.is_idle() || only_lacks_commit,
             is_at_boundary: publisher.is_idle() && self.read_state.may_stop(parked_passed),
             has_stopped: publisher.has_stopped_fully(),
+            waits_for_topics: self.read_state.is_draining() && publisher.only_refused_are_left(),
         }
     }
 
@@ -87,7 +90,8 @@ impl<S: Transport> Session<'_, S> {
         if progress.is_at_boundary && goal.is_closed(self.checkpoint_tracker.confirmed) {
             return Some(SessionEnd::Closed);
         }
-        let has_waited_too_long = progress.undelivered > 0 && now - publisher.last_delivery() > PATIENCE;
+        let needs_kafka = progress.undelivered > 0 || publisher.has_deferred();
+        let has_waited_too_long = needs_kafka && now - publisher.last_delivery() > PATIENCE;
         if must_catch_up && has_waited_too_long && self.read_state.ending.is_none() {
             let (is_connected, _) = publisher.sink().connection();
             if !is_connected {
@@ -110,6 +114,8 @@ struct Progress {
     is_at_boundary: bool,
     /// Whether the publisher has stopped at a row, and has delivered all earlier ones.
     has_stopped: bool,
+    /// Whether the session is draining, and only rows are left that their topics reject and that cannot be deferred.
+    waits_for_topics: bool,
 }
 
 impl Progress {
@@ -127,11 +133,12 @@ impl Progress {
             return true;
         }
         let is_confirmed = self.is_checkpointed && self.is_delivered;
+        let waits_in_vain = self.is_stuck() || (self.is_checkpointed && self.waits_for_topics);
         match ending {
             Ending::ParkedFirst => true,
             Ending::Fail { .. } | Ending::Switch { .. } => is_confirmed,
-            Ending::Drain { may_read: true, .. } => self.allows_clean_stop() || self.is_stuck(),
-            Ending::Drain { may_read: false, .. } => is_confirmed || self.is_stuck(),
+            Ending::Drain { may_read: true, .. } => self.allows_clean_stop() || waits_in_vain,
+            Ending::Drain { may_read: false, .. } => is_confirmed || waits_in_vain,
         }
     }
 }

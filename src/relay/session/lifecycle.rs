@@ -94,6 +94,8 @@ pub struct DrainResult {
     pub confirmed: bool,
     /// Whether the relay had stopped at a row. That row is not counted in `undelivered`.
     pub stopped: bool,
+    /// Whether parked messages are still waiting for their topic.
+    pub has_deferred: bool,
 }
 
 /// The failures that end a session.

@@ -9,7 +9,6 @@ use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
-use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::publisher::{Publisher, PublisherMode};
 use crate::relay::retries::{CurrentTables, RetryRequest, StreamState};
 use crate::relay::session::KnownTables;
@@ -19,7 +18,7 @@ use crate::units::Lsn;
 const ITERATION_EVERY: Duration = Duration::from_millis(20);
 
 impl TablePublisher<'_> {
-    /// Publishes and discards parked messages, until none is actionable or a topic makes them wait.
+    /// Publishes and discards parked messages, until none is actionable. Those that wait for a topic stay parked.
     pub(crate) async fn carry_out_requests(
         mut self,
         outbox: &Outbox,
@@ -38,7 +37,8 @@ impl TablePublisher<'_> {
             let now = Instant::now();
             publisher.step(now, None, |_| false).await.map_err(PublishError::from)?;
             match publisher.retry_parked(StreamState::NO_STREAM, now) {
-                Some(RetryRequest::Find { .. }) => {
+                Some(RetryRequest::Find { skipped_topics }) => {
+                    requests.skip(&skipped_topics);
                     let messages = requests.resolved(client, store).await?;
                     if messages.is_empty() {
                         break;
@@ -50,7 +50,6 @@ impl TablePublisher<'_> {
                     requests.on_settled(&outcome, &empty);
                     publisher.on_retries_settled(gone, &empty, now);
                 }
-                _ if !publisher.sink().refusing_topics(2 * TOPIC_PATIENCE).is_empty() => break,
                 _ => _ = timeout(ITERATION_EVERY, publisher.sink_mut().woken()).await,
             }
         }

@@ -70,12 +70,17 @@ fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("TOPIC", "no.such.topic").set("TOPICS_CREATE", "never").set("SHUTDOWN_TIMEOUT", "3s");
     // A second signal ends the process at once.
-    for (setup, signals) in [("setup", 1), ("setup", 2), ("setup --shards 2", 1)] {
+    for (setup, signals) in [("setup", 2), ("setup", 1), ("setup --shards 2", 1)] {
         outbox.run(setup);
         outbox.add("waiting");
+        let blocker = postgres.sql(&outbox.name);
+        if signals == 2 {
+            // The row cannot be deferred, so the first signal does not end the process.
+            blocker.execute("begin; lock walpost.parked_messages in share mode");
+        }
         let job = outbox.walpost("run --until-caught-up").spawn();
-        let is_waiting = |status: &serde_json::Value| status["in_flight"]["messages"] == 1;
-        job.wait_status(seconds(60), "a row in flight", |status| {
+        let is_waiting = |status: &serde_json::Value| status["state"] == "waiting_for_topic";
+        job.wait_status(seconds(60), "a waiting row", |status| {
             (is_waiting(status) || status["shards"].as_array()?.iter().any(is_waiting)).then_some(())
         });
         job.sigterm();
@@ -84,6 +89,7 @@ fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
             job.sigterm();
         }
         assert_eq!(job.wait_exit(seconds(30)), 75, "{}", job.log());
+        blocker.execute("rollback");
         outbox.run("teardown --yes");
     }
 }
@@ -95,7 +101,9 @@ fn a_run_gives_up_if_kafka_goes_away_and_the_next_one_publishes_its_rows_slow() 
     outbox.set("TOPICS_CREATE", "never").run("setup");
     outbox.add("waiting");
     let job = outbox.walpost("run --until-caught-up").kafka(&kafka).spawn();
-    job.wait_state("waiting_for_topic", seconds(60));
+    wait_for(seconds(60), "the deferred row", || {
+        outbox.sql.number("select count(*) from walpost.parked_messages") == 1
+    });
     kafka.kill9();
     assert_eq!(job.wait_exit(seconds(90)), 69, "{}", job.log());
     outbox.catch_up();

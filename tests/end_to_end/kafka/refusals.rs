@@ -86,11 +86,13 @@ fn a_revoked_acl_is_named_and_waited_for_slow() {
     outbox.wait_arrived(&[0]);
     kafka.revoke(&user, &outbox.topic);
     outbox.insert(1..=50);
+    let last_commit = outbox.end_of_wal();
     relay.wait_state("waiting_for_topic", seconds(60));
     let (ready, said) = relay.readyz();
     assert!(!ready && said.contains(&outbox.topic) && said.to_lowercase().contains("authori"), "{said}");
     assert_eq!(outbox.arrived(), [0]);
-    assert!(!outbox.is_confirmed(&outbox.end_of_wal()));
+    let is_confirmed = outbox.is_confirmed(&last_commit);
+    assert!(!is_confirmed || outbox.sql.number("select count(*) from walpost.parked_messages") == 50);
     kafka.grant(&user, "Write", &outbox.topic);
     outbox.insert([51]);
     outbox.wait_arrived(&Vec::from_iter(0..=51));

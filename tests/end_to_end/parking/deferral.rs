@@ -71,6 +71,46 @@ fn other_topics_continue_and_the_late_topic_catches_up_under_load_slow() {
 }
 
 #[test]
+fn one_event_without_a_topic_does_not_hold_the_slot_of_a_quiet_outbox_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (setup, producer) in [("setup", "librdkafka"), ("setup --shards 2", "direct")] {
+        let (mut outbox, late) = with_missing_topic(&postgres);
+        outbox.set("KAFKA_PRODUCER", producer).run(setup);
+        let _relay = outbox.walpost("run").spawn();
+        add_late(&outbox, 1..=1);
+        let end = outbox.sql.value("select pg_current_wal_insert_lsn()");
+        let has_passed = format!(
+            "select bool_and(confirmed_flush_lsn >= '{end}') from pg_replication_slots where database = current_database()"
+        );
+        // A shard without rows confirms its position only after more WAL.
+        outbox.sql.grow_wal();
+        wait_for(seconds(30), "every slot to pass the event", || outbox.sql.is_true(&has_passed));
+        assert_eq!(outbox.sql.number(PARKED), 1);
+        Kafka::shared().create_topic(&late, 1, &[]);
+        assert_streamed(&late, 1);
+    }
+}
+
+#[test]
+fn a_graceful_stop_does_not_wait_for_a_missing_topic() {
+    let postgres = Postgres::start_major(MAJOR);
+    // With the second setting, nothing is deferred, and the row stays in the WAL.
+    for (on_poison, parked) in [("park", 1), ("skip", 0)] {
+        let (mut outbox, late) = with_missing_topic(&postgres);
+        let relay = outbox.set("ON_POISON", on_poison).set("SHUTDOWN_TIMEOUT", "10m").walpost("run").spawn();
+        add_late(&outbox, 1..=1);
+        relay.wait_published(1, seconds(40));
+        relay.stop();
+        assert_eq!(outbox.sql.number(PARKED), parked);
+        assert_eq!(relay.log().contains("there will be no duplicates"), parked == 1, "{}", relay.log());
+        Kafka::shared().create_topic(&late, 1, &[]);
+        outbox.catch_up();
+        assert_streamed(&late, 1);
+        assert_streamed(&outbox.name, 1);
+    }
+}
+
+#[test]
 fn a_run_until_caught_up_waits_for_the_topic_even_if_parking_is_full_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for max_rows in [1000, 150] {
