@@ -1,5 +1,6 @@
 //! Compares walpost with other relays, on the same servers and in turns. `make bench` runs the whole plan and updates
-//! the manual, and each measurement is also a subcommand. CONTRIBUTING.md lists the requirements.
+//! the manual, and each measurement is also a subcommand. docs/development/running-benchmarks.md lists the
+//! requirements.
 //!
 //! A `Spec` describes one measurement, and `plan` lists them. `runner` starts the servers and passes each measurement
 //! to `drain`, `steady`, `transaction` or `events`. `results` stores the figures, which `goals` and `report` present.
