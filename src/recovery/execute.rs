@@ -22,7 +22,7 @@ use crate::kafka::KafkaSink;
 use crate::operations::shards;
 use crate::operations::slot_admin::lock;
 use crate::relay::receipts::ReceiptPolicy;
-use crate::relay::resume_state::TAKEOVER_DELAY;
+use crate::relay::resume_state::ACQUISITION_DELAY;
 use crate::relay::session::KnownTables;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
@@ -91,7 +91,7 @@ impl Recovery<'_> {
         {
             return Ok(false);
         }
-        wait_for_previous_relay(plan, Instant::now() + TAKEOVER_DELAY).await;
+        wait_for_previous_relay(plan, Instant::now() + ACQUISITION_DELAY).await;
         let (mut publisher, _) = self.open(plan, Some(self.outbox)).await?;
         publisher.keep_receipts(&self.control, self.outbox, Vec::new()).await?;
         let tables = KnownTables::of(self.outbox, plan.tables().map(|rows| &rows.facts));

@@ -12,7 +12,7 @@ use crate::catalog::slot::{self, SlotFacts};
 use crate::failure::Fallible;
 use crate::operations::slot_admin::{CREATION_TIMEOUT, require_free, wait_for_creation};
 use crate::postgres::query;
-use crate::relay::resume_state::TAKEOVER_DELAY;
+use crate::relay::resume_state::ACQUISITION_DELAY;
 use crate::status::State;
 use crate::store::checkpoint::LastHolderState;
 use crate::table::reader::TableReader;
@@ -46,7 +46,7 @@ impl Recovery<'_> {
         progress: Option<Progress>,
         reader: &mut TableReader,
     ) -> Fallible<(Progress, Snapshots)> {
-        let quiet_until = Instant::now() + TAKEOVER_DELAY;
+        let quiet_until = Instant::now() + ACQUISITION_DELAY;
         let mut prepared = None;
         if let Some(mut progress) = progress {
             tracing::info!("slot {}: continuing the interrupted recovery", self.outbox.postgres.slot);
@@ -206,7 +206,7 @@ pub(super) async fn wait_for_previous_relay(plan: &RecoveryPlan, quiet_until: In
     if plan.checkpoint.state != LastHolderState::SignedOff && Instant::now() < quiet_until {
         tracing::info!(
             "waiting up to {} s for requests that the previous relay may have left in flight",
-            TAKEOVER_DELAY.as_secs()
+            ACQUISITION_DELAY.as_secs()
         );
         sleep_until(quiet_until).await;
     }

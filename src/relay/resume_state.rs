@@ -14,7 +14,7 @@ use crate::store::checkpoint::{Checkpoint, LastHolderState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.
-pub const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+pub const ACQUISITION_DELAY: Duration = Duration::from_secs(5);
 
 /// Remembers how far this process has read and confirmed, on which history of the WAL, and which later rows it has
 /// already delivered.
@@ -131,7 +131,7 @@ impl ResumeState {
         };
         // This must be decided before signing on, which replaces the previous holder in the checkpoint.
         if quiet && !injected_bug!(TakesOverAtOnce) {
-            self.quiet_until = Some(acquired.now + TAKEOVER_DELAY);
+            self.quiet_until = Some(acquired.now + ACQUISITION_DELAY);
         } else if injected_bug!(ForgetsTheWaitOnReconnect) {
             self.quiet_until = None;
         }

@@ -39,8 +39,8 @@ mod settings;
 
 pub const NAME: &str = "orders";
 /// These values match those of the real relay.
-const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
-const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
+const ACQUISITION_WITHIN: Duration = Duration::from_secs(10);
+const ACQUISITION_WAIT: Duration = Duration::from_secs(5);
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
 const BLOCKED_EVERY: Duration = Duration::from_secs(5);
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
@@ -346,12 +346,12 @@ impl RelayProcess {
         }
         let protocol = self.resume_state.protocol(&self.outbox);
         let socket = walsender::start(&self.world, self.number, from, protocol == PgoutputMode::Streaming);
-        timeout(TAKE_OVER_WITHIN, self.take_over(sql, socket, from, protocol))
+        timeout(ACQUISITION_WITHIN, self.acquire(sql, socket, from, protocol))
             .await
             .unwrap_or(Err(StartBlocked::Transient))
     }
 
-    async fn take_over(
+    async fn acquire(
         &mut self,
         sql: &SqlConnection,
         socket: DuplexStream,
@@ -391,7 +391,7 @@ impl RelayProcess {
         if checkpoint.is_some_and(|checkpoint| {
             checkpoint.state == LastHolderState::Streaming && checkpoint.holder != Some(holder.clone().into())
         }) {
-            self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
+            self.world.lock().relays[self.number as usize].must_wait_until = Some(now + ACQUISITION_WAIT);
         }
         self.maybe_fail()?;
         let (signing, inspected) = (holder.clone(), again.fingerprint.clone());

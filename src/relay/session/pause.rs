@@ -18,7 +18,7 @@ pub(super) enum ReadPause {
     /// The session has read every transaction that its goal includes.
     GoalReached,
     /// The slot's previous holder did not sign off, so its last requests get a few seconds to reach the brokers.
-    Takeover,
+    Acquisition,
     /// Postgres has announced a table, so the publication may have changed and omitted rows that later ones must not
     /// overtake. The pause lasts until the check has been answered, however long that takes.
     PublicationCheck,
@@ -50,7 +50,7 @@ impl ReadPause {
             | ReadPause::Stopped
             | ReadPause::Ending
             | ReadPause::GoalReached
-            | ReadPause::Takeover
+            | ReadPause::Acquisition
             | ReadPause::Visibility
             | ReadPause::ParkedRetries
             | ReadPause::Coalescing => None,
@@ -77,7 +77,7 @@ impl<S: Transport> Session<'_, S> {
             return Some(ReadPause::GoalReached);
         }
         if read_state.quiet_until.is_some() {
-            return Some(ReadPause::Takeover);
+            return Some(ReadPause::Acquisition);
         }
         if read_state.checking_since.is_some() {
             return Some(ReadPause::PublicationCheck);

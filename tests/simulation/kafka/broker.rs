@@ -221,7 +221,7 @@ impl WorldState {
         keep_newest(&mut known.batches, (request.first, last, offset), REMEMBERED_BATCHES);
         partition.records.extend(&request.records);
         self.check_partition_order(request);
-        self.check_takeover_order(request);
+        self.check_acquisition_order(request);
         let letters = self.is_dead_letter_topic(request.topic);
         let process = self.kafka.producers[request.producer].process;
         for record in &request.records {
@@ -269,7 +269,7 @@ impl WorldState {
     }
 
     /// Checks that a relay that takes over the slot has waited for the requests of the previous holder.
-    fn check_takeover_order(&mut self, request: &ProduceRequest) {
+    fn check_acquisition_order(&mut self, request: &ProduceRequest) {
         let process = self.kafka.producers[request.producer].process;
         let partition = &mut self.kafka.topics[request.topic].partitions[request.partition];
         let own = (request.session, process);

@@ -9,7 +9,7 @@ use walpost::catalog::history::auto_recovery::{self, RecoveryRefusal, Surroundin
 use walpost::status::State as RelayState;
 use walpost::units::Lsn;
 
-use super::{BLOCKED_EVERY, RelayProcess, STANDBY_EVERY, TAKE_OVER_WAIT};
+use super::{ACQUISITION_WAIT, BLOCKED_EVERY, RelayProcess, STANDBY_EVERY};
 use crate::failover::{Expectation, RestoredCopy};
 use crate::ledger::StoredRecordOrigin;
 use crate::log::{RowId, RowKind};
@@ -77,7 +77,7 @@ impl RelayProcess {
         self.step(sql, |it| it.postgres.holder.is_none().then(|| it.lose_slot(SlotCondition::Missing))).await?;
         let (consistent_point, rows) = self.step(sql, move |state| Some(state.create_slot(from))).await?;
         if old.state != LastHolderState::SignedOff {
-            self.world.pass(TAKE_OVER_WAIT).await;
+            self.world.pass(ACQUISITION_WAIT).await;
         }
         let missing_rows = self.step(sql, |state| Some(state.surroundings().missing_rows)).await?;
         Surroundings { missing_rows, ..surroundings }.check().map_err(Unfinished::Refused)?;

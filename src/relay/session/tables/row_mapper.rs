@@ -113,7 +113,7 @@ impl RowMapper {
 
     /// Handles a row that is no event.
     pub(crate) fn skip_foreign(&mut self, row: &Row, position: StreamPosition, publisher: &mut StreamPublisher) {
-        // See `store::held_tables`. Such a row gets no message id, because an event may have the same one.
+        // See `store::stranger_tables`. Such a row gets no message id, because an event may have the same one.
         if waits_with_table(row, position, publisher) {
             return publisher.park_with_table(row, position, None, ParkingCause::Waiting);
         }
