@@ -1,10 +1,14 @@
 //! Gives unit tests the values that the releases have stored, from `tests/fixtures/stored_state.txt`.
 
+use std::sync::LazyLock;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-const FIXTURES: &str = include_str!("../../tests/fixtures/stored_state.txt");
+static FIXTURES: LazyLock<String> = LazyLock::new(|| {
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/stored_state.txt")).unwrap()
+});
 
 /// One value that a release has stored.
 pub(crate) struct Released {
