@@ -95,7 +95,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     pub(crate) fn with_receipts(mut self, mut receipts: ReceiptIssuer) -> Self {
-        // The rows of a held table must not get the receipts of the outbox: see `store::held_tables`.
+        // The rows of a stranger must not get the receipts of the outbox: see `store::stranger_tables`.
         receipts.has_one_table &= !self.parking.queues.has_tables();
         self.window.receipts = receipts;
         self
