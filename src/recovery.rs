@@ -161,7 +161,7 @@ impl<'a> Recovery<'a> {
             TableReadingCommand::Recover
         });
         publisher.telemetry = self.kind.relay();
-        publisher.defers_topics = !self.kind.reads_all_rows() && self.schema.get().allows_gaps;
+        publisher.defers_topics = self.kind.defers_topics() && self.schema.get().allows_gaps;
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(self.outbox.settings(), None, false));

@@ -40,6 +40,9 @@ const REFUSAL_LASTS: (Duration, Duration) = (Duration::from_secs(30), Duration::
 /// The pause after a temporary failure doubles from the first value to the second.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
+/// While parking is full, the topics for which its messages wait are tried at this interval, or less often if that is slow.
+pub(super) const TOPICS_TRIED_EVERY: Duration = Duration::from_secs(5);
+
 /// Returns the hook for one relay.
 pub(crate) fn hook() -> Box<dyn RecoveryHook> {
     Box::new(AutomaticRecovery::default())
@@ -62,7 +65,27 @@ struct FailedAttempt {
     parked_changes: Option<ChangeCounts>,
 }
 
-fn is_parking_full(error: &Failure) -> bool {
+impl FailedAttempt {
+    /// Returns whether another attempt would end in the same way.
+    async fn stands(&mut self, recovery: &Recovery<'_>) -> Fallible<bool> {
+        let is_pausing = self.at.elapsed() < self.pause;
+        let Some(counts) = self.parked_changes else { return Ok(is_pausing) };
+        if parked::changes(&recovery.control).await? != Some(counts) {
+            return Ok(false);
+        }
+        if is_pausing {
+            return Ok(true);
+        }
+        // No relay streams, so nobody else publishes the messages that wait for a topic.
+        let began = Instant::now();
+        let has_space = recovery.make_space_to_park().await;
+        self.at = Instant::now();
+        self.pause = TOPICS_TRIED_EVERY.max(began.elapsed() * 2);
+        Ok(!has_space?)
+    }
+}
+
+pub(super) fn is_parking_full(error: &Failure) -> bool {
     matches!(error.cause(), Some(PublishError::ParkingFull(_)))
 }
 
@@ -135,14 +158,10 @@ impl AutomaticRecovery {
             return Ok(RecoveryOutcome::Pending(format!("slot {slot} needs a recovery, but is held by {holder}")));
         }
         self.last_failure.take_if(|failure| failure.epoch != checkpoint.epoch);
-        if let Some(failure) = &self.last_failure {
-            let stands = match failure.parked_changes {
-                Some(counts) => parked::changes(control).await? == Some(counts),
-                None => failure.at.elapsed() < failure.pause,
-            };
-            if stands {
-                return Ok(failure.outcome.clone());
-            }
+        if let Some(failure) = &mut self.last_failure
+            && failure.stands(&recovery).await?
+        {
+            return Ok(failure.outcome.clone());
         }
         let parked_changes = parked::changes(control).await?;
 
@@ -167,13 +186,15 @@ impl AutomaticRecovery {
             }
             Err(error) if !has_kafka => return Err(error),
             Err(error) => {
-                let pause = if error.kind().is_retryable() {
+                let parked_changes = if is_parking_full(&error) { parked_changes } else { None };
+                let pause = if parked_changes.is_some() {
+                    TOPICS_TRIED_EVERY
+                } else if error.kind().is_retryable() {
                     self.last_failure.as_ref().map_or(RETRY_AFTER.0, |last| (last.pause * 2).min(RETRY_AFTER.1))
                 } else {
                     (began.elapsed() * 20).clamp(REFUSAL_LASTS.0, REFUSAL_LASTS.1)
                 };
                 let outcome = outcome_of(&error);
-                let parked_changes = parked_changes.filter(|_| is_parking_full(&error));
                 self.last_failure =
                     Some(FailedAttempt { outcome, epoch: checkpoint.epoch, at: Instant::now(), pause, parked_changes });
                 // A permanent error must keep counting, because each attempt may publish the same rows again.

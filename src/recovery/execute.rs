@@ -82,10 +82,25 @@ impl Recovery<'_> {
         Ok(Work::Rows(Recovered { plan, tally, new_epoch }))
     }
 
+    /// Does only the step of [`Recovery::execute`] that publishes the parked messages whose topic accepts them again.
+    /// Returns whether another attempt can get further than one that parking has stopped.
+    pub(super) async fn make_space_to_park(&self) -> Fallible<bool> {
+        let slot = &self.outbox.postgres.slot;
+        if !parked::has_requests(&self.control, slot).await? {
+            return Ok(false);
+        }
+        lock(&self.control, slot, "recovered").await?;
+        let Work::Rows(plan) = self.plan().await? else { return Ok(true) };
+        let before = parked::size(&self.control, slot).await?;
+        self.carry_out_requests(&plan).await?;
+        Ok(parked::size(&self.control, slot).await?.messages < before.messages)
+    }
+
     /// Retries and discards parked messages as requested, which makes space for more. Returns whether there was a request.
     async fn carry_out_requests(&self, plan: &RecoveryPlan) -> Fallible<bool> {
         let slot = &plan.checkpoint.slot_name;
-        if self.kind.is_backfill()
+        // A late backfill runs beside a relay.
+        if matches!(self.kind, RecoveryKind::Backfill)
             || !self.schema.get().allows_gaps
             || !parked::has_requests(&self.control, slot).await?
         {
@@ -134,7 +149,9 @@ impl Recovery<'_> {
             publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
-        let stores_last_rows = plan.horizon.is_some() && self.schema.get().has_notes;
+        // Beside a running relay, an old row must not replace the last one.
+        let is_newest = plan.horizon.is_some() || plan.slot != SlotHandling::Leave;
+        let stores_last_rows = is_newest && self.schema.get().has_notes;
         let slot_position = progress.as_ref().map(Progress::slot_position).or(consistent_point);
         let publishing = async {
             for rewrites in 1.. {

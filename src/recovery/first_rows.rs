@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use tokio::time::sleep;
+
+use super::automatic::{TOPICS_TRIED_EVERY, is_parking_full};
 use super::{Recovery, RecoveryKind, Work, start_sink};
 use crate::catalog::{InspectedTable, columns};
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::table_list::RowRange;
-use crate::store::{checkpoint, new_tables, table_list};
+use crate::store::{checkpoint, new_tables, parked, table_list};
 use crate::table::recovery;
 use crate::units::counted;
 
@@ -35,6 +38,18 @@ pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[Inspecte
     if !is_needed {
         return Ok(());
     }
+    loop {
+        match attempt(outbox, rows).await {
+            Err(error) if is_parking_full(&error) && parked::has_requests(client, &outbox.postgres.slot).await? => {
+                tracing::warn!("the rows that preceded the slot are waiting, because {error}");
+                wait_for_space(outbox, rows).await?;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn attempt(outbox: &Outbox, rows: RowRange) -> Fallible {
     let mut backfill = Recovery::connect(outbox, RecoveryKind::FirstRows(rows)).await?;
     let mut sink = start_sink(outbox)?;
     backfill.identify_cluster(&mut sink, KAFKA_TIMEOUT).await?;
@@ -42,4 +57,16 @@ pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[Inspecte
         tracing::info!("walpost has published {} that preceded the slot", counted(published.tally.rows, "row"));
     }
     Ok(())
+}
+
+/// Waits until parked messages have reached their topic. An earlier attempt would only publish duplicates.
+async fn wait_for_space(outbox: &Outbox, rows: RowRange) -> Fallible {
+    loop {
+        sleep(TOPICS_TRIED_EVERY).await;
+        let backfill = Recovery::connect(outbox, RecoveryKind::FirstRows(rows)).await?;
+        let has_requests = parked::has_requests(&backfill.control, &outbox.postgres.slot).await?;
+        if !has_requests || backfill.make_space_to_park().await? {
+            return Ok(());
+        }
+    }
 }

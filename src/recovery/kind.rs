@@ -48,6 +48,16 @@ impl<'a> RecoveryKind<'a> {
         self.is_backfill() || matches!(self, RecoveryKind::Operator(choices) if choices.all_rows)
     }
 
+    /// Returns whether the records of a topic that rejects them are parked. An operator who publishes whole tables sees
+    /// the wait instead, and those rows might not fit.
+    pub(super) fn defers_topics(self) -> bool {
+        match self {
+            RecoveryKind::Operator(choices) => !choices.all_rows,
+            RecoveryKind::Automatic(_) | RecoveryKind::FirstRows(_) => true,
+            RecoveryKind::Backfill => false,
+        }
+    }
+
     pub(super) fn is_after_upgrade(self) -> bool {
         matches!(self, RecoveryKind::Operator(choices) if choices.after_pg_upgrade)
     }

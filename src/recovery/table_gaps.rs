@@ -26,6 +26,7 @@ use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::{self, RowRange};
 use crate::store::{interval, stranger_tables};
 use crate::table::joining;
+use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
 use crate::units::counted;
@@ -218,6 +219,11 @@ impl Recovery<'_> {
         let policy = ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref()).await?;
         policy.require_receipts();
         publisher.keep_receipts(&self.control, &rows.table, vec![Arc::new(policy)]).await?;
+        // Without a last row, the next recovery would attribute the cleanup of these rows to another program.
+        let last_row = LastRowWatch::new(&rows.table, &rows.facts);
+        if last_row.read(&self.control).await?.is_null() {
+            publisher.last_row = Some(last_row);
+        }
         let mut source = rows.open(&mut publisher, reader, Some(streamed)).await?;
         rows.note_shortcut(&self.control).await?;
 

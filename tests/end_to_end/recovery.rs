@@ -5,6 +5,8 @@ mod former_tables;
 mod histories;
 mod inserted_by;
 mod many_tables;
+mod missing_topic;
+mod pruned_first_rows;
 mod not_repeated;
 mod readable_slot;
 mod deleted_rows;
