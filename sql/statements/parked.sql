@@ -1,21 +1,22 @@
 -- name: groups
--- Summarizes the messages of a slot by topic and key. $1 slot, $2 system identifier, $3 the slot's epoch. The position of
--- the first message is null if it belongs to another server's WAL, and therefore precedes every streamed row. Two more
--- columns tell whether `advance_epoch` and `misrouted` have anything to find. The last two tell whether the group only
--- waits for its topic, and where it ends.
-SELECT topic, key,
-       CASE WHEN bool_and(system_identifier = $2::text) THEN min(commit_lsn)::text END,
-       CASE WHEN bool_and(system_identifier = $2::text)
-            THEN (array_agg(ordinal ORDER BY commit_lsn, ordinal))[1] END,
-       count(*), sum(value_bytes)::int8,
-       bool_or(system_identifier = $2::text AND epoch < $3::int8),
-       bool_or(reason = 'route'),
-       bool_or(is_deferred) AND (coalesce(key, '') = '' OR bool_and(state <> 'parked' AND attempts = 0 AND reason = 'route')),
-       (max(commit_lsn) FILTER (WHERE is_deferred AND system_identifier = $2::text))::text
-FROM walpost.parked_messages,
-     LATERAL (SELECT (reason = 'route' AND state = 'retry' AND right(row::text, 17) = ',"deferred":true}') IS TRUE) m (is_deferred)
+-- Lists what the queues of a slot are built from, in one row for each message. The client groups them, because sorting
+-- them here would take many times as long. $1 slot, $2 system identifier, $3 the slot's epoch. The position is null if
+-- it belongs to another server's WAL, and therefore precedes every streamed row. The other columns are the size, whether
+-- `advance_epoch` would change the message, whether it is deferred, and whether it has only ever waited for its topic.
+SELECT topic, key, CASE WHEN system_identifier = $2::text THEN commit_lsn::text END, ordinal, value_bytes,
+       system_identifier = $2::text AND epoch < $3::int8,
+       (reason = 'route' AND state = 'retry' AND right(row::text, 17) = ',"deferred":true}') IS TRUE,
+       state <> 'parked' AND attempts = 0 AND reason = 'route'
+FROM walpost.parked_messages
 WHERE slot_name = $1::text
-GROUP BY topic, key
+
+-- name: refusing_topics
+-- Lists the topics whose messages were parked because the topic rejected every record. $1 slot.
+SELECT DISTINCT topic FROM walpost.parked_messages WHERE slot_name = $1::text AND reason = 'route' AND topic IS NOT NULL
+
+-- name: file_size
+-- Returns the size of the table in bytes, without its large values and its indexes.
+SELECT coalesce(pg_relation_size(to_regclass('walpost.parked_messages')), 0)
 
 -- name: size
 -- Returns the number and the size of the parked messages. $1 slot.
@@ -75,34 +76,39 @@ SELECT pg_current_wal_flush_lsn()::text
 -- Finds the messages that the relay may process, which are those ahead of the first undecided message in their queue.
 -- The oldest come first, and messages from another server's WAL precede those of this one. $1 slot, $2 system
 -- identifier. Unless $3 is true, it reads only the queues that have a request, and those with the topics $4 and the keys
--- $5. The messages of the topics $6 can only be discarded. Returns the ids, a number for the queue of each, and the
--- position of the last message.
+-- $5. The messages of the topics $6 can only be discarded, so only their queues with such a request are read. Returns the
+-- ids, a number for the queue of each, the position of the last message, and how many messages were examined. The
+-- limit, which the caller can replace, keeps the sort small. It is harmless because no message blocks an earlier one.
 WITH own AS NOT MATERIALIZED (
-    SELECT id, topic, key, state, system_identifier = $2::text AS is_current, commit_lsn, ordinal,
-           (topic IS NOT NULL AND length(key) > 0) IS TRUE AS has_queue,
-           (state <> 'discard' AND topic = ANY ($6::text[])) IS TRUE AS is_skipped
+    SELECT id, topic, key, state, system_identifier, system_identifier = $2::text AS is_current, commit_lsn, ordinal,
+           (topic IS NOT NULL AND length(key) > 0) IS TRUE AS has_queue, (topic = ANY ($6::text[])) IS TRUE AS is_awaited
     FROM walpost.parked_messages WHERE slot_name = $1::text
 ), requested AS (
-    SELECT * FROM own WHERE NOT $3::bool AND state IN ('retry', 'discard') AND NOT is_skipped
+    SELECT * FROM own
+    WHERE state IN ('retry', 'discard') AND (NOT $3::bool OR cardinality($6::text[]) > 0)
+      AND CASE WHEN is_awaited THEN state = 'discard' ELSE NOT $3::bool END
 ), searched AS (
-    SELECT * FROM own WHERE $3::bool
+    SELECT * FROM own WHERE $3::bool AND NOT is_awaited AND (system_identifier < $2::text OR system_identifier > $2::text)
+    UNION ALL
+    (SELECT * FROM own WHERE $3::bool AND NOT is_awaited AND is_current ORDER BY commit_lsn, ordinal, id LIMIT 20000)
     UNION ALL
     SELECT * FROM requested WHERE NOT has_queue
     UNION ALL
     SELECT m.*
-    FROM (SELECT topic, key FROM requested WHERE has_queue UNION SELECT * FROM unnest($4::text[], $5::bytea[])) q,
+    FROM (SELECT topic, key FROM requested WHERE has_queue
+          UNION SELECT * FROM unnest($4::text[], $5::bytea[]) WHERE NOT $3::bool) q,
          LATERAL (SELECT * FROM own WHERE topic = q.topic AND md5(key) = md5(q.key) AND key = q.key OFFSET 0) m
-    WHERE NOT $3::bool
 ), placed AS (
     SELECT id, is_current, commit_lsn, ordinal, first_value(id) OVER queue AS queue,
-           bool_or(state = 'parked' OR is_skipped) OVER queue AS is_blocked
+           bool_or(state = 'parked' OR (is_awaited AND state <> 'discard')) OVER queue AS is_blocked
     FROM searched
     WINDOW queue AS (PARTITION BY topic, key, CASE WHEN NOT has_queue THEN id END ORDER BY is_current, commit_lsn, ordinal, id)
 )
 SELECT array_agg(id ORDER BY is_current, commit_lsn, ordinal, id), array_agg(queue ORDER BY is_current, commit_lsn, ordinal, id),
        max(commit_lsn) FILTER (WHERE is_current)::text,
-       (array_agg(ordinal ORDER BY is_current DESC, commit_lsn DESC, ordinal DESC))[1]
-FROM placed WHERE NOT is_blocked HAVING count(*) > 0
+       (array_agg(ordinal ORDER BY is_current DESC, commit_lsn DESC, ordinal DESC))[1],
+       (SELECT count(*) FROM placed)
+FROM placed WHERE NOT is_blocked
 
 -- name: batch
 -- Reads messages in the order of their ids in $2, and omits those that are undecided. $1 slot, $3 the maximum size of the

@@ -44,7 +44,7 @@ use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, State, Telemetry};
 use crate::store::checkpoint::{self};
-use crate::store::parked::{Rerouting, left_behind};
+use crate::store::parked::{self, Rerouting, left_behind};
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
@@ -70,8 +70,8 @@ use checks::{check_settings, wait_until_released};
 
 /// The name of the connection in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
-/// The time limit for acquiring the checkpoint. The stream gets no status updates until then, so the limit is below
-/// the server's timeout. It also keeps a wait for a lock from looking like a slow start.
+/// The time limit for acquiring the checkpoint. It keeps a wait for a lock from looking like a slow start. The
+/// size of `walpost.parked_messages` adds to it.
 const ACQUISITION_WITHIN: Duration = Duration::from_secs(10);
 /// The time that each table adds to that limit.
 const ACQUISITION_PER_TABLE: Duration = Duration::from_millis(20);
@@ -104,6 +104,8 @@ pub(crate) struct SessionStarter {
     predates_publication: bool,
     /// The progress of moving the parked messages to the queues that the settings assign to them.
     rerouting: Rerouting,
+    /// The time that the parked messages may add to the current start.
+    parked_scan_time: Duration,
     /// The server version that was last seen, such as `170005`.
     version: Option<u32>,
     /// The slot at the last inspection. The outer value is None if there was no inspection since it was taken.
@@ -174,6 +176,7 @@ impl SessionStarter {
             warned: HashSet::new(),
             predates_publication: false,
             rerouting: Rerouting::default(),
+            parked_scan_time: Duration::ZERO,
             version: None,
             slot_facts: None,
             topic_gate: None,
@@ -280,6 +283,8 @@ impl SessionStarter {
             left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
         }
 
+        // A role that may not use the table cannot have parked anything.
+        self.parked_scan_time = parked::scan_time(&control).await.unwrap_or_default();
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
         replication.ask_for_messages(self.outbox.messages.prefix.is_some());
         let protocol = self.resume_state.protocol(&self.outbox);
@@ -300,7 +305,7 @@ impl SessionStarter {
             stream => stream?,
         };
 
-        let limit = ACQUISITION_WITHIN + ACQUISITION_PER_TABLE * tables.len() as u32;
+        let limit = ACQUISITION_WITHIN + ACQUISITION_PER_TABLE * tables.len() as u32 + self.parked_scan_time;
         drop(tables);
         let rerouted = self.rerouting.position();
         let acquiring = async {

@@ -20,9 +20,11 @@ mod misrouted;
 mod outbox_rows;
 pub(crate) mod outcomes;
 pub(crate) mod recognition;
+mod scans;
 mod watch;
 
 pub use loading::Rerouting;
+pub(crate) use scans::{scan_time, within_scan};
 pub use watch::{ChangeCounts, RequestWatch, changes};
 
 /// The first version of the schema `walpost` that has this table.

@@ -164,14 +164,22 @@ impl ParkedQueues {
         messages: u64,
         bytes: u64,
     ) -> ParkedQueues {
-        let heads: HashMap<OrderingScope, Option<StreamPosition>> = heads.into_iter().collect();
-        ParkedQueues {
-            tables: heads.keys().filter(|scope| scope.is_table()).count(),
-            heads,
-            messages,
-            bytes,
-            ..ParkedQueues::default()
+        let mut queues = ParkedQueues { messages, bytes, ..ParkedQueues::default() };
+        for (scope, head) in heads {
+            queues.load_head(scope, head);
         }
+        queues
+    }
+
+    /// Reserves space for this number of queues, because a growing map needs half as much memory again.
+    pub(super) fn with_capacity(queues: usize) -> ParkedQueues {
+        ParkedQueues { heads: HashMap::with_capacity(queues), ..ParkedQueues::default() }
+    }
+
+    /// Adds a stored queue with the position of its first message.
+    pub(super) fn load_head(&mut self, scope: OrderingScope, head: Option<StreamPosition>) {
+        self.tables += usize::from(scope.is_table());
+        self.heads.insert(scope, head);
     }
 
     pub fn is_empty(&self) -> bool {

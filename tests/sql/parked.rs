@@ -297,3 +297,48 @@ async fn later_batches_of_a_queue_wait_behind_a_message_that_is_parked_meanwhile
     }
     database.clean_up().await;
 }
+
+/// A search examines only the oldest 20,000 messages at first.
+#[tokio::test]
+async fn requests_are_found_behind_more_messages_than_one_search_examines() {
+    let database = TestDatabase::new("long_search").await;
+    let (store, client) = (store(&database).await, &database.client);
+    let insert = format!(
+        "INSERT INTO walpost.parked_messages (
+             slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, headers, value_bytes, state,
+             reason, error)
+         SELECT '{}', '{}', 7, '0/64', n, n, CASE WHEN n <= 20100 THEN 'first' ELSE 'last' END, n::text::bytea, '[]', 0,
+                'retry', 'route', ''
+         FROM generate_series(1, 20103) n",
+        store.slot, store.system_identifier
+    );
+    client.batch_execute(&insert).await.unwrap();
+    let ordinals =
+        |batch: &[parked::ActionableMessage]| Vec::from_iter(batch.iter().map(|found| found.position.ordinal));
+
+    // The messages of an awaited topic do not count, and only those that are to be discarded are found.
+    client.batch_execute("UPDATE walpost.parked_messages SET state = 'discard' WHERE ordinal = 20050").await.unwrap();
+    let mut watch = parked::RequestWatch::default();
+    watch.skip(&["first".to_owned()]);
+    assert_eq!(ordinals(&watch.resolved(client, &store).await.unwrap()), [20050, 20101, 20102, 20103]);
+
+    // Undecided messages do not hide the requests behind them.
+    let set_state = |state| format!("UPDATE walpost.parked_messages SET state = '{state}' WHERE topic = 'first'");
+    client.batch_execute(&set_state("parked")).await.unwrap();
+    let mut watch = parked::RequestWatch::default();
+    assert_eq!(ordinals(&watch.resolved(client, &store).await.unwrap()), [20101, 20102, 20103]);
+
+    client.batch_execute(&set_state("retry")).await.unwrap();
+    let mut watch = parked::RequestWatch::default();
+    let mut found = Vec::new();
+    while let batch = watch.resolved(client, &store).await.unwrap()
+        && !batch.is_empty()
+    {
+        found.extend(ordinals(&batch));
+        let done = batch.iter().map(|message| message.id).collect();
+        let outcome = RetryBatchResults { done, ..RetryBatchResults::default() };
+        watch.on_settled(&outcome, &store.settle(client, &outcome, None).await.unwrap().1);
+    }
+    assert_eq!(found, Vec::from_iter(1..=20103));
+    database.clean_up().await;
+}

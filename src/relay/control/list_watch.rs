@@ -14,6 +14,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::status::State;
 use crate::store::definition;
 use crate::store::gaps::{self, Gap};
+use crate::store::parked::within_scan;
 use crate::store::table_list::Watches;
 use crate::units::Lsn;
 
@@ -66,7 +67,7 @@ impl ListWatch {
             return Ok(false);
         };
         self.gap_checks = self.gap_checks.saturating_sub(1);
-        let open = gaps::list(session, &self.outbox.postgres.slot).await?;
+        let open = within_scan(session, gaps::list(session, &self.outbox.postgres.slot)).await?;
         let tables: HashSet<u32> = known.iter().map(|gap| gap.details.table_oid).collect();
         let has_new = open.iter().any(|gap| !tables.contains(&gap.details.table_oid));
         *known = open;

@@ -153,7 +153,7 @@ impl ControlDatabase for PostgresControl {
 
     async fn resolved(&mut self, session: &SqlSession, skipped_topics: &[String]) -> Answer<Vec<ActionableMessage>> {
         self.parked_requests.skip(skipped_topics);
-        Ok(within(self.parked_requests.resolved(session, parked_store(&self.context))).await?)
+        Ok(self.parked_requests.resolved(session, parked_store(&self.context)).await?)
     }
 
     async fn settle(
@@ -169,7 +169,7 @@ impl ControlDatabase for PostgresControl {
 
     async fn parked_size(&self, session: &SqlSession) -> Answer<ParkedSize> {
         match &self.context.parked {
-            Some(store) => Ok(within(parked::size(session, &store.slot)).await?),
+            Some(store) => Ok(parked::within_scan(session, parked::size(session, &store.slot)).await?),
             None => Ok(ParkedSize::default()),
         }
     }
@@ -205,7 +205,7 @@ impl ControlDatabase for PostgresControl {
                 notes.update(&change.outbox, &changed);
                 news.change = Some(change);
             }
-            match within(list.has_new_gap(session)).await {
+            match list.has_new_gap(session).await {
                 Ok(false) => news.problem = list.problem(),
                 Ok(true) => {
                     let reason = "a table was added to the publication, and its earlier rows come first";

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::blocked::{RETRIES, transient};
+use super::queues::SlowStart;
 use super::{SessionStarter, StartBlocked, StartPlan};
 use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{self, Inspection, TableFacts, synchronous};
@@ -33,7 +34,7 @@ impl SessionStarter {
     pub(super) async fn begin(
         &mut self,
         control: SqlSession,
-        stream: Stream,
+        mut stream: Stream,
         protocol: PgoutputMode,
         mut plan: StartPlan,
         kafka_cluster: Option<&str>,
@@ -49,7 +50,9 @@ impl SessionStarter {
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
         let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
 
-        let (stores, queues) = self.open_stores(&control, &plan, &tables, epoch).await?;
+        let slow_start = SlowStart::of(self);
+        let opening = self.open_stores(&control, &plan, &tables, epoch);
+        let (stores, queues) = slow_start.during(opening, &mut stream).await?;
         let issuer =
             stores.receipts.as_ref().map(|store| ReceiptIssuer::new(&self.outbox, store, stores.policies.clone()));
         let recorded = plan.inspection.recorded.clone();

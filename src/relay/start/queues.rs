@@ -1,10 +1,49 @@
 //! Loads the parked messages when a session begins.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
 use super::{SessionStarter, StartWarning};
+use crate::postgres::replication::protocol::StandbyStatusUpdate;
+use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Client, ErrorKind, QueryError, grants_command};
 use crate::relay::session::KnownTables;
+use crate::status::{State, Telemetry};
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::ParkedQueues;
+use crate::units::Lsn;
+
+const STATUS_EVERY: Duration = Duration::from_secs(1);
+
+/// Keeps the slot, and reports the cause, while many parked messages delay the start.
+pub(super) struct SlowStart {
+    telemetry: Arc<Telemetry>,
+    has_many_messages: bool,
+}
+
+impl SlowStart {
+    pub(super) fn of(starter: &SessionStarter) -> SlowStart {
+        SlowStart { telemetry: starter.telemetry.clone(), has_many_messages: !starter.parked_scan_time.is_zero() }
+    }
+
+    pub(super) async fn during<T>(self, work: impl Future<Output = T>, stream: &mut Stream) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Ok(done) = timeout(STATUS_EVERY, &mut work).await {
+                return done;
+            }
+            // This update confirms nothing. If it fails, the session finds the stream closed.
+            let _ = stream.send_status(&StandbyStatusUpdate::new(stream.received(), Lsn::INVALID)).await;
+            if self.has_many_messages {
+                let reason = "walpost is reading the parked messages, because it must know which keys they block";
+                let remedy = "no action is needed, because new rows are published as soon as that is done";
+                self.telemetry.set_state(State::Starting, reason, remedy);
+            }
+        }
+    }
+}
 
 impl SessionStarter {
     /// Loads the parked queues. Returns None if `walpost.parked_messages` is missing or the role may not use it.

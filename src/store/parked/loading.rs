@@ -1,8 +1,10 @@
 //! Loads the queues of a slot, and first moves the messages to which the current settings give another topic or key.
-//! The statement that finds the queues also tells whether their topics or epochs need attention.
 
-use std::collections::BTreeSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use tokio_postgres::{Client, Row};
 
 use super::misrouted::TopicCorrection;
@@ -13,7 +15,7 @@ use crate::config::Outbox;
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::Relation;
-use crate::postgres::query::{FromRow, Params};
+use crate::postgres::query::{Params, typed};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkedRow, StreamPosition, reroute};
 use crate::units::Lsn;
@@ -23,8 +25,6 @@ pub struct LoadedQueues {
     pub queues: ParkedQueues,
     /// Whether [`ParkedStore::advance_epoch`] would change a message.
     pub has_earlier_epoch: bool,
-    /// The topics whose messages were parked because the topic rejected every record.
-    refusing_topics: Vec<String>,
 }
 
 /// The progress of [`ParkedStore::load_rerouted`], from which a later call resumes.
@@ -42,57 +42,88 @@ impl Rerouting {
     }
 }
 
-/// The messages that have one topic and key, either of which can be missing.
-struct MessageGroup {
-    topic: Option<String>,
-    key: Option<Vec<u8>>,
-    head: Option<StreamPosition>,
+/// The parked messages of a slot, grouped by topic and key as they are read.
+#[derive(Default)]
+struct MessageGroups {
+    /// The messages of a topic that have no key form a group with an empty key.
+    groups: HashMap<OrderingScope, MessageGroup>,
+    topics: HashSet<Arc<str>>,
     messages: u64,
     bytes: u64,
     has_earlier_epoch: bool,
-    is_refused: bool,
-    is_deferred: bool,
-    deferred_to: Option<Lsn>,
 }
 
-impl FromRow for MessageGroup {
-    fn from_row(row: &Row) -> Result<Self, SqlError> {
-        Ok(MessageGroup {
-            topic: row.try_get(0)?,
-            key: row.try_get(1)?,
-            head: row.try_get::<_, Option<Lsn>>(2)?.zip(row.try_get(3)?).map(position),
-            messages: unsigned(row, 4)?,
-            bytes: unsigned(row, 5)?,
-            has_earlier_epoch: row.try_get(6)?,
-            is_refused: row.try_get(7)?,
-            is_deferred: row.try_get(8)?,
-            deferred_to: row.try_get(9)?,
-        })
+struct MessageGroup {
+    /// The position of the first message, or None if that belongs to another server's WAL.
+    head: Option<StreamPosition>,
+    has_deferred: bool,
+    /// Whether all messages have only ever waited for their topic, so that none needs an operator.
+    only_waits: bool,
+    /// The commit of the last deferred message in this server's WAL, or [`Lsn::INVALID`].
+    deferred_to: Lsn,
+}
+
+impl MessageGroups {
+    /// Adds a row of the statement `groups`.
+    fn add(&mut self, row: &Row) -> Result<(), SqlError> {
+        self.messages += 1;
+        self.bytes += unsigned(row, 4)?;
+        self.has_earlier_epoch |= row.try_get::<_, bool>(5)?;
+        let Some(topic) = row.try_get::<_, Option<&str>>(0)? else { return Ok(()) };
+        let key = Bytes::copy_from_slice(row.try_get::<_, Option<&[u8]>>(1)?.unwrap_or_default());
+        let scope = OrderingScope { topic: self.shared_name(topic), key };
+        let at = row.try_get::<_, Option<Lsn>>(2)?.zip(row.try_get(3)?).map(position);
+        let is_deferred: bool = row.try_get(6)?;
+        let new_group = MessageGroup { head: at, has_deferred: false, only_waits: true, deferred_to: Lsn::INVALID };
+        let group = self.groups.entry(scope).or_insert(new_group);
+        group.head = group.head.min(at);
+        group.has_deferred |= is_deferred;
+        group.only_waits &= row.try_get::<_, bool>(7)?;
+        if is_deferred && let Some(at) = at {
+            group.deferred_to = group.deferred_to.max(at.commit_lsn);
+        }
+        Ok(())
+    }
+
+    fn shared_name(&mut self, topic: &str) -> Arc<str> {
+        if let Some(name) = self.topics.get(topic) {
+            return name.clone();
+        }
+        let name: Arc<str> = topic.into();
+        self.topics.insert(name.clone());
+        name
+    }
+
+    fn into_queues(self) -> LoadedQueues {
+        let mut queues = ParkedQueues::with_capacity(self.groups.len());
+        queues.resize(self.messages, self.bytes);
+        for (scope, group) in self.groups {
+            // Messages without a key do not block each other.
+            let is_free = group.only_waits || scope.key.is_empty();
+            if group.has_deferred && is_free {
+                let last = Some(group.deferred_to).filter(|lsn| *lsn != Lsn::INVALID);
+                queues.load_deferred(scope.topic.clone(), group.head, last);
+            }
+            if !scope.key.is_empty() {
+                queues.load_head(scope, group.head);
+            }
+        }
+        LoadedQueues { queues, has_earlier_epoch: self.has_earlier_epoch }
     }
 }
 
 impl ParkedStore {
     /// Loads the queues as they are stored.
     pub async fn load(&self, client: &Client) -> Result<LoadedQueues, QueryError> {
+        let table = read(client);
         let params: Params<'_> = &[&self.slot, &self.system_identifier, &self.epoch];
-        let groups: Vec<MessageGroup> = read(client).all(statement!(parked, groups), params).await?;
-        let refused = groups.iter().filter(|group| group.is_refused).filter_map(|group| group.topic.as_ref());
-        let refusing_topics = BTreeSet::from_iter(refused).into_iter().cloned().collect();
-        let has_earlier_epoch = groups.iter().any(|group| group.has_earlier_epoch);
-        let messages = groups.iter().map(|group| group.messages).sum();
-        let bytes = groups.iter().map(|group| group.bytes).sum();
-        let heads = groups.iter().filter_map(|MessageGroup { topic, key, head, .. }| {
-            Some((scope((topic.clone()?, key.clone().filter(|key| !key.is_empty())?)), *head))
-        });
-        let mut queues = ParkedQueues::new(heads, messages, bytes);
-        for group in groups {
-            if group.is_deferred
-                && let Some(topic) = group.topic
-            {
-                queues.load_deferred(topic.into(), group.head, group.deferred_to);
-            }
+        let rows = client.query_typed_raw(statement!(parked, groups), typed(params)).await;
+        let mut rows = std::pin::pin!(rows.map_err(|error| table.failed(error))?);
+        let mut groups = MessageGroups::default();
+        while let Some(row) = rows.try_next().await.map_err(|error| table.failed(error))? {
+            groups.add(&row).map_err(|error| table.unreadable(error))?;
         }
-        Ok(LoadedQueues { queues, has_earlier_epoch, refusing_topics })
+        Ok(groups.into_queues())
     }
 
     /// Moves messages into the queues that `outbox` gives them, and loads the queues. This must happen before newer rows
@@ -108,12 +139,10 @@ impl ParkedStore {
         let Ok(mut router) = Router::new(outbox) else { return self.load(client).await };
         let scope_of = reroute::ordering_scopes(outbox, &mut router, &called);
         self.place(client, &mut progress.placed, scope_of).await?;
-        let loaded = self.load(client).await?;
-        if loaded.refusing_topics.is_empty() {
-            return Ok(loaded);
+        let refusing: Vec<String> = read(client).all(statement!(parked, refusing_topics), &[&self.slot]).await?;
+        if !refusing.is_empty() {
+            self.correct_topics(client, &refusing, &mut progress.topics, outbox, &mut router, called).await?;
         }
-        self.correct_topics(client, &loaded.refusing_topics, &mut progress.topics, outbox, &mut router, called).await?;
-        // Even if this call has moved nothing, the late statement of an abandoned connection may have done so.
         self.load(client).await
     }
 

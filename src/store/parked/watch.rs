@@ -1,24 +1,28 @@
 //! Finds the parked messages that the relay may publish or discard. It reads only the queues that can have changed, and
-//! one search yields all batches of a long queue.
+//! one search yields many batches of a long queue.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_postgres::Client;
+use tokio_postgres::{Client, Row};
 
 use super::{
     ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BY_INDEX, ParkedAction, ParkedStore, RetryBatchResults, in_table,
-    position, read,
+    position, read, within_scan,
 };
-use crate::postgres::QueryError;
-use crate::postgres::query::{FromRow, Params};
+use crate::postgres::query::{FromRow, Params, within};
+use crate::postgres::{QueryError, SqlError};
+use crate::sql::fill;
 use crate::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
 use crate::units::Lsn;
 
 /// Statistics can be lost, so all queues are searched at this interval regardless.
 const SEARCH_EVERY: Duration = Duration::from_secs(300);
+
+/// The limit in the statement `actionable`.
+const OLDEST_MESSAGES: i64 = 20_000;
 
 /// The messages that this process has deleted. Its shards share the table, and therefore its statistics.
 static OWN_DELETIONS: AtomicI64 = AtomicI64::new(0);
@@ -49,6 +53,8 @@ pub struct RequestWatch {
     searched: Option<ChangeCounts>,
     /// The deletions by other processes before the last complete search. A further one can have opened any queue.
     other_deletions: i64,
+    /// The updates before the last search.
+    updates: i64,
     /// The queues that may be open without a request.
     changed: HashSet<OrderingScope>,
     /// The queues to which this relay has added since it last worked on them. Adding more changes nothing.
@@ -86,7 +92,7 @@ impl RequestWatch {
                 return Ok(Vec::new());
             }
             let batch: Vec<ActionableMessage> =
-                by_index(client, statement!(parked, batch), &[&store.slot, &ids, &BATCH_BYTES]).await?;
+                within(by_index(client, statement!(parked, batch), &[&store.slot, &ids, &BATCH_BYTES])).await?;
             if !batch.is_empty() && batch.iter().zip(ids).all(|(message, id)| message.id == id) {
                 break batch;
             }
@@ -95,31 +101,42 @@ impl RequestWatch {
         };
         in_table::shorten(&mut messages);
         for message in messages.iter_mut().filter(|message| message.resolution == ParkedAction::Publish) {
-            in_table::complete(client, message).await?;
+            within(in_table::complete(client, message)).await?;
         }
         Ok(messages)
     }
 
     async fn search(&mut self, client: &Client, store: &ParkedStore) -> Result<(), QueryError> {
-        let counts = changes(client).await?;
+        let counts = within(changes(client)).await?;
         let other_deletions = counts.map(|counts| counts.deleted - OWN_DELETIONS.load(Ordering::Relaxed));
-        let is_complete = self.complete_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY)
-            || other_deletions.is_none_or(|now| now > self.other_deletions);
+        let updates = counts.map_or(0, |counts| counts.updated);
+        let is_due = self.complete_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY);
+        let has_other_deletions = other_deletions.is_none_or(|now| now > self.other_deletions);
+        // Looking up the queue of each request would take longer than reading the oldest messages.
+        let has_many_requests = updates - self.updates > OLDEST_MESSAGES;
+        let is_complete = is_due || has_other_deletions || has_many_requests;
         if !is_complete && counts == self.searched && self.changed.is_empty() {
             return Ok(());
         }
         let (topics, keys): (Vec<&str>, Vec<&[u8]>) = self.changed.iter().map(|it| (&*it.topic, &*it.key)).unzip();
         let params: Params<'_> =
             &[&store.slot, &store.system_identifier, &is_complete, &topics, &keys, &self.skipped_topics];
-        let found =
-            by_index::<(Vec<i64>, Vec<i64>, Option<Lsn>, Option<i64>)>(client, statement!(parked, actionable), params);
-        let (ids, queues, lsn, ordinal) = found.await?.pop().unwrap_or_default();
-        self.found = ids.into_iter().zip(queues).collect();
-        self.found_to = lsn.zip(ordinal).map(position);
+        let statement = statement!(parked, actionable);
+        let mut found = SearchResult::of(client, statement, params).await?;
+        let mut has_more = is_complete && found.examined >= OLDEST_MESSAGES;
+        if has_more && found.messages.len() < BATCH_MESSAGES as usize {
+            // Most of the oldest messages are blocked, so the limit would hide the others.
+            let unlimited = fill(statement, &[(&OLDEST_MESSAGES.to_string(), "ALL")]);
+            found = SearchResult::of(client, &unlimited, params).await?;
+            has_more = false;
+        }
+        self.found = found.messages;
+        self.found_to = found.last;
         self.searched = counts;
+        self.updates = updates;
         self.changed.clear();
         if is_complete {
-            self.complete_at = Some(Instant::now());
+            self.complete_at = if has_more { None } else { Some(Instant::now()) };
             self.other_deletions = other_deletions.unwrap_or(0);
             self.extended.clear();
         }
@@ -174,6 +191,32 @@ impl RequestWatch {
                 _ => {}
             }
         }
+    }
+}
+
+/// The result of the statement `actionable`.
+#[derive(Default)]
+struct SearchResult {
+    messages: VecDeque<(i64, i64)>,
+    last: Option<StreamPosition>,
+    examined: i64,
+}
+
+impl SearchResult {
+    async fn of(client: &Client, statement: &str, params: Params<'_>) -> Result<SearchResult, QueryError> {
+        Ok(within_scan(client, by_index(client, statement, params)).await?.pop().unwrap_or_default())
+    }
+}
+
+impl FromRow for SearchResult {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        let ids: Option<Vec<i64>> = row.try_get(0)?;
+        let queues: Option<Vec<i64>> = row.try_get(1)?;
+        Ok(SearchResult {
+            messages: ids.unwrap_or_default().into_iter().zip(queues.unwrap_or_default()).collect(),
+            last: row.try_get::<_, Option<Lsn>>(2)?.zip(row.try_get(3)?).map(position),
+            examined: row.try_get(4)?,
+        })
     }
 }
 
