@@ -22,17 +22,18 @@ fn a_shard_finds_its_unacknowledged_records_behind_the_older_rows_of_another_sha
 
     // The broker stores the next records, but its acknowledgement never arrives.
     proxies().for_each(|proxy| proxy.delay(seconds(5)));
-    insert(401..=420);
+    insert(401..=500);
     wait_for(seconds(60), "the unacknowledged records", || kafka.count(&[&outbox.topic]) > older);
     proxies().for_each(Proxy::freeze);
     outbox.fixture.walpost("run --shard 1 --until-caught-up").succeeds(seconds(60));
-    failing.wait_log("restarts the Kafka producer", seconds(90));
+    // The broker rejects the repeated batch before it can recognize it as a duplicate, so the producer fails.
+    kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "700")]);
     proxies().for_each(Proxy::cut);
     proxies().for_each(Proxy::resume);
 
     wait_for(seconds(90), "the first shard to settle its rows", || failing.status()["in_flight"]["messages"] == 0);
     let mut arrived = outbox.arrived();
     arrived.sort_unstable();
-    assert_eq!(arrived, Vec::from_iter(1..=420));
+    assert_eq!(arrived, Vec::from_iter(1..=500));
     assert!(failing.metric("walpost_messages_skipped_total", "") > Some(0.0), "nothing was read back");
 }
