@@ -99,7 +99,9 @@ fn draw(latest: Option<&lines::StatusResult>) -> io::Result<()> {
     let has_colour = set("NO_COLOR").is_none();
     let mut frame = Vec::new();
     queue!(frame, MoveTo(0, 0))?;
-    for (index, StyledLine { text, style }) in lines::of(latest, terminal).into_iter().enumerate() {
+    let lines = lines::of(latest, terminal);
+    let count = lines.len();
+    for (index, StyledLine { text, style }) in lines.into_iter().enumerate() {
         let styled = match style {
             LineStyle::Plain => text.stylize(),
             LineStyle::Good if has_colour => text.bold().green(),
@@ -107,9 +109,13 @@ fn draw(latest: Option<&lines::StatusResult>) -> io::Result<()> {
             LineStyle::Bad if has_colour => text.bold().red(),
             _ => text.bold(),
         };
-        write!(frame, "{}{styled}{}", if index > 0 { "\r\n" } else { "" }, Clear(ClearType::UntilNewLine))?;
+        // A line is cleared before it is written, because the cursor stays on the last character of a full one.
+        if index + 1 < count {
+            write!(frame, "{}{styled}\r\n", Clear(ClearType::UntilNewLine))?;
+        } else {
+            write!(frame, "{}{styled}", Clear(ClearType::FromCursorDown))?;
+        }
     }
-    queue!(frame, Clear(ClearType::FromCursorDown))?;
     // The frame is written at once, so that a partial frame is never visible.
     io::stdout().write_all(&frame)?;
     io::stdout().flush()

@@ -184,12 +184,12 @@ impl ScreenBuilder {
             let rate = topic.published_per_second.map(human_rate).unwrap_or_default();
             let published = human_count(topic.published);
             let failed = human_count(topic.failed);
-            self.add(style, &format!("{rate:>12} {published:>14} {failed:>8}  {}", topic.name));
+            self.hanging(style, &format!("{rate:>12} {published:>14} {failed:>8}  "), &topic.name);
         }
     }
 
     fn events(&mut self, recent: &RecentActivity) {
-        self.heading("Lately");
+        self.heading("Recent log messages");
         for event in &recent.events {
             let times = if event.times > 1 { format!("({} times) ", event.times) } else { String::new() };
             let prefix = format!("  {:>10}  {:7}  ", ago(event.age_seconds), event.level);

@@ -89,5 +89,9 @@ fn top(port: u16, until: &str) -> String {
     // The cursor, the previous screen and canonical input mode are restored. Colour was turned off.
     shows(&screen, &["\u{1b}[?25h", "\u{1b}[?1049l", "ended with 0", " icanon"]);
     assert!(!screen.contains("\u{1b}[3"), "{screen:?}");
+    // Clearing after the text would erase the last character of a full line.
+    for (at, _) in screen.match_indices("\u{1b}[K").chain(screen.match_indices("\u{1b}[J")) {
+        assert!(screen[..at].ends_with('\n') || screen[..at].ends_with("\u{1b}[1;1H"), "{screen:?}");
+    }
     screen
 }
