@@ -8,6 +8,7 @@
 //! - `screen` prints the output.
 
 use std::error::Error;
+use std::fmt::Display;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -36,6 +37,15 @@ use screen::{Screen, milliseconds};
 use servers::{Broker, Postgres, TempDir};
 
 const OUTBOX_TABLE: &str = include_str!("../../sql/001_outbox_table.sql");
+/// The columns of [`OUTBOX_TABLE`] that the demo writes.
+const OUTBOX_EXCERPT: &str = "\
+CREATE TABLE outbox_messages (
+    aggregate_type text NOT NULL,  -- determines the topic
+    aggregate_id   text NOT NULL,  -- the record's key
+    event_type     text NOT NULL,  -- the header \"eventType\"
+    payload        jsonb,          -- the record's value
+    ...                            -- the other columns need no value
+);";
 
 /// The number of transactions, which run at ten per second.
 const TRANSACTIONS: usize = 100;
@@ -82,11 +92,9 @@ impl From<ReadError> for Failure {
 async fn start_and_run(screen: &Screen) -> Fallible {
     let version = env!("CARGO_PKG_VERSION");
     screen.print(&format!(
-        "walpost {version} demo: an application writes each order and its event to Postgres in one transaction."
+        "walpost {version} demo: an application writes each order and its event to Postgres in one transaction. walpost \
+         reads the events from the write-ahead log and publishes them to Kafka. This takes about 25 s."
     ))?;
-    screen.print(
-        "walpost reads the events from the write-ahead log and publishes them to Kafka. This takes about 25 s.",
-    )?;
     let programs = PostgresPrograms::find()?;
 
     screen.title("Starting servers on 127.0.0.1, with their data in a temporary directory")?;
@@ -103,8 +111,8 @@ async fn start_and_run(screen: &Screen) -> Fallible {
 async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> Fallible {
     screen.title("Creating the application's table and the outbox")?;
     let session = connect(launch.postgres).await?;
-    for sql in [orders::ORDERS_TABLE, OUTBOX_TABLE] {
-        screen.code(sql)?;
+    for (sql, shown) in [(orders::ORDERS_TABLE, orders::ORDERS_TABLE), (OUTBOX_TABLE, OUTBOX_EXCERPT)] {
+        screen.code(shown)?;
         session.batch_execute(sql).await.map_err(failed("cannot create a table for the demo"))?;
     }
 
@@ -188,9 +196,7 @@ impl RelayOutageProgress {
 impl DemoRunner<'_> {
     /// Runs the first transaction, and shows both its SQL and its message.
     async fn first(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> Fallible {
-        self.screen.title(
-            "One transaction, and the record that a Kafka consumer receives (the first message creates the topic)",
-        )?;
+        self.screen.title(&format!("One transaction, and its record in the new topic {TOPIC}"))?;
         let written = orders.example(session, self.screen).await?;
         self.screen.print("")?;
         self.ledger.committed(written);
@@ -260,13 +266,12 @@ impl DemoRunner<'_> {
         let killed = self.relay.id();
         self.relay.kill();
         let now = Instant::now();
-        self.screen.important_note(&format!(
-            "-- kill -9 of the relay (pid {killed}); the application keeps writing orders --"
-        ))?;
+        self.screen
+            .important_note(&format!("-- kill -9 of the relay (pid {killed}); the application keeps writing orders"))?;
         self.relay = self.launch.start()?;
         let pid = self.relay.id();
         self.screen.important_note(&format!(
-            "-- restarted the relay (pid {pid}); it waits 5 s for any requests that the killed relay left in flight --"
+            "-- restarted the relay (pid {pid}); it waits 5 s for any requests that the killed relay left in flight"
         ))?;
         self.outage = Some(RelayOutageProgress {
             killed: now,
@@ -317,15 +322,15 @@ impl DemoRunner<'_> {
             Some(false) => return Ok(()),
             None => self.report_hidden()?,
         }
-        let (wait, note) = match seen {
-            ArrivalKind::New { wait } => (Some(wait), ""),
-            ArrivalKind::Duplicate => (None, "again"),
-            ArrivalKind::OutOfOrder => (None, "OUT OF ORDER"),
-            ArrivalKind::RolledBack => (None, "WAS ROLLED BACK"),
-            ArrivalKind::Unknown => (None, "WAS NEVER WRITTEN"),
-            ArrivalKind::WrongKey => (None, "HAS THE WRONG KEY"),
+        let outcome = match seen {
+            ArrivalKind::New { wait } => &milliseconds(wait),
+            ArrivalKind::Duplicate => "again",
+            ArrivalKind::OutOfOrder => "OUT OF ORDER",
+            ArrivalKind::RolledBack => "WAS ROLLED BACK",
+            ArrivalKind::Unknown => "WAS NEVER WRITTEN",
+            ArrivalKind::WrongKey => "HAS THE WRONG KEY",
         };
-        Ok(self.screen.row(arrival, wait, note)?)
+        Ok(self.screen.row(arrival, outcome)?)
     }
 
     /// Prints how many messages were not shown individually.
@@ -333,7 +338,7 @@ impl DemoRunner<'_> {
         let Some(outage) = &mut self.outage else { return Ok(()) };
         for (burst, what) in [(&mut outage.waited, "that were delayed"), (&mut outage.again, "that were duplicates")] {
             if burst.hidden > 0 {
-                self.screen.note(&format!("   ... and {} more {what}", burst.hidden))?;
+                self.screen.note(&format!("... and {} more {what}", burst.hidden))?;
                 burst.hidden = 0;
             }
         }
@@ -347,25 +352,16 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Fallib
     let DeliveryReport { committed, arrived, lost, out_of_order, rolled_back, rolled_back_arrived, repeated, .. } =
         verdict;
     let of_those = if *rolled_back_arrived == 0 { "none" } else { "SOME" };
-    screen.print(&format!(
-        "  committed    {committed:>4}   arrived {arrived}, lost {lost}, out of order within a key {out_of_order}"
-    ))?;
-    screen.print(&format!("  rolled back  {rolled_back:>4}   {of_those} of them arrived"))?;
-    screen.print(&format!(
-        "  duplicates   {repeated:>4}   a crash can cause duplicates, which consumers discard by the header \"id\""
-    ))?;
+    let line = |label: &str, count: &dyn Display, text: &str| screen.item(&format!("  {label:<11} {count:>4}  "), text);
+    line("committed", committed, &format!("arrived {arrived}, lost {lost}, out of order within a key {out_of_order}"))?;
+    line("rolled back", rolled_back, &format!("{of_those} of them arrived"))?;
+    line("duplicates", repeated, "a crash can cause them; consumers compare the header \"id\"")?;
     if let Some(latency) = &verdict.latency {
-        let median = milliseconds(latency.median);
-        let p99 = milliseconds(latency.p99);
-        let messages = latency.messages;
-        screen.print(&format!(
-            "  latency             median {median}, p99 {p99}, from COMMIT to a consumer ({messages} messages)"
-        ))?;
+        let (median, p99) = (milliseconds(latency.median), milliseconds(latency.p99));
+        line("undelayed", &latency.messages, &format!("median {median}, p99 {p99}, from COMMIT to a consumer"))?;
     }
     if verdict.delayed > 0 {
-        let count = verdict.delayed;
-        let most = milliseconds(verdict.delay_max);
-        screen.print(&format!("                      {count} more were delayed by the restart, by at most {most}"))?;
+        line("delayed", &verdict.delayed, &format!("by the restart, for at most {}", milliseconds(verdict.delay_max)))?;
     }
     if !is_kafka {
         screen.warning(
@@ -373,14 +369,12 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Fallib
         )?;
     }
     if !differences.is_empty() {
-        screen.verdict(false, &format!("\nThe guarantees were violated: {}", differences.join("; ")))?;
+        screen.verdict(false, &format!("The guarantees were violated: {}", differences.join("; ")))?;
         return Err(Failure::new(FailureKind::CheckFailed, format!("the demo failed: {}", differences.join("; ")), ""));
     }
-    screen.verdict(true, "\nEvery committed event arrived in order, and no other event arrived.")?;
+    screen.verdict(true, "Every committed event arrived in order, and no other event arrived.")?;
     screen.title("Next")?;
-    screen.print("  walpost setup --print    prints the SQL that your own database needs")?;
-    screen.print(
-        "  README.md and docs/      explain how to write to the outbox, run walpost, and consume its messages",
-    )?;
+    screen.item("  walpost setup --print  ", "prints the SQL that your own database needs")?;
+    screen.item("  README.md and docs/    ", "explain how to write events, run walpost, and consume")?;
     Ok(())
 }

@@ -130,8 +130,10 @@ impl OrderWriter {
         let sql = format!(
             "BEGIN;\n\
              INSERT INTO orders (id, total, status) VALUES ({id}, {total}, '{status}');\n\
-             INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type, payload)\n\
-             \x20   VALUES ('order', '{id}', '{event}', '{payload}');\n\
+             INSERT INTO outbox_messages\n\
+             \x20   (aggregate_type, aggregate_id, event_type, payload)\n\
+             VALUES ('order', '{id}', '{event}',\n\
+             \x20   '{payload}');\n\
              COMMIT;",
             id = step.id,
             total = step.total(),

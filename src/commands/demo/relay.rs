@@ -19,9 +19,13 @@ pub(crate) struct RelayLauncher<'a> {
 }
 
 impl RelayLauncher<'_> {
-    fn arguments(&self) -> [String; 2] {
+    fn arguments(&self) -> [String; 3] {
         let RelayLauncher { postgres, brokers, http, .. } = self;
-        [format!("run --setup --database-url {}", postgres.url), format!("--brokers {brokers} --http {http}")]
+        [
+            "run --setup".to_owned(),
+            format!("--database-url {}", postgres.url),
+            format!("--brokers {brokers} --http {http}"),
+        ]
     }
 
     /// Returns the command line as a user would type it.

@@ -1,4 +1,5 @@
-//! Prints the demo's output: timestamped steps, SQL, and a table with one row for each message.
+//! Prints the demo's output: timestamped steps, SQL, and a table with one row for each message. Every line fits
+//! into 80 columns.
 
 use std::cell::Cell;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::kafka::reading::consumer::ConsumedRecord;
 
-const PAYLOAD_WIDTH: usize = 40;
+const WIDTH: usize = 80;
 
 /// The demo's standard output.
 pub(crate) struct Screen {
@@ -37,65 +38,65 @@ impl Screen {
 
     /// Prints text without a style.
     pub(crate) fn print(&self, text: &str) -> io::Result<()> {
-        writeln!(io::stdout().lock(), "{text}")
+        self.item("", text)
+    }
+
+    /// Prints text beside a label.
+    pub(crate) fn item(&self, label: &str, text: &str) -> io::Result<()> {
+        write_line(&wrapped(label, text))
     }
 
     pub(crate) fn title(&self, text: &str) -> io::Result<()> {
-        self.print(&format!("\n{}", self.style(Style::Bold, text)))
+        write_line(&format!("\n{}", self.style(Style::Bold, &wrapped("", text))))
     }
 
     /// Prints a step with the seconds since the start.
     pub(crate) fn step(&self, text: &str) -> io::Result<()> {
-        self.print(&format!("{:>6.1} s  {text}", self.started.elapsed().as_secs_f64()))
+        self.item(&format!("{:>6.1} s  ", self.started.elapsed().as_secs_f64()), text)
     }
 
     /// Prints a highlighted block.
     pub(crate) fn warning(&self, text: &str) -> io::Result<()> {
-        let lines: Vec<String> = text.lines().map(|line| self.style(Style::Yellow, &format!("  ! {line}"))).collect();
-        self.print(&format!("\n{}\n", lines.join("\n")))
+        write_line(&format!("\n{}\n", self.style(Style::Yellow, &wrapped("  ! ", text))))
     }
 
     /// Prints SQL or a command line.
     pub(crate) fn code(&self, text: &str) -> io::Result<()> {
         let lines: Vec<String> = text.trim_end().lines().map(|line| format!("    {line}")).collect();
-        self.print(&self.style(Style::Dim, &lines.join("\n")))
+        write_line(&self.style(Style::Dim, &lines.join("\n")))
     }
 
-    /// Prints the table row for a message that arrived `wait` after its commit.
-    pub(crate) fn row(&self, arrival: &ConsumedRecord, wait: Option<Duration>, note: &str) -> io::Result<()> {
+    /// Prints the table row for a message. `outcome` is the time since its commit, or what is special about it.
+    pub(crate) fn row(&self, arrival: &ConsumedRecord, outcome: &str) -> io::Result<()> {
         if !self.heading_shown.replace(true) {
-            let heading = table_row(["time", "topic", "part", "key", "event", "payload", "commit to", ""]);
-            self.print(&self.style(Style::Bold, heading.trim_end()))?;
-            let heading = table_row(["", "", "", "", "", "", "arrival", ""]);
-            self.print(&self.style(Style::Bold, heading.trim_end()))?;
+            for heading in [["time", "part", "key", "event", "payload", "commit to"], ["", "", "", "", "", "arrival"]] {
+                write_line(&self.style(Style::Bold, &table_row(heading)))?;
+            }
         }
         let time = format!("{:.2}", (arrival.at - self.started).as_secs_f64());
-        let key = text(arrival.key.as_deref());
-        let payload = shortened(&text(arrival.value.as_deref()), PAYLOAD_WIDTH);
+        let [key, payload] = [&arrival.key, &arrival.value].map(|bytes| text(bytes.as_deref()));
         let event = arrival.header("eventType").unwrap_or("-");
-        let wait = wait.map_or_else(|| "-".to_owned(), milliseconds);
-        let row =
-            table_row([&time, &arrival.topic, &arrival.partition.to_string(), &key, event, &payload, &wait, note]);
-        self.print(row.trim_end())
+        write_line(&table_row([&time, &arrival.partition.to_string(), &key, event, &payload, outcome]))
     }
 
     /// Prints a note between the rows of the table.
     pub(crate) fn note(&self, text: &str) -> io::Result<()> {
-        self.print(&self.style(Style::Dim, &self.between(text)))
+        write_line(&self.style(Style::Dim, &self.between(text)))
     }
 
     /// Prints a highlighted note between the rows of the table.
     pub(crate) fn important_note(&self, text: &str) -> io::Result<()> {
-        self.print(&self.style(Style::Yellow, &self.between(text)))
+        write_line(&self.style(Style::Yellow, &self.between(text)))
     }
 
     fn between(&self, text: &str) -> String {
-        format!("{:>7.2}  {text}", self.started.elapsed().as_secs_f64())
+        wrapped(&format!("{:>6.2}  ", self.started.elapsed().as_secs_f64()), text)
     }
 
     /// Prints the final result.
     pub(crate) fn verdict(&self, good: bool, text: &str) -> io::Result<()> {
-        self.print(&self.style(if good { Style::Green } else { Style::Red }, text))
+        let style = if good { Style::Green } else { Style::Red };
+        write_line(&format!("\n{}", self.style(style, &wrapped("", text))))
     }
 
     fn style(&self, style: Style, text: &str) -> String {
@@ -113,10 +114,30 @@ pub(crate) fn milliseconds(duration: Duration) -> String {
     }
 }
 
-fn table_row([time, topic, partition, key, event, payload, wait, note]: [&str; 8]) -> String {
-    format!(
-        "{time:>7}  {topic:<18}  {partition:>4}  {key:<5}  {event:<13}  {payload:<PAYLOAD_WIDTH$}  {wait:>9}  {note}"
-    )
+fn write_line(text: &str) -> io::Result<()> {
+    writeln!(io::stdout().lock(), "{text}")
+}
+
+/// Breaks text at its spaces. The first line begins with `label`, and the others are indented as far.
+fn wrapped(label: &str, text: &str) -> String {
+    let indent = label.chars().count();
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if indent + line.chars().count() + 1 + word.chars().count() <= WIDTH => {
+                *line += &format!(" {word}");
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    format!("{label}{}", lines.join(&format!("\n{:indent$}", "")))
+}
+
+/// The payload gets the width that the other columns leave.
+fn table_row([time, partition, key, event, payload, outcome]: [&str; 6]) -> String {
+    let (left, right) = (format!("{time:>6}  {partition:>4}  {key:<4}  {event:<13}  "), format!("  {outcome:>9}"));
+    let width = WIDTH.saturating_sub(left.chars().count() + right.chars().count()).max(1);
+    format!("{left}{:<width$}{right}", shortened(payload, width))
 }
 
 fn text(bytes: Option<&[u8]>) -> String {
@@ -141,6 +162,16 @@ mod tests {
         assert_eq!(shortened("größer als das", 7), "größer…");
         assert_eq!(shortened("a\x1b[2Jb\n", 40), "a.[2Jb.");
         assert_eq!(shortened("", 4), "");
+    }
+
+    #[test]
+    fn rows_and_sentences_fit_into_80_columns() {
+        for outcome in ["6 ms", "WAS NEVER WRITTEN"] {
+            let row = table_row(["12.34", "2", "1001", "order_shipped", &"x".repeat(60), outcome]);
+            assert!(row.chars().count() == 80 && row.ends_with(outcome), "{row}");
+        }
+        let text = wrapped("label ", &"word ".repeat(16));
+        assert_eq!(text, format!("label {}word\n      word", "word ".repeat(14)));
     }
 
     #[test]

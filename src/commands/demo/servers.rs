@@ -115,10 +115,10 @@ impl Broker {
             Err(why) => {
                 let stand_in = MockBroker::start().map_err(failed("cannot start a broker"))?;
                 screen.warning(&format!(
-                    "This is NOT Apache Kafka: {why}.\n\
+                    "This is NOT Apache Kafka: {why}. \
                      Records go to the mock broker of the Kafka client library instead. It shows what walpost does, \
-                     but\nproves no guarantee. The mock broker ignores some requests, so the first message and the \
-                     first\nmessage after a restart take 10 s longer."
+                     but proves no guarantee. The mock broker ignores some requests, so the first message and the \
+                     first message after a restart take 10 s longer."
                 ))?;
                 screen.step(&format!("the mock broker (not Kafka) is running at {}", stand_in.brokers()))?;
                 Ok(Broker::StandIn(stand_in))
