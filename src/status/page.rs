@@ -13,17 +13,15 @@ use super::summary::{
     Severity, needs_attention, outbox_title, overall_severity, readiness, severity, state_title, summaries,
 };
 use crate::printable;
-use crate::units::{ago, human_bytes, human_count, human_rate, human_seconds};
+use crate::units::{ago, human_count, human_rate, human_seconds};
 
 mod chart;
+
+use chart::Unit;
 
 const DOCUMENT: &str = include_str!("page/page.html");
 pub(super) const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
-
-/// The minimum scales of the charts. Without them, the small lag of a healthy relay would fill the whole height.
-const LAG_LEAST: f64 = (1 << 20) as f64;
-const RATE_LEAST: f64 = 1.0;
 
 /// The content security policy, which allows only the page's own script and style, and requests to this server.
 pub(crate) static POLICY: LazyLock<String> = LazyLock::new(|| {
@@ -103,37 +101,37 @@ fn numbers(page: &mut String, status: &Status) {
     *page += "<dl class=\"glance\" aria-label=\"Now\">\n";
     for answer in summaries(status) {
         let alarming = if answer.alarming { " class=\"alarming\"" } else { "" };
-        let value = escaped(&answer.value);
-        let detail =
-            with_code(&escaped(&answer.detail)).replace(" &lt; ", "&nbsp;&lt;&nbsp;").replace(" ms", "&nbsp;ms");
+        let value = escaped(&with_whole_amounts(&answer.value));
+        let detail = with_code(&escaped(&with_whole_amounts(&answer.detail)));
         *page += &format!("<div{alarming}><dt>{}</dt><dd>{value} <small>{detail}</small></dd></div>\n", answer.label);
     }
     *page += "</dl>\n";
 }
 
-fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
-    let history = &recent.history;
-    let lag = status.lag_history();
-    *page += "<div class=\"charts\">\n";
-    let lag_text = |bytes: f64| human_bytes(bytes as u64);
-    chart(page, "Unconfirmed WAL", &lag, LAG_LEAST, lag_text, history.interval_seconds);
-    if status.published.is_some() {
-        chart(page, "Published", &history.published_per_second, RATE_LEAST, human_rate, history.interval_seconds);
+/// Keeps a line from breaking between a number and its unit, or after `<` or `>`.
+fn with_whole_amounts(text: &str) -> String {
+    const UNITS: [&str; 12] = ["ms", "s", "min", "h", "d", "days", "B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut joined = String::new();
+    for word in text.split(' ') {
+        let is_unit = UNITS.contains(&word.trim_end_matches("/s").trim_end_matches([',', ';']));
+        if is_unit || joined.ends_with(['<', '>']) {
+            joined.push('\u{a0}');
+        } else if !joined.is_empty() {
+            joined.push(' ');
+        }
+        joined += word;
     }
-    *page += "</div>\n";
+    joined
 }
 
-fn chart(page: &mut String, name: &str, values: &[Option<f64>], least: f64, text: fn(f64) -> String, interval: u64) {
-    const MINUTES: u64 = 10;
-    let width = usize::try_from(MINUTES * 60 / interval.max(1)).unwrap_or_default();
-    let most = values.iter().flatten().copied().reduce(f64::max);
-    let most = most.map_or_else(|| "no data yet".to_owned(), |most| format!("peak {}", text(most)));
-    let label = format!("{name}, last {MINUTES} min: {most}");
-    let drawing = chart::svg(values, width, least, &label);
-    *page += &format!(
-        "<figure><figcaption><span><b>{name}</b>, last {MINUTES} min</span> \
-         <span>{most}</span></figcaption>{drawing}</figure>\n"
-    );
+fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
+    let history = &recent.history;
+    *page += "<div class=\"charts\">\n";
+    *page += &chart::figure("Unconfirmed WAL", &status.lag_history(), Unit::Bytes, history.interval_seconds);
+    if status.published.is_some() {
+        *page += &chart::figure("Published", &history.published_per_second, Unit::Rate, history.interval_seconds);
+    }
+    *page += "</div>\n";
 }
 
 fn shards(page: &mut String, status: &Status) {
@@ -189,9 +187,9 @@ fn slot_name(slot: &SlotStatus) -> String {
 
 fn events(page: &mut String, events: &[EventStatus]) {
     const DAY_SECONDS: u64 = 86_400;
-    *page += "<section>\n<h2>Recent events <small>(times in UTC)</small></h2>\n<ol>\n";
+    *page += "<section>\n<h2>Recent log messages <small>(UTC)</small></h2>\n<ol>\n";
     if events.is_empty() {
-        *page += "<li>No events</li>\n";
+        *page += "<li>None</li>\n";
     }
     for event in events {
         let at = escaped(&event.at);

@@ -178,13 +178,18 @@ fn headroom(status: &Status) -> KeyFigure {
 
 fn connections(status: &Status) -> KeyFigure {
     const LABEL: &str = "Connections";
-    let down: Vec<&str> = [("Postgres", Some(&status.postgres)), ("Kafka", status.current_kafka())]
-        .into_iter()
-        .filter_map(|(name, end)| (end?.connected == Some(false)).then_some(name))
-        .collect();
+    let ends = [("Postgres", Some(&status.postgres)), ("Kafka", status.current_kafka())];
+    let watched = ends.into_iter().filter_map(|(name, end)| Some((name, end?)));
+    let down = Vec::from_iter(watched.filter(|(_, end)| end.connected == Some(false)));
     if !down.is_empty() {
-        let value = format!("no {}", down.join(", no "));
-        return KeyFigure { label: LABEL, value, detail: "not connected".to_owned(), alarming: true };
+        let names = Vec::from_iter(down.iter().map(|(name, _)| *name));
+        // Without an error, the connection may well be open.
+        let (value, detail) = if down.iter().all(|(_, end)| end.error.is_none()) {
+            ("no response".to_owned(), format!("from {}", names.join(" or ")))
+        } else {
+            (format!("no {}", names.join(", no ")), "not connected".to_owned())
+        };
+        return KeyFigure { label: LABEL, value, detail, alarming: true };
     }
     if status.current_kafka().is_none() {
         return normal(LABEL, or_unknown(status.postgres.connected.map(|_| "up")), "Postgres".to_owned());
@@ -266,6 +271,8 @@ mod tests {
         status.kafka = ConnectionStatus::failed("refused");
         status.postgres = ConnectionStatus::connected();
         assert_eq!(answer(&status, "Connections"), ("no Kafka".into(), "not connected".into(), true));
+        status.kafka.error = None;
+        assert_eq!(answer(&status, "Connections"), ("no response".into(), "from Kafka".into(), true));
         status.state = State::Standby;
         assert_eq!(answer(&status, "Connections"), ("up".into(), "Postgres".into(), false));
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));

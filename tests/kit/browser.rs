@@ -61,6 +61,7 @@ impl Browser {
         let mut command = Command::new(&self.program);
         command
             .args(["--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking"])
+            .args(["--disable-quic", "--disable-component-update", "--disable-sync"])
             // Chromium's sandbox does not work as root, and the page is trusted.
             .args([
                 "--no-sandbox",

@@ -49,3 +49,10 @@ fn markup_in_strings_is_escaped() {
         "{page}"
     );
 }
+
+#[test]
+fn a_tile_breaks_no_line_inside_an_amount() {
+    let breaks = |text| with_whole_amounts(text).replace(' ', "|").replace('\u{a0}', " ");
+    assert_eq!(breaks("> 1 min 0 s"), "> 1 min|0 s");
+    assert_eq!(breaks("5.0 MiB retained, growing 2 KiB/s"), "5.0 MiB|retained,|growing|2 KiB/s");
+}

@@ -1,14 +1,16 @@
 //! Takes the pictures of the status page that `docs/monitoring.md` shows.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use kit::*;
 
 /// The size of a screenshot of the whole page.
-const FULL_SIZE: (u32, u32) = (1000, 800);
+const FULL_SIZE: (u32, u32) = (1000, 832);
 /// The size of a screenshot of the top of the page, which shows the reason and the remedy.
-const STALLED_SIZE: (u32, u32) = (1000, 372);
-const LOST_SIZE: (u32, u32) = (1000, 354);
+const TOP_SIZE: (u32, u32) = (1000, 424);
+/// The time that the charts cover.
+const CHARTED: Duration = seconds(610);
 
 /// The servers and the outbox of an example shop, which provide the data for the manual's screenshots of the status
 /// page.
@@ -28,16 +30,26 @@ impl ExampleShop {
             OutboxFixture { name: "walpost".into(), url: postgres.url("shop"), brokers: kafka.bootstrap(), table };
         fixture.walpost("setup").succeeds(seconds(30));
         let shop = ExampleShop { kafka, postgres, fixture };
-        shop.order();
+        shop.order_until(seconds(1), || false);
         shop.fixture.catch_up(seconds(60));
         shop
     }
 
-    fn order(&self) {
-        self.fixture.sql().execute(
-            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload)
-             select 'order', n::text, 'OrderPlaced', '{}' from generate_series(1, 500) n",
-        );
+    /// Writes about 140 events per second, at a rate that slowly rises and falls.
+    fn order_until(&self, limit: Duration, is_done: impl Fn() -> bool) {
+        let (sql, began) = (self.fixture.sql(), Instant::now());
+        let mut next = began;
+        while began.elapsed() < limit && !is_done() {
+            let elapsed = began.elapsed().as_secs_f64();
+            let rows = (14.0 + 3.0 * (elapsed / 70.0).sin() + 1.5 * (elapsed / 17.0).sin()).round();
+            sql.execute(&format!(
+                "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload)
+                 select case when n % 3 = 0 then 'payment' else 'order' end, floor(random() * 1e5)::text, 'Created', '{{}}'
+                 from generate_series(1, {rows}) n"
+            ));
+            next += Duration::from_millis(100);
+            pace(next);
+        }
     }
 
     fn run(&self) -> Walpost {
@@ -67,20 +79,19 @@ fn the_status_page_is_photographed_for_the_manual() {
 
     let relay = shop.run();
     relay.wait_streaming();
-    shop.order();
-    relay.wait_published(500, seconds(30));
+    shop.order_until(CHARTED, || false);
     take(&relay, "streaming", FULL_SIZE);
 
     shop.kafka.pause();
-    shop.order();
-    take(&relay, "stalled", STALLED_SIZE);
+    shop.order_until(seconds(60), || relay.state() == "stalled");
+    take(&relay, "stalled", TOP_SIZE);
     shop.kafka.resume();
-    relay.wait_published(1_000, seconds(60));
+    relay.wait_streaming();
     relay.stop();
 
     shop.drop_slot();
     let relay = shop.run();
-    take(&relay, "lost", LOST_SIZE);
+    take(&relay, "lost", TOP_SIZE);
     relay.stop();
     shop.postgres.stop(ShutdownMode::Fast, seconds(30));
 }
