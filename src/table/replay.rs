@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use tokio_postgres::Client;
 
 use super::creation_time::Readings;
-use super::criteria::{CriteriaError, RowCriteria};
+use super::criteria::{CriteriaError, RowCriteria, RowIds};
 use super::evidence::InspectedOutbox;
 use super::order;
 use super::recovery::{self, RowSelection};
@@ -73,6 +73,8 @@ struct ReplayLayout {
     ordering_scope: Option<String>,
     /// The condition for the keys that the user has named.
     named_keys: String,
+    /// Whether the user has named each chosen row by its id.
+    names_rows: bool,
     scan: ScanKind,
 }
 
@@ -108,6 +110,7 @@ pub async fn rows(
         has_integer_ids,
         ordering_scope: ordering_scope.map(str::to_owned),
         named_keys,
+        names_rows: matches!(choice.ids, Some(RowIds::One(_))) || !choice.message_ids.is_empty(),
         scan,
     };
     let is_concerned = if ordering_scope.is_none() {
@@ -159,6 +162,12 @@ impl ReplayLayout {
         params: Params<'_>,
     ) -> Result<Vec<SelectedRow>, QueryError> {
         let name = outbox.table.sql();
+        let mut is_discarded = outbox.is_discarded();
+        if self.names_rows {
+            // A mark hides whether the row of a discarded message was corrected, so the user is trusted.
+            let is_unchanged = outbox.is_unsent(&[UnsentKind::Discarded]);
+            is_discarded = format!("CASE WHEN {chosen} THEN {is_unchanged} ELSE {is_discarded} END");
+        }
         let words = [
             ("is_concerned", is_concerned),
             ("outbox_messages", &*name),
@@ -169,7 +178,7 @@ impl ReplayLayout {
             ("is_passed", &outbox.passes()),
             ("has_no_receipt", &outbox.has_no_receipt(client).await?),
             ("is_parked", &outbox.is_unsent(&[UnsentKind::Parked])),
-            ("is_discarded", &outbox.is_discarded()),
+            ("is_discarded", &is_discarded),
             ("followed", if self.ordering_scope.is_some() { "true" } else { "false" }),
         ];
         let statement = fill(statement!(replay, replayed_rows), &words);
