@@ -16,6 +16,7 @@ use crate::units::counted;
 
 mod access;
 mod election;
+mod missing;
 
 use access::TopicPattern;
 
@@ -192,38 +193,16 @@ fn topics(
         if let Some(check) = access::of_none(settings, &names, brokers.access(&future)).or_else(uncreated) {
             return vec![check];
         }
-        let saw = match prefix {
-            "" if !in_use.is_empty() => {
-                format!("the topics of the rows do not exist yet, such as {}", in_use.first().map_or("", |it| it))
-            }
-            "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
-            _ => format!("no topic that walpost's principal can see matches {template} yet"),
-        };
-        let check = match settings.topics.create {
-            TopicsCreate::Create { partitions, replication } => CheckResult::ok(
-                "kafka.topics",
-                format!(
-                    "{saw}; walpost creates each with {} and replication {replication}",
-                    counted(partitions.into(), "partition")
-                ),
-            ),
-            TopicsCreate::Broker => CheckResult::warn(
-                "kafka.topics",
-                saw,
-                "the broker creates a missing topic with its defaults if auto.create.topics.enable allows it; \
-                 otherwise, the topic's rows are blocked",
-                "create the topics, or let walpost create them: topics.create = { partitions = 6, replication = 3 }",
-            ),
-            TopicsCreate::Never => CheckResult::warn(
-                "kafka.topics",
-                saw,
-                "a row for a missing topic is blocked until the topic is created",
-                "create the topics before the application writes the first row",
-            ),
-        };
+        let check = missing::of_rows(settings, existing, in_use).unwrap_or_else(|| {
+            let saw = match prefix {
+                "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
+                _ => format!("no topic that walpost's principal can see matches {template} yet"),
+            };
+            missing::check(settings, saw)
+        });
         return [check].into_iter().chain(future_election()).collect();
     }
-    let mut checks = Vec::new();
+    let mut checks = Vec::from_iter(missing::of_rows(settings, existing, in_use));
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
         match brokers.describe(topic) {
             Ok(info) => {
@@ -395,6 +374,16 @@ mod tests {
         let there = cluster(&["outbox.event.other", "payments", "refunds"]);
         let checks = topics(&Settings::default(), &there, &["payments".into()].into(), &brokers(TopicAccess::Unknown));
         assert!(checks.len() == 1 && checks[0].saw.starts_with("payments: "), "{checks:?}");
+    }
+
+    #[test]
+    fn a_missing_topic_that_a_row_names_is_reported_whether_or_not_others_exist() {
+        let in_use = ["outbox.event.order".into(), "ordrs".into()].into();
+        for there in [&["outbox.event.order"][..], &[]] {
+            let checks = topics(&Settings::default(), &cluster(there), &in_use, &brokers(TopicAccess::Unknown));
+            assert!(checks[0].outcome == CheckSeverity::Warn && checks[0].saw.contains("ordrs"), "{checks:?}");
+            assert_eq!(checks[0].saw.contains("outbox.event.order"), there.is_empty(), "{checks:?}");
+        }
     }
 
     #[test]
