@@ -9,9 +9,11 @@ use super::selection::{OPTIONS, SelectionArgs};
 use super::{Console, relay_settings};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::names::shell_word;
 use crate::operations::connect;
 use crate::postgres::query;
 use crate::printable;
+use crate::table::criteria::RowIds;
 
 mod database;
 mod event;
@@ -28,6 +30,9 @@ const LIMITS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '5s'; SE
 pub struct FindArgs {
     #[command(flatten)]
     pub selection: SelectionArgs,
+    /// Select the events with this event_type
+    #[arg(long, value_name = "TYPE")]
+    pub event_type: Option<String>,
     /// Look for the records of deleted rows only in this topic [default: the topics of the outbox]
     #[arg(long, value_name = "TOPIC")]
     pub in_topic: Option<String>,
@@ -41,14 +46,19 @@ pub struct FindArgs {
 
 impl FindArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
-        if self.selection.is_empty() {
-            return Err(Failure::new(FailureKind::Usage, "no events are selected", format!("use {OPTIONS}")));
+        if self.selection.is_empty() && self.event_type.is_none() {
+            let remedy = format!("use --event-type, {OPTIONS}");
+            return Err(Failure::new(FailureKind::Usage, "no events are selected", remedy));
         }
         let (_, session) = connect::postgres(settings, "walpost find").await?;
         query::to(&session, "set", "the timeouts").batch(LIMITS).await?;
         let consequence = "the command may look in the wrong place";
         let outbox = relay_settings::follow(&session, settings, consequence, self.json, console).await?;
-        let criteria = self.selection.criteria(&session).await?;
+        let mut criteria = self.selection.criteria(&session).await?;
+        // A key or a message id also finds deleted rows. The event type is then compared afterwards.
+        if criteria.keys.is_empty() && criteria.message_ids.is_empty() {
+            criteria.event_type.clone_from(&self.event_type);
+        }
         let mut found = database::read(&session, &outbox, &self.selection, criteria).await?;
         drop(session);
         let args = self.clone();
@@ -64,12 +74,18 @@ impl FindArgs {
             ));
             events.drain(..events.len() - EVENTS_MAX);
         }
+        if let Some(wanted) = &self.event_type {
+            events.retain(|event| event.may_have_type(wanted));
+        }
         for event in &events {
             let report = event.report(&relay);
             let lines = if self.json { vec![serde_json::json!(report).to_string()] } else { report.lines() };
             lines.iter().try_for_each(|line| writeln!(console, "{}", printable::line(line)))?;
         }
         doubts.iter().for_each(|doubt| warn(doubt));
+        if events.is_empty() {
+            self.other_readings().iter().for_each(|hint| warn(hint));
+        }
         match (events.is_empty(), doubts.is_empty()) {
             (false, _) => Ok(()),
             (true, true) => Err(Failure::new(
@@ -86,5 +102,27 @@ impl FindArgs {
                 Err(Failure::new(FailureKind::Temporary, "no event was found, but the search was incomplete", ""))
             }
         }
+    }
+
+    /// Names the option that may have been meant, for each given option that is easily confused with another.
+    fn other_readings(&self) -> Vec<String> {
+        let SelectionArgs { ids, message_ids, aggregate_type, .. } = &self.selection;
+        let mut hints = Vec::new();
+        let mut add = |given: &str, selects: &str, other: &str, meant: &str, value: &str| {
+            hints.push(format!("{given} selects by {selects}; for {other}, use `{meant} {}`", shell_word(value)));
+        };
+        if let Some(RowIds::One(id)) = ids {
+            add("--id", "the id of the row", "the id in a record's header", "--message-id", id);
+        }
+        if let Some(number) = message_ids.iter().find(|id| id.parse::<i64>().is_ok()) {
+            add("--message-id", "the id in a record's header", "the id of a row", "--id", number);
+        }
+        if let Some(name) = aggregate_type {
+            add("--type", "the aggregate type", "the event type", "--event-type", name);
+        }
+        if let Some(name) = &self.event_type {
+            add("--event-type", "the event type", "the aggregate type", "--type", name);
+        }
+        hints
     }
 }

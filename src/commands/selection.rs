@@ -23,10 +23,10 @@ pub struct SelectionArgs {
     /// Select the rows with this key (aggregate_id); can be repeated
     #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
     pub keys: Vec<String>,
-    /// Select the row with this message id; can be repeated
+    /// Select the row with this message id, which its record has in the header id; can be repeated
     #[arg(long = "message-id", alias = "message", value_name = "ID")]
     pub message_ids: Vec<String>,
-    /// Select the row with this id, or a range of ids such as 100..200
+    /// Select the row with this value in its column id, or a range of ids such as 100..200
     #[arg(long = "id", alias = "ids", value_name = "ID", value_parser = ids)]
     pub ids: Option<RowIds>,
     /// Select the rows with this aggregate_type
@@ -69,7 +69,7 @@ impl SelectionArgs {
         if since.as_ref().zip(until.as_ref()).is_some_and(|(since, until)| since.ms > until.ms) {
             return Err(Failure::new(FailureKind::Usage, "--since is not before --until", "exchange the two values"));
         }
-        Ok(RowCriteria { since, until, ids, aggregate_type, keys, message_ids })
+        Ok(RowCriteria { since, until, ids, aggregate_type, event_type: None, keys, message_ids })
     }
 
     /// Returns the table that `--in-table` names, or else `all`.

@@ -38,6 +38,8 @@ pub struct RowCriteria {
     pub until: Option<TimeBound>,
     pub ids: Option<RowIds>,
     pub aggregate_type: Option<String>,
+    /// Only `find` sets this.
+    pub event_type: Option<String>,
     pub keys: Vec<String>,
     pub message_ids: Vec<String>,
 }
@@ -99,6 +101,7 @@ impl RowCriteria {
         let mut terms = Vec::new();
         let mut lists = vec![
             (Field::AggregateType, self.aggregate_type.as_slice()),
+            (Field::EventType, self.event_type.as_slice()),
             (Field::AggregateId, &self.keys),
             (Field::MessageId, &self.message_ids),
         ];

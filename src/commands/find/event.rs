@@ -111,6 +111,14 @@ impl Event {
         self.row.as_ref().is_some_and(|row| row.is_confirmed)
     }
 
+    /// Without its row, the type of a parked message or of a record without that header is unknown.
+    pub(super) fn may_have_type(&self, wanted: &str) -> bool {
+        match &self.event_type {
+            Some(event_type) => event_type == wanted.as_bytes(),
+            None => self.table.is_none(),
+        }
+    }
+
     /// Returns a doubt unless the oldest record of a topic shows that the topic existed when the row was streamed.
     pub(super) fn predates(&self, topic: &str, oldest_ms: Option<i64>) -> Option<Diagnosis> {
         let existed = oldest_ms.zip(self.time_ms).is_some_and(|(oldest, created)| oldest <= created);
@@ -233,7 +241,7 @@ pub(super) fn sort(events: &mut Vec<Event>) {
 
 impl EventReport {
     pub(super) fn lines(&self) -> Vec<String> {
-        let parts = [("type", &self.event_type), ("key", &self.key), ("message", &self.message_id)];
+        let parts = [("event type", &self.event_type), ("key", &self.key), ("message", &self.message_id)];
         let mut parts = Vec::from_iter(
             parts
                 .into_iter()
@@ -250,6 +258,8 @@ impl EventReport {
             let duplicates =
                 if self.duplicates > 0 { format!(" (duplicates: {})", self.duplicates) } else { String::new() };
             lines.push(format!("  topic {topic}, partition {partition}, offset {offset}{at}{duplicates}"));
+        } else if let Some(topic) = &self.topic {
+            lines.push(format!("  topic {topic}"));
         }
         lines.extend(self.reason.iter().map(|reason| format!("  reason: {reason}")));
         lines.extend(self.remedy.iter().map(|remedy| format!("  remedy: {remedy}")));

@@ -42,6 +42,27 @@ fn each_event_has_its_fate_also_after_cleanup() {
 }
 
 #[test]
+fn the_id_and_the_event_type_of_a_record_find_its_event_or_the_right_option() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = "message_id uuid not null default gen_random_uuid(), aggregate_type text, event_type text";
+    let outbox = ShortPayloadOutbox::new(&postgres, columns);
+    outbox.run("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_type, event_type, payload) values ('order', 'Placed', 1), ('order', 'Paid', 2)",
+    );
+    outbox.catch_up();
+    let id = outbox.records()[1].header("id").expect("an id");
+    for wrong in [&*format!("--id {id}"), "--message-id 2", "--type Paid"] {
+        let said = outbox.walpost(&format!("find {wrong}")).output(seconds(60)).stderr;
+        let advised = said.split('`').find(|part| part.starts_with("--")).expect(&said);
+        assert_eq!(fates(&outbox, advised), "published@1", "{wrong}");
+    }
+    assert_eq!(outbox.run("replay --type Paid --dry-run --json").json()["would_publish"], 0);
+    outbox.sql.execute("delete from outbox_messages");
+    assert_eq!(fates(&outbox, "--key k --event-type Paid"), "published@1");
+}
+
+#[test]
 fn compaction_is_named_if_it_has_removed_the_first_records_of_the_period() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
