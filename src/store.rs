@@ -22,4 +22,5 @@ pub(crate) mod stranger_tables;
 pub(crate) mod table_list;
 pub(crate) mod take_over;
 pub(crate) mod development;
+pub(crate) mod parked_overview;
 pub mod parked_queues;

@@ -23,7 +23,7 @@ CASE WHEN num_nulls(column_name) = 0 THEN convert_to(concat(column_name), stream
 -- name: parked
 -- $1 slots, $2 keys, $3 message ids, $4 the maximum number.
 SELECT id, state, error, message_id, key,
-       json_build_array(topic, (extract(epoch FROM parked_at) * 1000)::int8)::text
+       json_build_array(topic, reason, (extract(epoch FROM parked_at) * 1000)::int8)::text
 FROM walpost.parked_messages
 WHERE slot_name = ANY ($1::text[]) AND (key = ANY ($2::bytea[]) OR message_id = ANY ($3::text[])) ORDER BY id LIMIT $4::int8
 

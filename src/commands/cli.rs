@@ -120,8 +120,8 @@ pub enum Command {
     /// List, retry or discard messages that could not be sent
     ///
     /// A message that can never be sent, for example because it is too large, is stored in walpost.parked_messages.
-    /// Later messages with the same topic and key are queued behind it. `retry` and `discard` store a request in that
-    /// table, and the running relay carries it out within a second or two, which preserves the order.
+    /// If it has a valid topic and key, later messages with both are queued behind it. `retry` and `discard` store a
+    /// request in that table, and the running relay carries it out within a second or two, which preserves the order.
     #[command(subcommand)]
     Parked(parked::ParkedCommand),
     /// Publish selected rows again

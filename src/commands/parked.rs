@@ -11,8 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::Console;
 use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::admin::commands::AdminCommands;
-use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
+use crate::message::outbox::EscapedText;
 use crate::operations::{connect, shards};
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::left_behind::{self, FormerSlot};
@@ -20,7 +19,10 @@ use crate::store::parked::outcomes::OutcomeWatch;
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary, RemainingMessage};
 use crate::store::shards::is_slot_of;
 use crate::store::{definition, stranger_tables};
-use crate::units::{counted, human_bytes, human_seconds};
+use crate::units::{counted, human_bytes};
+
+mod correction;
+mod list;
 
 /// `show` prints this much of each field.
 const SHOWN_CHARACTERS: usize = 2_000;
@@ -32,7 +34,7 @@ const OUTCOME_WITHIN: Duration = Duration::from_secs(5);
 pub enum ParkedCommand {
     /// List the parked messages that need a decision, oldest first
     List {
-        /// Also list the messages that are queued behind another message
+        /// Also list each message that waits behind another message, or for its topic
         #[arg(long)]
         all: bool,
         /// Maximum number of messages to list
@@ -99,8 +101,11 @@ impl ParkedCommand {
         }
         match self {
             ParkedCommand::List { all, limit, json } => {
-                let entries = parked::list(&session, slots, *all, *limit).await.map_err(missing)?;
-                list(&entries, slots, &AdminCommands::new(settings), *json, out)
+                if *json {
+                    list::print_json(&session, slots, *all, *limit, out).await
+                } else {
+                    list::print_text(&session, settings, slots, *all, *limit, out).await
+                }
             }
             ParkedCommand::Show { id, json } => show(find(&session, slots, *id).await?, *json, out),
             ParkedCommand::Retry { which, json } => {
@@ -184,52 +189,6 @@ fn missing(error: QueryError) -> Failure {
         Some("42P01" | "3F000") => Failure::new(FailureKind::Configuration, reason, "run `walpost setup` to create it"),
         _ => error.into(),
     }
-}
-
-fn list(
-    found: &[ParkedMessageSummary],
-    slots: &[String],
-    commands: &AdminCommands,
-    as_json: bool,
-    out: &mut dyn Write,
-) -> Fallible {
-    if as_json {
-        let messages: Vec<Json> = found.iter().map(json_of).collect();
-        return Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?);
-    }
-    if found.is_empty() {
-        return Ok(writeln!(out, "nothing is parked for slot {}", named(slots))?);
-    }
-    for message in found {
-        let age = human_seconds(message.age_seconds);
-        let topic = message.topic.as_deref().unwrap_or("no topic");
-        write!(out, "{:>6}  {:<8} {age:>8} ago  {topic}", message.id, message.state)?;
-        if let Some(key) = &message.key {
-            write!(out, "  key {}", QuotedBytes(key))?;
-        }
-        write!(out, "  {}, {}", message.reason, human_bytes(message.value_bytes))?;
-        if message.attempts > 0 {
-            write!(out, ", {}", counted(message.attempts.unsigned_abs().into(), "additional attempt"))?;
-        }
-        if message.behind > 0 {
-            write!(out, ", {} queued behind it", counted(message.behind, "message"))?;
-        }
-        writeln!(out)?;
-        if !message.error.is_empty() {
-            writeln!(out, "        {}", EscapedText(&message.error))?;
-        }
-        if let Some(topic) = message.topic.as_deref().filter(|_| message.reason == PoisonReason::TooLarge.as_str()) {
-            let (advice, command) = commands.raise_limit(topic, message.value_bytes);
-            writeln!(out, "        {advice}: {command}")?;
-            writeln!(out, "        then: walpost parked retry {}", message.id)?;
-        }
-    }
-    writeln!(
-        out,
-        "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it and those queued behind it, \
-         and `walpost parked discard ID` deletes it"
-    )?;
-    Ok(())
 }
 
 fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> Fallible {
@@ -371,36 +330,5 @@ fn text_of(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),
         Err(_) => format!("\\x{}", hex::encode(bytes)).into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn listed(count: u64) -> String {
-        let entry = ParkedMessageSummary {
-            id: 7,
-            state: "parked".into(),
-            topic: Some("orders".into()),
-            key: Some(b"k".to_vec()),
-            message_id: "m".into(),
-            reason: "null_payload".into(),
-            error: String::new(),
-            attempts: count as i32,
-            value_bytes: 0,
-            parked_at: String::new(),
-            age_seconds: 0.0,
-            behind: count,
-        };
-        let mut out = Vec::new();
-        list(&[entry], &["walpost".into()], &AdminCommands::new(&Settings::default()), false, &mut out).unwrap();
-        String::from_utf8(out).unwrap()
-    }
-
-    #[test]
-    fn the_list_uses_the_singular_for_one_and_the_plural_for_more() {
-        assert!(listed(1).contains(", 1 additional attempt, 1 message queued behind it\n"), "{}", listed(1));
-        assert!(listed(2).contains(", 2 additional attempts, 2 messages queued behind it\n"), "{}", listed(2));
     }
 }

@@ -134,7 +134,7 @@ impl TableSample {
     pub(super) fn checks(&self) -> Vec<CheckResult> {
         let unsendable = self.unsendable();
         let why = match self.table.on_poison {
-            OnPoison::Park => "such a row is parked, and blocks the later rows with its key",
+            OnPoison::Park => "such a row is parked until you retry or discard it",
             OnPoison::DeadLetter => "such a row goes to the dead-letter topic",
             OnPoison::Stop => "such a row stops the relay",
             OnPoison::Skip => "such a row is skipped",

@@ -25,6 +25,7 @@ use crate::postgres::{QueryError, SqlSession, query};
 use crate::status::LeaderStatus;
 use crate::store::leader;
 use crate::store::notes::{self, Note};
+use crate::store::parked_overview::ROUTE;
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
@@ -214,14 +215,25 @@ impl Findings {
         let ids = Vec::from_iter(self.events.iter().map(id_of).chain(wanted_ids.clone()));
         let params: Params<'_> =
             &[&shards::with_parked_messages(session, outbox).await?, &keys, &ids, &(10 * EVENTS_MAX as i64)];
-        let parked = query::read(session, "walpost.parked_messages")
-            .all::<(i64, String, String, String, Option<Vec<u8>>, _)>(statement!(find, parked), params);
-        for (id, state, error, message_id, key, Json((topic, time_ms))) in parked.await? {
+        let parked = query::read(session, "walpost.parked_messages").all::<(
+            i64,
+            String,
+            String,
+            String,
+            Option<Vec<u8>>,
+            Json<(Option<String>, String, i64)>,
+        )>(statement!(find, parked), params);
+        for (id, state, error, message_id, key, Json((topic, reason, time_ms))) in parked.await? {
             let why = match state.as_str() {
                 "waiting" => Diagnosis::new(
                     "it waits behind an earlier parked message",
                     "`walpost parked list` shows that message and its cause",
                 ),
+                "parked" | "retry" if reason == ROUTE => Diagnosis::new(
+                    format!("it waits until the topic {} accepts records", topic.as_deref().unwrap_or_default()),
+                    &self.relay.waiting.remedy,
+                ),
+                "parked" if topic.is_none() => Diagnosis::new(error, "`walpost parked list` shows how to correct it"),
                 "parked" => Diagnosis::new(
                     error,
                     format!("fix the cause and run `walpost parked retry {id}`, or run `walpost parked discard {id}`"),

@@ -374,9 +374,7 @@ async fn require_replaceable(client: &Client, outbox: &Outbox, shard: &ShardSlot
     }
     let ShardSlot { slot, publication, .. } = shard;
     if parked::size(client, slot).await?.messages > 0 {
-        let reason = format!(
-            "messages are parked for slot {slot}, and later messages with the same keys are queued behind them"
-        );
+        let reason = format!("messages are parked for slot {slot}, and the new shards would overtake them");
         return refuse(
             reason,
             "first retry or discard them; see `walpost parked list` and `walpost parked retry --all`",

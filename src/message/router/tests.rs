@@ -261,7 +261,7 @@ fn null_in_a_column_of_the_template_is_poison() {
     assert_eq!(
         null.to_string(),
         "column \"aggregate_type\" is NULL, but the topic template outbox.event.{aggregate_type} needs it; insert a \
-         corrected row (and discard this message if it is parked), or change route.topic"
+         corrected row (if it is parked, follow walpost parked list instead), or change route.topic"
     );
     assert!(poison(&usual(&[("aggregate_type", b"")])).sentence.contains("is empty"));
 }
@@ -276,7 +276,7 @@ fn a_name_that_kafka_does_not_allow_is_poison_and_quoted() {
     assert_eq!(
         poison(&usual(&[("aggregate_type", b"my order")])).to_string(),
         "\"outbox.event.my order\" is not a valid topic name: only letters, digits, '.', '_' and '-' are allowed, not \
-         ' ' (byte 16); insert a corrected row (and discard this message if it is parked), or change route.topic"
+         ' ' (byte 16); insert a corrected row (if it is parked, follow walpost parked list instead), or change route.topic"
     );
     let long = poison(&usual(&[("topic", &[b'x'; 300])])).to_string();
     assert!(long.len() < 300 && long.contains("…\" (300 bytes)"), "{long}");

@@ -91,8 +91,9 @@ pub(crate) async fn changed_settings(
     Ok((!changes.is_empty()).then(|| {
         Diagnosis::new(
             format!("this relay's settings for records differ from those of {whose}: {listed}"),
-            "if that is not intended, restart it with the right settings (-c FILE), and use `walpost replay --since` \
-             for the rows that were published with the wrong ones",
+            "if that is intended, no action is needed, and this warning ends after an hour. Otherwise, restart the relay \
+             with the right settings (-c FILE), and use `walpost replay --since` for the rows that were published with \
+             the wrong ones",
         )
     }))
 }

@@ -1,6 +1,8 @@
-//! Messages that were parked because of a mistyped `route.topic` follow the corrected setting, and keep their order.
+//! A mistyped topic, in `route.topic` or in one row, is named and can be corrected, and the keys keep their order.
 
 use kit::*;
+
+use super::deferral::{add_late, with_missing_topic};
 
 #[test]
 fn a_retry_uses_the_corrected_topic_and_later_rows_wait_for_it() {
@@ -45,4 +47,54 @@ fn a_start_that_moves_parked_rows_for_longer_than_its_time_limit_completes_slow(
     assert_eq!(job.wait_exit(seconds(60)), 0, "{}", job.log());
     assert_eq!(outbox.published(), "free");
     assert_eq!(outbox.sql.number("select count(*) from walpost.parked_messages where topic <> 'former'"), 1201);
+}
+
+/// Returns the walpost commands that a text quotes.
+fn quoted_commands(text: &str) -> Vec<&str> {
+    text.split('`').filter_map(|part| part.strip_prefix("walpost ")).collect()
+}
+
+#[test]
+fn a_row_with_an_invalid_topic_is_overtaken_and_the_advised_steps_mend_its_key_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    for after_publish in ["keep", "mark"] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text, published_at timestamptz");
+        outbox.set("AFTER_PUBLISH", after_publish).run("setup");
+        let relay = outbox.walpost("run").spawn();
+        outbox
+            .sql
+            .execute(&format!("insert into outbox_messages (topic, payload) values ('{} ', 'paid')", outbox.name));
+        outbox.add("shipped");
+        outbox.wait_published("shipped");
+        relay
+            .wait_status(seconds(30), "the parked message", |status| (status["parked"]["messages"] == 1).then_some(()));
+        let list = outbox.run("parked list").stdout;
+        assert!(list.contains("later events overtake") && !list.contains("queued behind"), "{list}");
+
+        assert!(list.contains("UPDATE; it has the id 1 in "), "{list}");
+        let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
+        outbox.sql.execute("update outbox_messages set topic = null where id = 1");
+        outbox.run(&format!("{discard} --yes"));
+        outbox.wait_in_table("published_at is null", if after_publish == "mark" { "" } else { "paid shipped" });
+        outbox.wait_horizon();
+        outbox.run(&format!("{replay} --yes"));
+        assert_eq!(outbox.published(), "shipped paid shipped");
+    }
+}
+
+#[test]
+fn every_command_names_the_missing_topic_once() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (outbox, late) = with_missing_topic(&postgres);
+    let _relay = outbox.walpost("run").spawn();
+    add_late(&outbox, 1..=120);
+    let is_deferred = "select count(*) = 120 from walpost.parked_messages";
+    wait_for(seconds(60), "the deferral", || outbox.sql.is_true(is_deferred));
+    let list = outbox.run("parked list").stdout;
+    assert!(list.contains(&late) && list.contains("120 messages") && list.lines().count() == 3, "{list}");
+    let id = outbox.sql.value("select min(id) from outbox_messages where topic is null");
+    let found = outbox.run(&format!("find --id {id}")).stdout;
+    assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
+    let doctor = outbox.walpost("doctor --json").output(seconds(60));
+    assert!(doctor.check("kafka.topics").saw.contains(&late), "{doctor:?}");
 }

@@ -1,0 +1,156 @@
+//! Prints `walpost parked list`, with the next steps for each message.
+
+use std::io::Write;
+
+use serde_json::json;
+
+use super::{correction, json_of, missing, named};
+use crate::commands::Console;
+use crate::config::Settings;
+use crate::failure::Fallible;
+use crate::kafka::admin::commands::AdminCommands;
+use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
+use crate::postgres::SqlSession;
+use crate::printable;
+use crate::store::parked::{self, ParkedMessageSummary};
+use crate::store::parked_overview::{self, AwaitedTopic, ROUTE};
+use crate::units::{counted, human_bytes, human_seconds};
+
+/// The steps that correct a row are printed for this many messages.
+const CORRECTIONS_MAX: usize = 10;
+const INDENT: &str = "        ";
+
+pub(super) async fn print_json(
+    session: &SqlSession,
+    slots: &[String],
+    all: bool,
+    limit: i64,
+    out: &mut Console<'_>,
+) -> Fallible {
+    let found = parked::list(session, slots, all, limit).await.map_err(missing)?;
+    let messages = Vec::from_iter(found.iter().map(json_of));
+    Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?)
+}
+
+/// Unless `all` is set, the messages that wait for one topic share an entry.
+pub(super) async fn print_text(
+    session: &SqlSession,
+    settings: &Settings,
+    slots: &[String],
+    all: bool,
+    limit: i64,
+    out: &mut Console<'_>,
+) -> Fallible {
+    let (found, topics) = if all {
+        (parked::list(session, slots, true, limit).await.map_err(missing)?, Vec::new())
+    } else {
+        let unsendable = parked_overview::unsendable(session, slots, limit).await.map_err(missing)?;
+        (unsendable, parked_overview::awaited_topics(session, slots).await?)
+    };
+    if found.is_empty() && topics.is_empty() {
+        return Ok(writeln!(out, "nothing is parked for slot {}", named(slots))?);
+    }
+    for topic in topics.iter().take(limit as usize) {
+        print_topic(topic, out)?;
+    }
+    let (commands, mut corrections) = (AdminCommands::new(settings), 0);
+    for message in &found {
+        print_message(message, &commands, out)?;
+        if is_overtaken(message) {
+            writeln!(out, "{INDENT}later events overtake this message")?;
+        }
+        if has_wrong_value(message) && corrections < CORRECTIONS_MAX {
+            corrections += 1;
+            for (step, number) in correction::steps(session, settings, slots, message).await?.iter().zip(1..) {
+                writeln!(out, "{INDENT}{number}. {}", printable::line(step))?;
+            }
+        }
+    }
+    if found.is_empty() {
+        return Ok(writeln!(out, "`walpost parked list --all` lists each message")?);
+    }
+    let queue = if found.iter().any(|message| message.behind > 0) { " and those queued behind it" } else { "" };
+    writeln!(
+        out,
+        "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it{queue}, and `walpost parked \
+         discard ID` deletes it"
+    )?;
+    Ok(())
+}
+
+/// Returns whether the message needs a decision, and has no queue because it lacks a valid topic or key.
+fn is_overtaken(message: &ParkedMessageSummary) -> bool {
+    let has_queue = message.topic.is_some() && message.key.as_ref().is_some_and(|key| !key.is_empty());
+    !has_queue && message.state == "parked" && message.reason != ROUTE
+}
+
+fn has_wrong_value(message: &ParkedMessageSummary) -> bool {
+    use PoisonReason::{BadHeaders, BadKey, BadPayload, BadTopic, NoMessageId, NullKey, NullPayload, ReservedHeader};
+    let reasons = [BadHeaders, BadKey, BadPayload, BadTopic, NoMessageId, NullKey, NullPayload, ReservedHeader];
+    message.state == "parked" && reasons.iter().any(|reason| reason.as_str() == message.reason)
+}
+
+fn print_topic(AwaitedTopic { name, messages, age_seconds, error }: &AwaitedTopic, out: &mut dyn Write) -> Fallible {
+    let (messages, age) = (counted(*messages, "message"), human_seconds(*age_seconds));
+    writeln!(out, "the topic {name} does not accept records: {messages} waiting for it, the oldest for {age}")?;
+    Ok(writeln!(out, "{INDENT}{}", EscapedText(error))?)
+}
+
+fn print_message(message: &ParkedMessageSummary, commands: &AdminCommands, out: &mut dyn Write) -> Fallible {
+    let age = human_seconds(message.age_seconds);
+    let topic = message.topic.as_deref().unwrap_or("no topic");
+    write!(out, "{:>6}  {:<8} {age:>8} ago  {topic}", message.id, message.state)?;
+    if let Some(key) = &message.key {
+        write!(out, "  key {}", QuotedBytes(key))?;
+    }
+    write!(out, "  {}, {}", message.reason, human_bytes(message.value_bytes))?;
+    if message.attempts > 0 {
+        write!(out, ", {}", counted(message.attempts.unsigned_abs().into(), "additional attempt"))?;
+    }
+    if message.behind > 0 {
+        write!(out, ", {} queued behind it", counted(message.behind, "message"))?;
+    }
+    writeln!(out)?;
+    if !message.error.is_empty() {
+        writeln!(out, "{INDENT}{}", EscapedText(&message.error))?;
+    }
+    if message.reason == PoisonReason::TooLarge.as_str()
+        && let Some(topic) = &message.topic
+    {
+        let (advice, command) = commands.raise_limit(topic, message.value_bytes);
+        writeln!(out, "{INDENT}{advice}: {command}")?;
+        writeln!(out, "{INDENT}then: walpost parked retry {}", message.id)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed(count: u64) -> String {
+        let entry = ParkedMessageSummary {
+            id: 7,
+            state: "parked".into(),
+            topic: Some("orders".into()),
+            key: Some(b"k".to_vec()),
+            message_id: "m".into(),
+            reason: "null_payload".into(),
+            error: String::new(),
+            attempts: count as i32,
+            value_bytes: 0,
+            parked_at: String::new(),
+            age_seconds: 0.0,
+            behind: count,
+        };
+        let mut out = Vec::new();
+        print_message(&entry, &AdminCommands::new(&Settings::default()), &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn the_list_uses_the_singular_for_one_and_the_plural_for_more() {
+        assert!(listed(1).contains(", 1 additional attempt, 1 message queued behind it\n"), "{}", listed(1));
+        assert!(listed(2).contains(", 2 additional attempts, 2 messages queued behind it\n"), "{}", listed(2));
+    }
+}

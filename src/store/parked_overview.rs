@@ -1,0 +1,39 @@
+//! Summarizes the parked messages for an operator. Each function reads all of them once, and changes nothing.
+
+use tokio_postgres::Client;
+
+use super::parked::ParkedMessageSummary;
+use crate::postgres::{QueryError, query};
+
+const WHAT: &str = "walpost.parked_messages";
+/// The parking reason if a topic rejects every record. The others are in `PoisonReason` and `kafka::refusal`.
+pub(crate) const ROUTE: &str = "route";
+
+/// A topic for which messages are parked, because it rejects every record.
+pub(crate) struct AwaitedTopic {
+    pub name: String,
+    pub messages: u64,
+    /// The age of the oldest message.
+    pub age_seconds: f64,
+    pub error: String,
+}
+
+pub(crate) async fn awaited_topics(client: &Client, slots: &[String]) -> Result<Vec<AwaitedTopic>, QueryError> {
+    let topics = query::read(client, WHAT).all(statement!(parked_overview, awaited_topics), &[&slots, &ROUTE]).await?;
+    let topic = |(name, messages, age_seconds, error): (_, i64, _, _)| AwaitedTopic {
+        name,
+        messages: messages.unsigned_abs(),
+        age_seconds,
+        error,
+    };
+    Ok(topics.into_iter().map(topic).collect())
+}
+
+/// Lists the oldest messages that wait neither for a topic nor behind another message.
+pub(crate) async fn unsendable(
+    client: &Client,
+    slots: &[String],
+    limit: i64,
+) -> Result<Vec<ParkedMessageSummary>, QueryError> {
+    query::read(client, WHAT).all(statement!(parked_overview, unsendable), &[&slots, &ROUTE, &limit]).await
+}
