@@ -30,6 +30,7 @@ pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
 /// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
 const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
+const WRITERS_LISTED_EVERY: Duration = Duration::from_millis(200);
 
 fn as_owner() -> String {
     format!(
@@ -247,9 +248,17 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
 
 /// Waits without a lock for the current writers, so that the application does not queue behind a futile attempt.
 pub(crate) async fn wait_for_writers(client: &Client, table: &TableFacts) -> Result<(), JoinError> {
+    wait_for_writers_within(client, table, WRITERS_END_WITHIN).await
+}
+
+pub(crate) async fn wait_for_writers_within(
+    client: &Client,
+    table: &TableFacts,
+    limit: Duration,
+) -> Result<(), JoinError> {
     let (locks, params): (_, query::Params<'_>) = (query::read(client, "pg_locks"), &[&table.oid]);
     let writers = || locks.all::<(String, Option<i32>)>(statement!(joining, writers), params);
-    let deadline = Instant::now() + WRITERS_END_WITHIN;
+    let deadline = Instant::now() + limit;
     let mut open = writers().await?;
     while let Some((_, pid)) = open.first() {
         if Instant::now() >= deadline {
@@ -257,7 +266,7 @@ pub(crate) async fn wait_for_writers(client: &Client, table: &TableFacts) -> Res
                 pid.map_or("a prepared transaction".to_owned(), |pid| format!("the transaction of process {pid}"));
             return Err(JoinError::temporary(format!("{writer} has written to the table and is still open")));
         }
-        sleep(WRITERS_END_WITHIN / 10).await;
+        sleep(WRITERS_LISTED_EVERY.min(limit / 10)).await;
         let now = writers().await?;
         open.retain(|writer| now.contains(writer));
     }

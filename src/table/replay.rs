@@ -22,8 +22,6 @@ use crate::sql::fill;
 use crate::store::interval::integer_id;
 use crate::store::shards::reopened;
 
-pub(crate) mod writers;
-
 /// The reasons why rows cannot be selected for a replay.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayFilterError {

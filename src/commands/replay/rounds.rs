@@ -18,7 +18,8 @@ use crate::postgres::SqlSession;
 use crate::printable;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::RowCounts;
-use crate::table::replay::{RowsToReplay, writers};
+use crate::table::joining;
+use crate::table::replay::RowsToReplay;
 use crate::units::counted;
 
 /// The number of rows that are confirmed together. An interrupted replay duplicates at most this many.
@@ -181,9 +182,8 @@ impl<'a> Replay<'a> {
         sent: &RowsToReplay,
     ) -> Fallible<RowsToReplay> {
         // A relay can publish a row before a query sees it.
-        if let Some(reason) = writers::wait(self.session, &part.outbox.table, PATIENCE).await? {
-            return Err(Failure::new(FailureKind::Temporary, reason, "wait for that transaction to end"));
-        }
+        let waited = joining::wait_for_writers_within(self.session, &part.outbox.table, PATIENCE).await;
+        waited.map_err(|error| Failure::from(error).with_remedy(""))?;
         let (mut newer, vanished) = sent.successors(self.session, &part.outbox).await?;
         self.doubtful_keys.extend(vanished);
         if newer.is_empty() {
