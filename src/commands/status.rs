@@ -16,6 +16,8 @@ use crate::store::shards::index_in_name;
 
 /// The timeout for reading the slot's state from Postgres.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
+/// The labels of the lines that only the leader can fill.
+const OF_LEADER: [&str; 5] = ["oldest row", "in flight", "published", "Kafka", "producers"];
 
 /// The arguments of `walpost status`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -151,6 +153,9 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
     if let Some(note) = note {
         line("note", &note)?;
     }
+    if let Some(note) = status.leader_note() {
+        line("note", &note)?;
+    }
     let ready = if status.state.is_ready() { readiness(status) } else { "not ready" };
     match status.state {
         State::NotRunning => line("state", status.state.as_str())?,
@@ -167,6 +172,9 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
         line("warning", &format!("{}; {}", warning.reason, warning.remedy))?;
     }
     for (label, value) in facts(status) {
+        if status.state == State::Standby && OF_LEADER.contains(&&*label) {
+            continue;
+        }
         // Without a relay, most values are unknown, so their lines are omitted.
         if status.state != State::NotRunning || value.is_some() {
             line(&label, &or_unknown(value))?;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::health::{ParkedStatus, State};
+use super::health::{ParkedStatus, State, Status};
 use super::warnings::WarningStatus;
 
 /// The field `leader` of the status.
@@ -13,6 +13,8 @@ use super::warnings::WarningStatus;
 pub struct LeaderStatus {
     /// The leader's host name and process id.
     pub name: String,
+    /// The leader's setting `http.listen`, if it has written one.
+    pub http: Option<String>,
     /// `None` if the leader has not written a state that this version knows.
     #[serde(deserialize_with = "known_state")]
     pub state: Option<State>,
@@ -28,10 +30,24 @@ pub struct LeaderStatus {
 }
 
 impl LeaderStatus {
+    fn how_to_ask(&self) -> String {
+        let host = self.name.split_once(" pid ").map_or(&*self.name, |(host, _)| host);
+        let option = self.http.as_ref().map(|address| format!(" --http {address}")).unwrap_or_default();
+        format!("for the leader's figures, run `walpost status{option}` on the host {host}")
+    }
+
     /// Returns the leader's state if it publishes nothing in that state. Draining is excluded, because it is a normal
     /// part of a handover.
     pub fn blocked_state(&self) -> Option<State> {
         self.state.filter(|state| !state.is_ready() && *state != State::Draining)
+    }
+}
+
+impl Status {
+    /// Says where the figures are that a standby lacks.
+    pub fn leader_note(&self) -> Option<String> {
+        let leader = self.leader.as_ref()?;
+        (self.state == State::Standby).then(|| format!("this relay is a standby; {}", leader.how_to_ask()))
     }
 }
 

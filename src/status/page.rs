@@ -77,6 +77,9 @@ fn state(page: &mut String, status: &Status) {
         "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, {outbox}</p>\n<h1><span><span \
          aria-hidden=\"true\">{sign}</span> {words}</span> <small>{readiness}</small></h1>\n<p>{reason}</p>\n"
     );
+    if let Some(note) = status.leader_note() {
+        *page += &format!("<p class=\"remedy\"><b>Note:</b> {}</p>\n", with_code(&escaped(&note)));
+    }
     if let Some(remedy) = &status.remedy {
         *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
     }

@@ -117,6 +117,9 @@ fn latency(status: &Status) -> KeyFigure {
 }
 
 fn published(status: &Status) -> KeyFigure {
+    if status.state == State::Standby {
+        return normal("Published", "unknown".to_owned(), "only the leader publishes".to_owned());
+    }
     let rate = status.recent.as_ref().and_then(|recent| recent.published_per_second);
     let detail = status.published.map(|count| format!("{} since startup", human_count(count)));
     normal("Published", or_unknown(rate.map(human_rate)), detail.unwrap_or_default())

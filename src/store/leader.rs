@@ -9,6 +9,8 @@ use crate::postgres::{Client, QueryError, query};
 /// The status that a leader writes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct LeaderReport {
+    /// The address of its admin server.
+    pub http: Option<String>,
     pub state: &'static str,
     pub reason: String,
     pub remedy: Option<String>,

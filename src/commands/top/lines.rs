@@ -118,6 +118,9 @@ impl ScreenBuilder {
         self.add(style, &format!("{} ({})", state_title(status.state), readiness(status)));
         self.wrapped(&outbox_title(status));
         self.wrapped(status.reason());
+        if let Some(note) = status.leader_note() {
+            self.wrapped(&format!("Note: {note}"));
+        }
         if let Some(remedy) = &status.remedy {
             self.wrapped(&format!("What to do: {remedy}"));
         }

@@ -1,5 +1,6 @@
 //! Writes the leader's state to the checkpoint when it changes, for standbys and `doctor`.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::postgres::{Client, QueryError};
@@ -11,20 +12,22 @@ use crate::stored_state::Schema;
 pub struct StatusWriter {
     telemetry: Arc<Telemetry>,
     holder: String,
+    http: Option<SocketAddr>,
     written: Option<LeaderReport>,
     /// Whether a write failed because the column is missing. `walpost setup` may add it at any time.
     lacks_column: bool,
 }
 
 impl StatusWriter {
-    pub fn new(telemetry: Arc<Telemetry>, holder: &str) -> StatusWriter {
-        StatusWriter { telemetry, holder: holder.to_owned(), written: None, lacks_column: false }
+    pub fn new(telemetry: Arc<Telemetry>, holder: &str, http: Option<SocketAddr>) -> StatusWriter {
+        StatusWriter { telemetry, holder: holder.to_owned(), http, written: None, lacks_column: false }
     }
 
     pub(super) async fn poll(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
         let status = self.telemetry.status();
         let state = status.state;
         let report = LeaderReport {
+            http: self.http.filter(|address| address.port() != 0).map(|address| address.to_string()),
             state: state.as_str(),
             reason: status.reason().to_owned(),
             remedy: status.remedy,

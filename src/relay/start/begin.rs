@@ -181,7 +181,7 @@ impl SessionStarter {
             tables: TableWatch::new(outbox, &plan.tables, &policies, telemetry.clone()),
             list,
             connectors: ConnectorWatch::new(telemetry.clone(), plan.take_over),
-            status: StatusWriter::new(telemetry.clone(), self.resume_state.holder()),
+            status: StatusWriter::new(telemetry.clone(), self.resume_state.holder(), self.outbox.http.listen),
             notes: RecoveryNoteWriter::new(outbox, &plan.tables, address, topics),
             scheduler: (!self.until_caught_up).then(|| Scheduler::new(self.connector.clone(), telemetry.clone())),
         })

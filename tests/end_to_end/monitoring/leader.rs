@@ -31,10 +31,12 @@ fn a_standby_and_doctor_report_what_blocks_the_leader_slow() {
     assert!(is_ready && answer.contains(&topic), "a rollout may continue: {answer}");
     let status = status_of(&fixture, &standby, "status --check");
     assert_eq!(status.code, 1, "{status:?}");
-    for part in [&topic, &format!("pid {})", leader.pid()), "oldest row    unknown", "/runbook#state-waiting_for_topic"]
-    {
+    for part in [&topic, &format!("pid {})", leader.pid()), "/runbook#state-waiting_for_topic"] {
         assert!(status.stdout.contains(part), "{part} in\n{}", status.stdout);
     }
+    let first_line = status.stdout.lines().next().unwrap_or_default();
+    assert!(first_line.contains(&format!("`walpost status --http 127.0.0.1:{}`", leader.port)), "{status:?}");
+    assert!(!status.stdout.contains("oldest row") && !status.stdout.contains("since startup"), "{status:?}");
     assert_eq!(status_of(&fixture, &standby, "status").code, 0);
     assert_eq!(status_of(&fixture, &leader, "status --check").code, 1);
     let (_, page) = standby.get("/").expect("the page");
