@@ -1,6 +1,7 @@
 //! librdkafka's settings. Those that a guarantee depends on are set explicitly, each with its reason; `config` has
 //! checked that the user's properties do not contradict them.
 
+use std::path::Path;
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
@@ -10,6 +11,7 @@ use rdkafka::producer::BaseProducer;
 
 use crate::config::kafka::{self, PROTOCOL};
 use crate::config::{Settings, TopicsCreate};
+use crate::files::system_ca_bundle;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::timeouts::{REQUEST_PROPERTY, SOCKET_PROPERTY, Timeouts};
 
@@ -101,6 +103,26 @@ pub fn check(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
     Ok(client.create_with_context(LastErrorContext::default()).map(drop::<BaseProducer<LastErrorContext>>)?)
 }
 
+/// Returns the path that OpenSSL's variables give for the CA certificates.
+fn ca_variable() -> Option<String> {
+    let variable = |name| std::env::var(name).ok().filter(|path| !path.is_empty());
+    variable("SSL_CERT_FILE").or_else(|| variable("SSL_CERT_DIR"))
+}
+
+/// With a static OpenSSL, librdkafka uses the system's bundle and ignores the variables. The bundle stays trusted,
+/// because a variable may have been set only for Postgres.
+fn trust_variables(client: &mut ClientConfig) {
+    let Some(location) = ca_variable() else { return };
+    let (path, bundle) = (Path::new(&location), system_ca_bundle());
+    if bundle == Some(path) || !path.exists() {
+        return;
+    }
+    client.set("ssl.ca.location", location);
+    if let Some(Ok(pem)) = bundle.map(std::fs::read_to_string) {
+        client.set("ssl.ca.pem", pem);
+    }
+}
+
 /// Adds the defaults of all clients to those in `client`, and then the user's properties.
 fn common(settings: &Settings, mut client: ClientConfig) -> ClientConfig {
     client
@@ -113,12 +135,14 @@ fn common(settings: &Settings, mut client: ClientConfig) -> ClientConfig {
         .set("connections.max.idle.ms", "180000")
         .set("enable.metrics.push", "false");
     let properties = &settings.kafka.properties;
+    let has_own_authorities = ["ssl.ca.location", "ssl.ca.pem"].iter().any(|name| properties.contains_key(*name));
+    if cfg!(feature = "vendored") && !has_own_authorities {
+        trust_variables(&mut client);
+    }
     if !properties.contains_key("https.ca.pem") {
         // This applies to OIDC token endpoints, for which OpenSSL's default directory may not exist. "probe" searches
         // the usual locations, but ignores OpenSSL's variables.
-        let variable = |name| std::env::var(name).ok().filter(|path| !path.is_empty());
-        let location = variable("SSL_CERT_FILE").or_else(|| variable("SSL_CERT_DIR"));
-        client.set("https.ca.location", location.as_deref().unwrap_or("probe"));
+        client.set("https.ca.location", ca_variable().as_deref().unwrap_or("probe"));
     }
     // Fixed properties are set below, and only for the client that they apply to.
     for (name, value) in properties.iter().filter(|(name, _)| kafka::fixed().all(|(fixed, _, _)| *name != fixed)) {
