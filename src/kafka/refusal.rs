@@ -20,8 +20,7 @@ const PART_OF_A_BATCH: &str = "part of a batch which had";
 pub(super) fn no_producer_id(error: impl std::fmt::Display) -> Diagnosis {
     Diagnosis::new(
         format!("the cluster refuses to assign a producer id ({error})"),
-        "use a cluster or a plan that supports idempotent producers, which walpost needs to keep the order of records; \
-         walpost retries automatically",
+        "use a cluster or a plan that supports idempotent producers, which walpost needs to keep the order of records",
     )
 }
 

@@ -25,9 +25,9 @@ fn a_shard_finds_its_unacknowledged_records_behind_the_older_rows_of_another_sha
     insert(401..=500);
     wait_for(seconds(60), "the unacknowledged records", || kafka.count(&[&outbox.topic]) > older);
     proxies().for_each(Proxy::freeze);
-    outbox.fixture.walpost("run --shard 1 --until-caught-up").succeeds(seconds(60));
-    // The broker rejects the repeated batch before it can recognize it as a duplicate, so the producer fails.
+    // The broker will reject the repeated batch before it can recognize it as a duplicate, so the producer fails.
     kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "700")]);
+    outbox.fixture.walpost("run --shard 1 --until-caught-up").succeeds(seconds(60));
     proxies().for_each(Proxy::cut);
     proxies().for_each(Proxy::resume);
 
