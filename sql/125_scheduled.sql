@@ -161,7 +161,8 @@ BEGIN
         -- insert into the outbox. A column without a source gets its default.
         SELECT attname, CASE
             WHEN is_generated THEN NULL
-            WHEN is_number AND default_value ~ '(nextval|pg_current_xact_id|txid_current)[(]' THEN NULL
+            WHEN is_number AND default_value ~ '(nextval|pg_sequence_last_value|pg_current_xact_id|txid_current)[(]'
+                THEN NULL
             WHEN default_value = 'clock_timestamp()' THEN NULL
             WHEN attname = created_at AND is_time THEN 'now()'
             WHEN attname = created_at AND default_value IS NOT NULL THEN NULL

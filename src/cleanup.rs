@@ -24,6 +24,7 @@ use crate::status::{ProcessStatus, State};
 
 mod jobs;
 mod partitions;
+mod ring;
 mod schedule;
 mod tables;
 mod turns;

@@ -35,6 +35,7 @@ pub(crate) mod metrics;
 mod page;
 mod recent;
 mod recent_latency;
+mod rings;
 mod runbook;
 pub(crate) mod server;
 mod cleanup_metrics;
@@ -53,6 +54,7 @@ pub use health::{
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
 pub use leader::LeaderStatus;
+pub use rings::{RingReport, RingStatus};
 pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;

@@ -1,4 +1,4 @@
-//! Operations on the user's outbox table: cleanup, daily partitions, marks, recovery and replay. Streaming needs none
+//! Operations on the user's outbox table: cleanup, partitions, marks, recovery and replay. Streaming needs none
 //! of them.
 
 pub(crate) mod added_entries;
@@ -16,12 +16,14 @@ pub mod marks;
 pub(crate) mod merged_rows;
 pub(crate) mod order;
 pub(crate) mod newest_rows;
+pub(crate) mod partitions;
 pub(crate) mod polling_relay;
 pub(crate) mod poller_marks;
 pub mod reader;
 pub mod receipts;
 pub mod recovery;
 pub mod replay;
+pub(crate) mod ring;
 pub mod scans;
 pub(crate) mod scheduled;
 pub mod sweep;

@@ -69,6 +69,7 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 'default_partitions', (
     SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
     FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
+'is_ring', EXISTS ({ring_sequence}),
 'has_had_children', c.relkind = 'r' AND c.relhassubclass,
 'children', (
     WITH RECURSIVE heirs AS (

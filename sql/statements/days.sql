@@ -57,13 +57,12 @@ SELECT name FROM (
 WHERE ends <= now() - make_interval(secs => $2::float8)
 ORDER BY ends
 
--- name: bounds
--- Returns a condition with which Postgres reads only these partitions of their table. $1 their names.
-SELECT coalesce(string_agg(pg_get_partition_constraintdef(to_regclass(name)), ' OR '), 'false') FROM unnest($1::text[]) name
-
--- name: containing
--- Lists the partitions, at any level, that contain one of the rows of a FROM clause.
-SELECT DISTINCT pg_partition_ancestors(leaf)::text FROM (SELECT DISTINCT tableoid AS leaf selected_rows) leaves
+-- name: lock_holders
+-- Lists the other transactions that have locked a table or one of its partitions. $1 the table's oid.
+SELECT DISTINCT virtualtransaction FROM pg_locks
+WHERE locktype = 'relation' AND granted AND pid IS DISTINCT FROM pg_backend_pid()
+  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+  AND (relation = $1::oid OR relation IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = $1::oid))
 
 -- name: by_day
 -- Lists those tables whose partitions walpost manages. $1 the oids of some tables.

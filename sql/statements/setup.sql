@@ -16,13 +16,15 @@ END $$;
 
 -- name: sequence_rights
 -- INSERT needs USAGE on the sequence of a serial column, unlike that of an identity column. A role without INSERT on
--- the table can only use this privilege to skip numbers.
+-- the table can only use this privilege to skip numbers. The sequence of a ring is left out, because it selects a partition.
 DECLARE sequence regclass;
 BEGIN
     FOR sequence IN
         SELECT s.oid FROM pg_depend d JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S'
         WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.deptype = 'a'
-          AND d.refobjid = table_text::regclass
+          AND d.refobjid = table_text::regclass AND NOT EXISTS (
+              SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (d.refobjid, d.refobjsubid)
+                AND strpos(pg_get_expr(adbin, adrelid), 'pg_sequence_last_value(') > 0)
     LOOP
         EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO PUBLIC';
     END LOOP;

@@ -11,12 +11,20 @@ use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{block, fill, without_comments};
 
 pub(crate) mod day_routines;
+pub(crate) mod ring;
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
 const LOCK_TIMEOUT: &str = "500ms";
 /// Sets the timeout for locks that block no writer. Postgres cancels an autovacuum only after `deadlock_timeout`.
 pub const WAIT_FOR_VACUUM: &str = "SET LOCAL lock_timeout = '5s'";
+
+/// The ways in which walpost can partition its own table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Partitioning {
+    Ring,
+    Days,
+}
 
 /// The state that `setup` should reach.
 #[derive(Clone, Debug)]
@@ -34,8 +42,8 @@ pub struct DesiredState<'a> {
     pub removes_list: bool,
     /// Create the table in this preset's form if it does not exist.
     pub create_table: Option<Preset>,
-    /// Create the table with daily partitions. Only walpost's own form supports this.
-    pub by_day: bool,
+    /// Create the table with partitions. Only walpost's own form supports this.
+    pub partitioning: Option<Partitioning>,
     /// Grant this role the privileges that a relay needs.
     pub grants: Option<&'a str>,
     /// The condition that a row must meet to be published.
@@ -46,7 +54,7 @@ pub struct DesiredState<'a> {
     pub grant_update: Option<Vec<String>>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
-    /// Whether the role may drop past daily partitions.
+    /// Whether the role may empty or drop old partitions.
     pub grant_drop: bool,
     /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
     pub without_table: bool,
@@ -64,7 +72,7 @@ impl<'a> DesiredState<'a> {
             all_columns: false,
             removes_list: false,
             create_table: None,
-            by_day: false,
+            partitioning: None,
             grants: None,
             row_filter: None,
             add_row_filter: false,
@@ -186,29 +194,17 @@ impl SetupPlan {
 pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
-    let table = match (present.table, &wanted.table.schema) {
-        (Some(table), _) => table.sql(),
-        (None, Some(_)) => wanted.table.to_string(),
-        (None, None) => format!("{}.{}", quote_ident(present.current_schema), quote_ident(&wanted.table.name)),
+    let table_name = match (present.table, &wanted.table.schema) {
+        (Some(table), _) => table.table_name(),
+        (None, Some(_)) => wanted.table.clone(),
+        (None, None) => TableName::qualified(present.current_schema, &wanted.table.name),
     };
+    let table = table_name.to_string();
     if let Some(preset) = wanted.create_table.filter(|_| !wanted.without_table) {
         let title = format!("table {table}");
-        let create = |file: &str| {
-            let lacks_mark = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark));
-            let add = |mark: &String| format!("\nALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark));
-            // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
-            let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
-            let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
-            fill(&file, &[("outbox_messages", &table)]) + &lacks_mark.map(add).unwrap_or_default()
-        };
         steps.push(match present.table {
             Some(_) => SetupStep::done(SetupObjectKind::Table, title),
-            // Before Postgres 17, a partitioned table cannot have an identity column.
-            None if wanted.by_day => {
-                let statements = [create(BY_DAY), sequence_rights(&table), day_routines::creation(&table)];
-                SetupStep::todo(SetupObjectKind::Table, title, statements.join("\n"))
-            }
-            None => SetupStep::todo(SetupObjectKind::Table, title, create(table_file(preset))),
+            None => SetupStep::todo(SetupObjectKind::Table, title, table_creation(wanted, preset, &table_name)),
         });
     }
     let title = "schema walpost".to_owned();
@@ -254,8 +250,11 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
-        if may_be_by_day(wanted, present) {
+        if may_have(Partitioning::Days, wanted, present) {
             sql += &format!("\n{}", day_routines::grants(&table, &role, wanted.grant_drop));
+        }
+        if wanted.grant_drop && may_have(Partitioning::Ring, wanted, present) {
+            sql += &format!("\n{}", ring::grants(&table, &role));
         }
         let on_table = if wanted.without_table { String::new() } else { format!(" on {table}") };
         steps.push(SetupStep::todo(
@@ -274,15 +273,37 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     SetupPlan { steps, notes, replication_note_index }
 }
 
-/// Returns whether the table can have daily partitions when the plan runs.
-fn may_be_by_day(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
+/// Returns whether the table can have such partitions when the plan runs.
+fn may_have(partitioning: Partitioning, wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
     if wanted.without_table {
         return false;
     }
     match present.table {
-        Some(table) => table.kind == RelationKind::Partitioned,
-        None => wanted.by_day || wanted.create_table.is_none(),
+        Some(table) if table.is_ring => partitioning == Partitioning::Ring,
+        Some(table) => partitioning == Partitioning::Days && table.kind == RelationKind::Partitioned,
+        None => wanted.partitioning == Some(partitioning) || wanted.create_table.is_none(),
     }
+}
+
+/// Returns the statements that create the outbox table.
+fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -> String {
+    let table = name.to_string();
+    let create = |file: &str| {
+        // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
+        let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
+        let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
+        fill(&file, &[("outbox_messages", &table)])
+    };
+    // Before Postgres 17, a partitioned table cannot have an identity column.
+    let mut statements = match wanted.partitioning {
+        Some(Partitioning::Ring) => vec![ring::creation(name), sequence_rights(&table)],
+        Some(Partitioning::Days) => vec![create(BY_DAY), sequence_rights(&table), day_routines::creation(&table)],
+        None => vec![create(table_file(preset))],
+    };
+    if let Some(mark) = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark)) {
+        statements.push(format!("ALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark)));
+    }
+    statements.join("\n")
 }
 
 /// Plans the changes to the publication. It is changed only if rows or mapped columns would otherwise be missing. Any

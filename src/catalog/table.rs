@@ -9,6 +9,7 @@ use crate::names::{TableName, TablePattern, quote_ident};
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, own_role_sql, query};
+use crate::sql::fill;
 
 /// A table as the catalog describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -47,6 +48,9 @@ pub struct TableFacts {
     /// The partition key columns that may be updated. See `catalog::row_moves`.
     #[serde(default)]
     pub moving_columns: Vec<String>,
+    /// Whether the table is a ring of partitions. See `table::ring`.
+    #[serde(default)]
+    pub is_ring: bool,
     pub columns: Vec<ColumnFacts>,
 }
 
@@ -241,7 +245,9 @@ async fn describe(client: &Client, selected: &str, params: query::Params<'_>) ->
     };
     let mut tables: Vec<(Json<TableFacts>, bool)> = read.all(&sql("", ""), params).await?;
     if tables.iter().any(|(_, has_family)| *has_family) {
-        tables = read.all(&sql(statement!(catalog, family), statement!(catalog, tree)), params).await?;
+        let ring_sequence = fill(statement!(ring, find_sequence), &[("outbox_oid", "c.oid")]);
+        let family = statement!(catalog, family).replace("{ring_sequence}", &ring_sequence);
+        tables = read.all(&sql(&family, statement!(catalog, tree)), params).await?;
     }
     Ok(tables.into_iter().map(|(Json(table), _)| table).collect())
 }

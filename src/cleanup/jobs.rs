@@ -8,6 +8,7 @@ use super::schedule::{ParkedAtStart, SWEEP_PAUSE, SweepTracker, pause_after_rece
 use super::turns::Turn;
 use crate::catalog::ColumnFacts;
 use crate::config::Table;
+use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::postgres::SqlSession;
 use crate::status::{ProcessStatus, WarningKind};
@@ -15,6 +16,7 @@ use crate::store::receipts::ReceiptAccess;
 use crate::store::{definition, parked};
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
+use crate::table::partitions::{KeptPartition, Obstacle};
 use crate::table::receipts::{self, ReceiptScan};
 use crate::table::sweep::CleanupScan;
 use crate::table::{days, polling_relay, recovery};
@@ -77,8 +79,21 @@ impl JobContext<'_, '_> {
     }
 }
 
-fn after_sweep(started: Instant) -> Instant {
+pub(super) fn after_sweep(started: Instant) -> Instant {
     Instant::now() + pause_after_sweep(started.elapsed())
+}
+
+/// Logs the partitions that the previous pass has not kept for the same reason.
+pub(super) fn log_kept(kept: &[KeptPartition], previous: &[KeptPartition]) {
+    for partition in kept.iter().filter(|partition| !previous.contains(partition)) {
+        match partition.obstacle {
+            Obstacle::Locked | Obstacle::Changed | Obstacle::Young => tracing::info!("the old partition {partition}"),
+            Obstacle::Unpublished => {
+                tracing::warn!("the old partition {partition}; `walpost prune --yes` shows the reasons");
+            }
+            Obstacle::Referenced | Obstacle::Refused(_) => tracing::warn!("the old partition {partition}"),
+        }
+    }
 }
 
 /// Marks or deletes rows as soon as they are in Kafka. It starts over when a column changes, because the receipts of
@@ -204,7 +219,11 @@ pub(super) struct PruneJob {
     resume: Option<(i64, Instant)>,
     rotation: Option<ReceiptScan>,
     /// The old partitions that the previous pass could not drop. Each is logged once.
-    kept: Vec<String>,
+    kept: Vec<KeptPartition>,
+    /// The transactions that had locked the table when a drop timed out. Another attempt would only make inserts wait.
+    lock_holders: Vec<String>,
+    /// The description of a partition that locks have kept for too long.
+    pub overdue: Option<Diagnosis>,
 }
 
 impl PruneJob {
@@ -228,23 +247,10 @@ impl PruneJob {
 
     /// Prunes the rows that the horizon covers, and returns the earliest time for the next pass.
     async fn prune_by_horizon(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> Fallible<Instant> {
-        let session = context.session;
         let evidence = context.evidence().await?;
         let started = Instant::now();
         if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
-            let old = days::old(session, &context.outbox.table, older_than).await?;
-            let pruned = days::drop_published(session, cleaner, &evidence, old).await?;
-            if !pruned.dropped.is_empty() {
-                tracing::info!("dropped partitions whose rows are all in Kafka: {}", pruned.dropped.join(", "));
-            }
-            if pruned.kept.iter().any(|partition| !self.kept.contains(partition)) {
-                tracing::warn!(
-                    "old partitions are kept, because they contain rows that are not known to be in Kafka: {}; \
-                     `walpost prune --yes` shows the reasons",
-                    pruned.kept.join(", ")
-                );
-            }
-            self.kept = pruned.kept;
+            self.drop_days(context, cleaner, &evidence, older_than).await?;
             return Ok(after_sweep(started));
         }
         let resume = self.resume.filter(|(_, until)| started < *until);
@@ -252,6 +258,38 @@ impl PruneJob {
         self.resume = Some((pass.done_to, resume.map_or_else(|| after_sweep(started), |(_, until)| until)));
         // With a cursor, every sweep reads the whole table.
         Ok(Instant::now() + (pass.cursor_time.unwrap_or_default() * 20).min(SWEEP_PAUSE.1))
+    }
+
+    async fn drop_days(
+        &mut self,
+        context: &JobContext<'_, '_>,
+        cleaner: &Cleaner,
+        evidence: &HorizonEvidence,
+        older_than: Duration,
+    ) -> Fallible {
+        let (session, table) = (context.session, &context.outbox.table);
+        if !self.lock_holders.is_empty() {
+            let holders = days::lock_holders(session, table).await?;
+            self.lock_holders.retain(|holder| holders.contains(holder));
+        }
+        if self.lock_holders.is_empty() {
+            let old = days::old(session, table, older_than).await?;
+            let pruned = days::drop_published(session, cleaner, evidence, old).await?;
+            if pruned.is_kept_by(&Obstacle::Locked) {
+                self.lock_holders = days::lock_holders(session, table).await?;
+            }
+            if !pruned.removed.is_empty() {
+                tracing::info!("dropped partitions whose rows are all in Kafka: {}", pruned.removed.join(", "));
+            }
+            log_kept(&pruned.kept, &self.kept);
+            self.kept = pruned.kept;
+        }
+        let overdue = days::overdue(session, table, older_than, &self.kept).await?;
+        if let (Some(problem), None) = (&overdue, &self.overdue) {
+            tracing::warn!("{problem}");
+        }
+        self.overdue = overdue;
+        Ok(())
     }
 
     async fn go_through_receipts(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> Fallible {

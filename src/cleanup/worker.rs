@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PruneJob};
 use super::partitions::PartitionJob;
+use super::ring::RingJob;
 use super::turns::{SharedSession, TableCall, Turn};
 use crate::catalog::RelationKind;
 use crate::config::Table;
@@ -22,7 +23,7 @@ use crate::store::definition;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{self, Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonUnavailable, InspectedOutbox};
-use crate::table::{days, receipts};
+use crate::table::{days, receipts, ring};
 
 /// The table, its partitions and the role's privileges are inspected again at this interval.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
@@ -42,6 +43,7 @@ pub(super) struct TableWorker {
     /// Whether the last failure was not reported, and no pass has succeeded since.
     is_retrying_quietly: bool,
     partitions: PartitionJob,
+    ring: RingJob,
     /// The request for one last pass, after which the worker ends.
     last_pass: Shutdown,
     after_publish: AfterPublishJob,
@@ -58,6 +60,8 @@ struct InspectedTable {
     outbox: InspectedOutbox,
     after_publish: Option<Cleaner>,
     prune: Option<Cleaner>,
+    /// The cleaner for whole partitions of a ring. `prune` then has a higher age.
+    ring: Option<Cleaner>,
     /// Whether each lookup reads all of a large table.
     lacks_index: bool,
     at: Instant,
@@ -82,6 +86,7 @@ impl TableWorker {
             warned: None,
             is_retrying_quietly: false,
             partitions: PartitionJob::default(),
+            ring: RingJob::default(),
             last_pass,
             after_publish: AfterPublishJob::default(),
             prune: PruneJob::default(),
@@ -114,6 +119,7 @@ impl TableWorker {
                 Ok(_) => {
                     self.status.cleanup.forget(&self.table.own.name);
                     self.status.report_partitions(&self.table.own.name, None);
+                    self.status.report_ring(&self.table.own.name, None);
                     self.running = None;
                 }
                 Err(error) => self.on_failure(&error, is_last_pass),
@@ -126,6 +132,7 @@ impl TableWorker {
     pub(super) fn on_replaced(&self) {
         self.status.cleanup.forget_failure(&self.table.own.name);
         self.status.report_partitions(&self.table.own.name, None);
+        self.status.report_ring(&self.table.own.name, None);
     }
 
     /// Reports a failure, and schedules the next attempt.
@@ -260,6 +267,11 @@ impl TableWorker {
             name: self.table.entry_name(),
             is_by_day,
         };
+        // The ring comes first, because it turns even if the other jobs lack evidence.
+        match &table.ring {
+            Some(cleaner) => Box::pin(self.ring.run(&context, cleaner)).await.map_err(with_grant_remedy)?,
+            None => self.status.report_ring(name, None),
+        }
         if let Some(cleaner) = &table.after_publish {
             self.after_publish.run(&context, cleaner, is_last_pass).await.map_err(with_grant_remedy)?;
         }
@@ -267,7 +279,7 @@ impl TableWorker {
             self.prune.run(&context, table.prune.as_ref()).await.map_err(with_grant_remedy)?;
         }
         if !self.modes.is_empty() {
-            self.status.cleanup.set_failure(name, None);
+            self.status.cleanup.set_failure(name, self.prune.overdue.as_ref().map(ToString::to_string));
         }
         self.is_retrying_quietly = false;
         if self.warned.take().is_some() {
@@ -294,10 +306,17 @@ impl TableWorker {
                 index.creation
             );
         }
-        let mut table = InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, at };
+        let mut table = InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, ring: None, at };
         for mode in modes {
             let cleaner = outbox::usable_cleaner(session, &self.table, mode).await?;
-            *(if mode.is_immediate() { &mut table.after_publish } else { &mut table.prune }) = Some(cleaner);
+            match mode {
+                _ if mode.is_immediate() => table.after_publish = Some(cleaner),
+                CleanupMode::Delete { older_than } if cleaner.outbox.table.is_ring => {
+                    table.prune = Some(ring::cleaner_of_leftovers(&cleaner, older_than)?);
+                    table.ring = Some(cleaner);
+                }
+                _ => table.prune = Some(cleaner),
+            }
         }
         Ok(table)
     }

@@ -30,6 +30,7 @@ mod promotion;
 mod publication;
 mod random_ids;
 mod rights;
+mod ring;
 mod round;
 mod rows;
 mod scope;

@@ -17,11 +17,15 @@ use crate::postgres::{Connector, SqlSession};
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{RowCriteria, TimeBound};
-use crate::table::days::{self, PrunedPartitions};
+use crate::table::days;
+use crate::table::evidence::HorizonEvidence;
 use crate::table::last_row::{self, LastRowWatch};
 use crate::table::receipts::ReceiptScan;
+use crate::table::ring::Ring;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
+
+mod partitions;
 
 const AS_OWNER: &str = "run this command as the owner of the table";
 
@@ -97,20 +101,19 @@ impl PruneArgs {
         criteria: &RowCriteria,
         console: &mut Console<'_>,
     ) -> Fallible {
-        let is_by_age = *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() };
-        if is_by_age && days::is_by_day(session, &cleaner.outbox.table).await? {
+        if is_by_age(criteria) && days::is_by_day(session, &cleaner.outbox.table).await? {
             let pruned = self.prune_days(session, table, &cleaner, older_than, console).await;
             return pruned.map_err(|error| error.if_not_permitted(AS_OWNER));
         }
-        let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
-        let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
-        cleaner.restrict(&mut evidence, &is_selected);
-        cleaner.restrict_to_due_now(session, older_than).await?;
-        if !(is_by_age && cleaner.restrict_to_oldest(session, &mut evidence).await?) {
-            plan_scan(session, &cleaner.outbox.table, &cleaner.outbox.mapping, criteria, &cleaner.is_due()).await?;
+        if *criteria == RowCriteria::default()
+            && cleaner.outbox.table.is_ring
+            && let Some(ring) = Ring::read(session, &cleaner.outbox.table, &cleaner.outbox.mapping).await?
+        {
+            return self.prune_ring(session, table, &cleaner, ring, older_than, console).await;
         }
-        let (cleaner, evidence, outbox) = (&cleaner, &evidence, &cleaner.outbox);
-        let table_name = outbox.table.sql();
+        let evidence = &self.select_rows(session, &mut cleaner, older_than, criteria).await?;
+        let cleaner = &cleaner;
+        let table_name = cleaner.outbox.table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let mut expected = 0;
         if self.dry_run || !self.yes {
@@ -132,6 +135,44 @@ impl PruneArgs {
             }
         }
         expect_deletion(session, table, cleaner, older_than).await;
+        let deleted = self.delete_rows(session, cleaner, evidence, expected).await?;
+        let kept = cleaner.count(session, evidence).await?;
+        if self.json {
+            return Ok(writeln!(console, "{:#}", json!({ "table": table_name, "deleted": deleted, "kept": kept }))?);
+        }
+        writeln!(console, "{} of {table_name} deleted", counted(deleted, "row"))?;
+        if let left @ 1.. = kept.with_evidence {
+            writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
+        }
+        if self.yes { self.explain(&kept, console) } else { Ok(()) }
+    }
+
+    /// Restricts the cleaner to the rows that are due now and meet the criteria, and returns the evidence for them.
+    async fn select_rows(
+        &self,
+        session: &SqlSession,
+        cleaner: &mut Cleaner,
+        older_than: Duration,
+        criteria: &RowCriteria,
+    ) -> Fallible<HorizonEvidence> {
+        let mut evidence = cleaner.outbox.horizon(session, self.include_earlier).await??;
+        let is_selected = criteria.sql(&cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both)?;
+        cleaner.restrict(&mut evidence, &is_selected);
+        cleaner.restrict_to_due_now(session, older_than).await?;
+        if !(is_by_age(criteria) && cleaner.restrict_to_oldest(session, &mut evidence).await?) {
+            plan_scan(session, &cleaner.outbox.table, &cleaner.outbox.mapping, criteria, &cleaner.is_due()).await?;
+        }
+        Ok(evidence)
+    }
+
+    /// Deletes the selected rows that have evidence, and returns their number.
+    async fn delete_rows(
+        &self,
+        session: &SqlSession,
+        cleaner: &Cleaner,
+        evidence: &HorizonEvidence,
+        expected: u64,
+    ) -> Fallible<u64> {
         let progress = bar("deleted", expected);
         let mut deleted = 0;
         let mut sweep = CleanupScan::after(i64::MIN);
@@ -140,7 +181,7 @@ impl PruneArgs {
         while !receipts.is_over() {
             let step = match sweep.is_over {
                 false => cleaner.sweep(session, evidence, &mut sweep).await,
-                true => receipts.step(session, outbox, Some(cleaner)).await,
+                true => receipts.step(session, &cleaner.outbox, Some(cleaner)).await,
             };
             if let rows @ 1.. = step.map_err(|error| Failure::from(error).if_not_permitted(AS_OWNER))? {
                 deleted += rows;
@@ -159,15 +200,7 @@ impl PruneArgs {
             }
         }
         progress.finish_and_clear();
-        let kept = cleaner.count(session, evidence).await?;
-        if self.json {
-            return Ok(writeln!(console, "{:#}", json!({ "table": table_name, "deleted": deleted, "kept": kept }))?);
-        }
-        writeln!(console, "{} of {table_name} deleted", counted(deleted, "row"))?;
-        if let left @ 1.. = kept.with_evidence {
-            writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
-        }
-        if self.yes { self.explain(&kept, console) } else { Ok(()) }
+        Ok(deleted)
     }
 
     fn explain(&self, rows: &DueRowCounts, console: &mut Console<'_>) -> Fallible {
@@ -182,68 +215,14 @@ impl PruneArgs {
         Ok(())
     }
 
-    /// Drops the old daily partitions, and creates those for the coming days.
-    async fn prune_days(
-        &self,
-        session: &SqlSession,
-        table: &Table,
-        cleaner: &Cleaner,
-        older_than: Duration,
-        console: &mut Console<'_>,
-    ) -> Fallible {
-        let facts = &cleaner.outbox.table;
-        let name = facts.sql();
-        let age = human_seconds(older_than.as_secs_f64());
-        // Inserts fail without these partitions, so they are created even if nothing can be pruned.
-        let mut created =
-            if self.yes && !self.dry_run { days::create_ahead(session, facts).await? } else { Vec::new() };
-        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
-        let old = days::old(session, facts, older_than).await?;
-        if self.dry_run || !self.yes {
-            let PrunedPartitions { dropped, kept } = days::preview(session, cleaner, evidence, old.clone()).await?;
-            let is_done = self.dry_run || dropped.is_empty();
-            if is_done && self.json {
-                let report = json!({ "table": name, "dropped": [], "would_drop": dropped, "kept": kept });
-                return Ok(writeln!(console, "{report:#}")?);
-            }
-            console.dialog(self.json, |console| {
-                let list = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
-                writeln!(console, "partitions of {name} older than {age} that can be dropped: {list}")?;
-                list_kept(&kept, console)?;
-                if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
-            })?;
-            if is_done {
-                return Ok(writeln!(console, "nothing was dropped")?);
-            }
-        }
-        created.extend(days::create_ahead(session, facts).await?);
-        expect_deletion(session, table, cleaner, older_than).await;
-        let pruned = days::drop_published(session, cleaner, evidence, old).await?;
-        // The receipts of the dropped rows are no longer needed.
-        let mut receipts = ReceiptScan::default();
-        while !receipts.is_over() && receipts.young_batches == 0 {
-            receipts.step(session, &cleaner.outbox, None).await?;
-        }
-        if self.json {
-            let report = json!({ "table": name, "made": created, "dropped": pruned.dropped, "kept": pruned.kept });
-            return Ok(writeln!(console, "{report:#}")?);
-        }
-        let dropped = counted(pruned.dropped.len() as u64, "partition");
-        writeln!(console, "{dropped} dropped, {} created for the coming days", created.len())?;
-        list_kept(&pruned.kept, console)?;
-        if pruned.kept.is_empty() { Ok(()) } else { self.explain(&cleaner.count(session, evidence).await?, console) }
-    }
+}
+
+fn is_by_age(criteria: &RowCriteria) -> bool {
+    *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() }
 }
 
 fn no_age() -> Failure {
     Failure::new(FailureKind::Usage, "no age is specified", "pass --older-than 7d, or set prune.older_than")
-}
-
-fn list_kept(partitions: &[String], console: &mut Console<'_>) -> Fallible {
-    for partition in partitions {
-        writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
-    }
-    Ok(())
 }
 
 /// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.

@@ -39,16 +39,10 @@ mod tables;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
-pub use tables::RelayLacksTableError;
+pub use tables::{PartitionBy, RelayLacksTableError};
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost setup";
-
-/// The time span of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum PartitionBy {
-    Day,
-}
 
 /// The arguments of `walpost setup`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -77,8 +71,8 @@ pub struct SetupArgs {
     /// Also create the outbox table
     #[arg(long)]
     pub create_table: bool,
-    /// Partition the new table by day, so that pruning can drop whole partitions
-    #[arg(long, value_name = "UNIT", requires = "create_table", conflicts_with = "preset")]
+    /// Partition the new table, so that pruning removes whole partitions
+    #[arg(long, value_name = "KIND", requires = "create_table", conflicts_with = "preset")]
     pub partition_by: Option<PartitionBy>,
     /// The table layout to create or to expect; overrides the setting `preset`
     #[arg(long, value_name = "PRESET", value_parser = super::cli::choices("preset"))]
@@ -149,7 +143,7 @@ impl SetupArgs {
         let cleanup = CleanupMode::asked_for(table);
         DesiredState {
             create_table: self.create_table.then(|| table.own.preset.unwrap_or(Preset::Walpost)),
-            by_day: self.partition_by.is_some(),
+            partitioning: self.partition_by.map(PartitionBy::partitioning),
             all_columns: self.all_columns,
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),

@@ -61,6 +61,11 @@ impl QueryError {
         Some(self.source()?.downcast_ref::<SqlError>()?.code()?.code())
     }
 
+    /// Returns the server's primary message. Unlike the detail, it quotes no row.
+    pub fn server_message(&self) -> Option<&str> {
+        Some(self.source()?.downcast_ref::<SqlError>()?.as_db_error()?.message())
+    }
+
     /// Classifies the failure. Returns `None` if neither the server nor the connection reported it.
     pub fn kind(&self) -> Option<ErrorKind> {
         self.source()?.downcast_ref().map(kind_of)

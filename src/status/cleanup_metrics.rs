@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use prometheus::{Gauge, IntCounter, Registry};
 
 use super::metrics::{add, unknown_gauge};
+use super::rings::{RingReport, RingStatus};
 use crate::diagnosis::Diagnosis;
 
 /// The state of one table's daily partitions.
@@ -35,6 +36,7 @@ pub struct CleanupMetrics {
     /// The earliest time in `partitions`.
     partitions_end: Gauge,
     partitions: Mutex<BTreeMap<String, PartitionReport>>,
+    rings: Mutex<BTreeMap<String, RingReport>>,
 }
 
 impl Default for CleanupMetrics {
@@ -69,6 +71,7 @@ impl Default for CleanupMetrics {
                  maintains none.",
             ),
             partitions: Mutex::default(),
+            rings: Mutex::default(),
             registry,
         }
     }
@@ -108,6 +111,23 @@ impl CleanupMetrics {
         let each = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
         let short = each.values().filter(|report| report.shortage.is_some());
         short.min_by_key(|report| report.fails_at.unwrap_or(i64::MAX))?.shortage.clone()
+    }
+
+    pub(super) fn set_ring(&self, table: &str, report: Option<RingReport>) {
+        let mut each = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
+        match report {
+            Some(report) => each.insert(table.to_owned(), report),
+            None => each.remove(table),
+        };
+    }
+
+    pub(super) fn rings(&self) -> Vec<RingStatus> {
+        self.rings.lock().unwrap_or_else(PoisonError::into_inner).values().map(|ring| ring.status.clone()).collect()
+    }
+
+    /// Returns the problem of the first ring that has stopped.
+    pub(super) fn ring_stall(&self) -> Option<Diagnosis> {
+        self.rings.lock().unwrap_or_else(PoisonError::into_inner).values().find_map(|ring| ring.stall.clone())
     }
 
     fn update_failures(&self, update: impl FnOnce(&mut BTreeMap<String, Option<String>>)) {

@@ -35,7 +35,11 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
     let cleanup = status.cleanup_error.as_ref().map(|error| ("cleanup", Some(format!("failing: {error}"))));
     let recovery = status.last_recovery.as_ref().map(|recovery| ("last recovery", Some(recovery.to_string())));
     let phantoms = status.phantoms.as_ref().map(|phantoms| ("phantoms", Some(phantoms.to_string())));
-    let facts = facts.into_iter().chain(cleanup).chain(recovery).chain(phantoms);
+    let ring = status.rings.first().map(|ring| match status.rings.len() {
+        1 => ("ring", Some(ring.to_string())),
+        count => ("ring", Some(format!("{ring} (the first of {count} rings)"))),
+    });
+    let facts = facts.into_iter().chain(ring).chain(cleanup).chain(recovery).chain(phantoms);
     facts.map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 

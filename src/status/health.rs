@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::failover::{PhantomStatus, RecoveryStatus};
 use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
+use super::rings::RingStatus;
 use super::warnings::WarningStatus;
 use crate::units::Lsn;
 
@@ -133,6 +134,9 @@ pub struct Status {
     /// The shards that this process relays. The field is omitted if the outbox is not sharded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardStatus>,
+    /// The rings of partitions that this process turns. The field is omitted if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rings: Vec<RingStatus>,
 }
 
 impl Status {

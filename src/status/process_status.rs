@@ -17,7 +17,7 @@ use super::metrics::add;
 use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::warnings::{self, WarningKind};
-use super::{CleanupMetrics, Metrics, PartitionReport, Telemetry};
+use super::{CleanupMetrics, Metrics, PartitionReport, RingReport, Telemetry};
 use crate::diagnosis::Diagnosis;
 
 /// The status of the whole process, which the admin server and systemd report.
@@ -108,11 +108,20 @@ impl ProcessStatus {
     /// every state, because it affects the application.
     pub fn report_partitions(&self, table: &str, report: Option<PartitionReport>) {
         self.cleanup.set_partitions(table, report);
-        let shortage = self.cleanup.partition_shortage();
+        self.set_warning(WarningKind::PartitionShortage, self.cleanup.partition_shortage());
+    }
+
+    /// Records the state of a table's ring, or that this process does not turn one.
+    pub fn report_ring(&self, table: &str, report: Option<RingReport>) {
+        self.cleanup.set_ring(table, report);
+        self.set_warning(WarningKind::RingStalled, self.cleanup.ring_stall());
+    }
+
+    fn set_warning(&self, kind: WarningKind, problem: Option<Diagnosis>) {
         for relay in self.relays() {
-            match &shortage {
-                Some(shortage) => relay.warn(WarningKind::PartitionShortage, shortage),
-                None => relay.lock().warnings.clear(WarningKind::PartitionShortage),
+            match &problem {
+                Some(problem) => relay.warn(kind, problem),
+                None => relay.lock().warnings.clear(kind),
             }
         }
     }
@@ -131,7 +140,7 @@ impl ProcessStatus {
             self.latencies().acknowledgement.of_last_minute(self.latency_counts(Metrics::publish_latencies));
         recent.acknowledgement_p50_seconds = latencies.quantile(0.5);
         recent.acknowledgement_p99_seconds = latencies.quantile(0.99);
-        Status { recent: Some(recent), database: self.database.clone(), ..self.now() }
+        Status { recent: Some(recent), database: self.database.clone(), rings: self.cleanup.rings(), ..self.now() }
     }
 
     /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
@@ -246,6 +255,7 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
     let slots = || shards.iter().map(|status| &status.slot);
     Status {
         cleanup_error: None,
+        rings: Vec::new(),
         warnings: warnings.into_values().cloned().collect(),
         last_recovery: shards.iter().filter_map(|s| s.last_recovery.as_ref()).max_by_key(|last| &last.at).cloned(),
         phantoms: shards.iter().filter_map(|s| s.phantoms.as_ref()).max_by_key(|last| &last.at).cloned(),

@@ -29,6 +29,8 @@ label_enum! {
         ConnectionShortage = "connection_shortage",
         /// The daily partitions of a table last for fewer than three days.
         PartitionShortage = "partition_shortage",
+        /// A ring of partitions has stopped turning or emptying.
+        RingStalled = "ring_stalled",
         /// Scheduled events cannot be released, or are overdue.
         ScheduledRows = "scheduled_rows",
     }

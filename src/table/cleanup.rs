@@ -282,15 +282,9 @@ impl Cleaner {
         privileges.one(statement!(cleanup, right), &[&table.oid, &"DELETE"]).await
     }
 
-    /// Returns `FROM ... WHERE ...` for the rows of `table` that lack evidence. `table` is the outbox or one of its
-    /// partitions.
-    pub(super) async fn rows_without_evidence(
-        &self,
-        client: &Client,
-        evidence: &HorizonEvidence,
-        table: &str,
-    ) -> Result<String, QueryError> {
-        let words = [("outbox_messages", table), ("has_no_receipt", &self.outbox.has_no_receipt(client).await?)];
+    /// Returns `FROM ... WHERE ...` for the rows that lack evidence.
+    async fn rows_without_evidence(&self, client: &Client, evidence: &HorizonEvidence) -> Result<String, QueryError> {
+        let words = [("has_no_receipt", &*self.outbox.has_no_receipt(client).await?)];
         Ok(self.sql(statement!(cleanup, without_evidence), &[&words[..], &evidence.words()].concat()))
     }
 
@@ -298,7 +292,7 @@ impl Cleaner {
     pub(crate) async fn count(&self, client: &Client, evidence: &HorizonEvidence) -> Result<DueRowCounts, QueryError> {
         let table = self.outbox.table.sql();
         let words = [
-            ("without_evidence", &*self.rows_without_evidence(client, evidence, &table).await?),
+            ("without_evidence", &*self.rows_without_evidence(client, evidence).await?),
             ("is_parked", &self.outbox.may_be_unsent(&[UnsentKind::Parked])),
             ("is_withheld", &self.outbox.may_be_unsent(&[UnsentKind::Withheld])),
             ("is_passed", &self.outbox.passes()),

@@ -7,14 +7,14 @@ use tokio_postgres::Client;
 
 use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
-use crate::catalog::setup_plan::WAIT_FOR_VACUUM;
+use super::partitions::{self, KeptPartition, Obstacle, PrunedPartitions};
 use crate::catalog::setup_plan::day_routines::{self, DAYS_AHEAD, DayFunction};
-use crate::catalog::{self, RowAccessKind, TableFacts};
+use crate::catalog::{self, TableFacts};
 use crate::config::Outbox;
+use crate::diagnosis::Diagnosis;
 use crate::names::quote_literal;
 use crate::postgres::grants_command;
 use crate::postgres::query::{self, QueryError};
-use crate::sql::fill;
 use crate::units::utc;
 
 const DAY_SECONDS: i64 = 86_400;
@@ -24,17 +24,8 @@ const DAYS_NEEDED: i64 = 3;
 /// Sets a short lock timeout, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '200ms'";
 
-/// A drop that cannot get its locks is repeated, with pauses in which the application's writes proceed.
-const DROP_PAUSE: Duration = Duration::from_secs(1);
-const DROP_ATTEMPTS: u32 = 5;
-
-/// The result of [`drop_published`].
-#[derive(Debug, Default)]
-pub(crate) struct PrunedPartitions {
-    pub dropped: Vec<String>,
-    /// The partitions that contain rows that are not known to be in Kafka.
-    pub kept: Vec<String>,
-}
+/// The bounds of an old day show the age of all its rows.
+const IS_OLD: &str = "true";
 
 /// How long the partitions of a table accept new rows.
 #[derive(Clone, Copy, Debug)]
@@ -178,100 +169,94 @@ pub(crate) async fn old(client: &Client, table: &TableFacts, older_than: Duratio
     query::read(client, &table.sql()).all(statement!(days, old), &[&table.oid, &older_than.as_secs_f64()]).await
 }
 
-/// Returns what [`drop_published`] would do. The rows are read through the outbox table, so that the role needs no
-/// privileges on the partitions.
+/// Returns what [`drop_published`] would do.
 pub(crate) async fn preview(
     client: &Client,
     cleaner: &Cleaner,
     evidence: &HorizonEvidence,
-    partitions: Vec<String>,
+    old: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
-    let table = cleaner.outbox.table.sql();
-    let bounds: String = query::read(client, &table).one(statement!(days, bounds), &[&partitions]).await?;
-    let rows = cleaner.rows_without_evidence(client, evidence, &table).await?;
-    let statement = fill(statement!(days, containing), &[("selected_rows", &format!("{rows} AND ({bounds})"))]);
-    let unpublished: Vec<String> = query::read(client, &table).all(&statement, &[]).await?;
-    let (kept, dropped) = partitions.into_iter().partition(|partition| unpublished.contains(partition));
-    Ok(PrunedPartitions { dropped, kept })
+    let mut pruned = PrunedPartitions::default();
+    for partition in old {
+        let oid = partitions::oid_of(client, &partition).await?;
+        pruned.add(partition, partitions::obstacle(client, cleaner, evidence, oid, IS_OLD).await?);
+    }
+    Ok(pruned)
 }
 
-/// Drops those of `partitions` whose rows all have evidence. An error leaves the session in a failed transaction.
+/// Drops those of the `old` partitions whose rows all have evidence. After a lock timeout, it keeps the remaining ones
+/// too, because each attempt makes the application's writes wait.
 pub(crate) async fn drop_published(
     client: &Client,
     cleaner: &Cleaner,
     evidence: &HorizonEvidence,
-    partitions: Vec<String>,
+    old: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
     let mut pruned = PrunedPartitions::default();
-    let table = &cleaner.outbox.table;
-    for partition in partitions {
-        let uses_functions = access(client, table, DayFunction::Drop, None).await? == PartitionAccess::Function;
-        let source = if uses_functions { table.sql() } else { partition.clone() };
-        let rows = cleaner.rows_without_evidence(client, evidence, &source).await?;
-        let mut attempt = 1;
-        let is_dropped = loop {
-            let result = if uses_functions {
-                drop_by_function_unless(client, table, &partition, &rows).await
-            } else {
-                drop_unless(client, &partition, &rows).await
-            };
-            match result {
-                Err(error) if error.is_lock_timeout() && attempt < DROP_ATTEMPTS => {
-                    tokio::time::sleep(DROP_PAUSE).await;
-                    attempt += 1;
-                }
-                result => break result?,
-            }
-        };
-        match is_dropped {
-            true => pruned.dropped.push(partition),
-            false => pruned.kept.push(partition),
+    for partition in old {
+        if pruned.is_kept_by(&Obstacle::Locked) {
+            pruned.add(partition, Some(Obstacle::Locked));
+            continue;
+        }
+        match drop_day(client, cleaner, evidence, &partition).await {
+            Err(error) if error.is_lock_timeout() => pruned.add(partition, Some(Obstacle::Locked)),
+            obstacle => pruned.add(partition, obstacle?),
         }
     }
     Ok(pruned)
 }
 
-/// Drops the partition unless the clause `rows` selects a row, and returns whether it was dropped.
-async fn drop_unless(client: &Client, partition: &str, rows: &str) -> Result<bool, QueryError> {
+/// Drops one partition, or returns why it is kept.
+async fn drop_day(
+    client: &Client,
+    cleaner: &Cleaner,
+    evidence: &HorizonEvidence,
+    partition: &str,
+) -> Result<Option<Obstacle>, QueryError> {
+    let table = &cleaner.outbox.table;
     let query = query::to(client, "drop partition", partition);
-    // No write may occur between the check and the drop, and no policy may hide a row from the check.
-    let begin = format!(
-        "{WAIT_FOR_VACUUM}; LOCK TABLE {partition} IN SHARE UPDATE EXCLUSIVE MODE; \
-         {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE"
-    );
-    let transaction = query.begin(&begin).await?;
-    // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
-    if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {
-        return Ok(false);
+    let (transaction, oid, dropping);
+    if access(client, table, DayFunction::Drop, None).await? == PartitionAccess::Function {
+        let day: Option<String> = query.one(statement!(days, last_day), &[&partition]).await?;
+        // The function refuses a partition that is not aligned with the days.
+        let day = day.as_deref().map_or("NULL".to_owned(), quote_literal);
+        let call = |function: DayFunction| format!("SELECT walpost.{}({day}::date)", function.name(&table.sql()));
+        transaction = query.begin(LOCK_TIMEOUT).await?;
+        oid = query.one(&call(DayFunction::Lock), &[]).await?;
+        dropping = call(DayFunction::Drop);
+    } else {
+        transaction = partitions::begin(client, table, partition).await?;
+        oid = partitions::block_writes(client, partition, LOCK_TIMEOUT).await?;
+        dropping = format!("DROP TABLE {partition}");
     }
-    transaction.commit_with(&format!("DROP TABLE {partition}")).await.map_err(|source| query.failed(source))?;
-    Ok(true)
+    let obstacle = partitions::obstacle(client, cleaner, evidence, oid, IS_OLD).await?;
+    if obstacle.is_none() {
+        transaction.commit_with(&dropping).await.map_err(|source| query.failed(source))?;
+    }
+    Ok(obstacle)
 }
 
-/// Does the same as [`drop_unless`] for a role without privileges on the partition. `rows` selects from `table`.
-async fn drop_by_function_unless(
+/// Describes the first partition that a lock has kept, if it was due a day ago. A nightly dump ends sooner.
+pub(crate) async fn overdue(
     client: &Client,
     table: &TableFacts,
-    partition: &str,
-    rows: &str,
-) -> Result<bool, QueryError> {
-    let query = query::to(client, "drop partition", partition);
-    let day: Option<String> = query.one(statement!(days, last_day), &[&partition]).await?;
-    // The function refuses a partition that is not aligned with the days.
-    let day = day.as_deref().map_or("NULL".to_owned(), quote_literal);
-    let call = |function: DayFunction| format!("walpost.{}({day}::date)", function.name(&table.sql()));
-    let transaction = query.begin(LOCK_TIMEOUT).await?;
-    // With these bounds, Postgres reads only the locked partition.
-    let lock = format!("SELECT pg_get_partition_constraintdef({})", call(DayFunction::Lock));
-    let bounds: String = query.one(&lock, &[]).await?;
-    if query.one::<i64>(&format!("SELECT count(*) {rows} AND ({bounds})"), &[]).await? > 0 {
-        return Ok(false);
+    older_than: Duration,
+    kept: &[KeptPartition],
+) -> Result<Option<Diagnosis>, QueryError> {
+    let Some(locked) = kept.iter().find(|partition| partition.obstacle == Obstacle::Locked) else {
+        return Ok(None);
+    };
+    let a_day_older = older_than.saturating_add(Duration::from_secs(DAY_SECONDS.unsigned_abs()));
+    if !old(client, table, a_day_older).await?.contains(&locked.name) {
+        return Ok(None);
     }
-    // The count has locked the table, so its policies cannot have changed since.
-    if catalog::hidden_rows(client, table, RowAccessKind::Select).await?.is_some() {
-        return Ok(false);
-    }
-    let dropping = format!("SELECT {}", call(DayFunction::Drop));
-    transaction.commit_with(&dropping).await.map_err(|source| query.failed(source))?;
-    Ok(true)
+    Ok(Some(Diagnosis::new(
+        format!("partition {} is more than a day overdue, and another transaction keeps it from being dropped", locked.name),
+        format!("find the transaction that has locked {} in pg_locks, and end it", table.sql()),
+    )))
+}
+
+/// Returns the virtual ids of the other transactions that have locked the table or one of its partitions.
+pub(crate) async fn lock_holders(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+    query::read(client, "the table's locks").all(statement!(days, lock_holders), &[&table.oid]).await
 }

@@ -199,13 +199,25 @@ impl InspectedOutbox {
     /// Returns an SQL condition that is true if the row has no receipt. It must be a term of a top-level AND to be
     /// planned as a join.
     pub(crate) async fn has_no_receipt(&self, client: &Client) -> Result<String, QueryError> {
+        self.has_no_receipt_that_applies(client, None).await
+    }
+
+    /// Does the same, but with a `condition`, a receipt applies only to a row that meets it.
+    pub(super) async fn has_no_receipt_that_applies(
+        &self,
+        client: &Client,
+        condition: Option<&str>,
+    ) -> Result<String, QueryError> {
         let mut conditions = vec!["true".to_owned()];
         if self.receipts != ReceiptAccess::Missing {
             let receipts = query::read(client, "walpost.receipts");
             let lists: Vec<Vec<String>> =
                 receipts.all(statement!(receipts, witness_columns), &[&self.name, &self.table.oid]).await?;
             for columns in lists {
-                let Some(witness) = self.witness(&columns) else { continue };
+                let Some(mut witness) = self.witness(&columns) else { continue };
+                if let Some(condition) = condition {
+                    witness = format!("(CASE WHEN {condition} THEN {witness} END)");
+                }
                 let names: Vec<String> = columns.iter().map(|column| quote_literal(column)).collect();
                 let words = [
                     ("outbox_name", &*quote_literal(&self.name)),

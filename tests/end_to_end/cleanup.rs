@@ -9,5 +9,6 @@ mod identity;
 mod interval;
 mod locks;
 mod privileges;
+mod ring;
 mod stored_settings;
 mod unpublished_rows;

@@ -302,6 +302,7 @@ fn the_audit_finds_each_cleaned_row_without_a_record_of_its_own_slow() {
         (MAJORS[0], "update events set sent = true where id in (1, 4)", &["unsent"][..]),
         (MAJORS[5], "delete from events where id <= 2", &["twin"]),
         (MAJOR, "DROP TABLE events_mail", &["astray", "unsent"]),
+        (MAJOR, "TRUNCATE events_mail", &["astray", "unsent"]),
     ] {
         let complaint = audit_after(major, statement, "nothing").unwrap_or_default();
         let rows: Vec<&str> = complaint.lines().skip(1).collect();

@@ -17,6 +17,7 @@ mod checkpoint;
 mod receipts;
 mod recovery;
 mod replay;
+mod ring;
 mod scheduled;
 mod setup;
 mod shards;

@@ -18,13 +18,16 @@ pub(super) async fn checks(
 ) -> Result<Vec<CheckResult>, QueryError> {
     let mut checks = Vec::new();
     for facts in days::tables(session, outbox, first).await? {
-        let table = match outbox.list.with_oid(facts.oid) {
-            Some(listed) => outbox.for_table(listed),
-            None => outbox.reference_table(),
-        };
-        checks.push(check(session, &table, &facts).await?);
+        checks.push(check(session, &settings_of(outbox, &facts), &facts).await?);
     }
     Ok(checks)
+}
+
+pub(super) fn settings_of(outbox: &Outbox, facts: &TableFacts) -> Table {
+    match outbox.list.with_oid(facts.oid) {
+        Some(listed) => outbox.for_table(listed),
+        None => outbox.reference_table(),
+    }
 }
 
 async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Result<CheckResult, QueryError> {

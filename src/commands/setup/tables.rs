@@ -4,7 +4,7 @@ use super::gap::decision_required;
 use super::{Setup, following};
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
+use crate::catalog::setup_plan::{CurrentState, Partitioning, SetupObjectKind, SetupStep};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -23,6 +23,24 @@ use crate::units::counted;
 
 pub(super) const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, \
                                    with that role's connection string in WALPOST_DATABASE_URL";
+
+/// The values of `--partition-by`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum PartitionBy {
+    /// Eight partitions, which the relay empties in turn; recommended for a high volume
+    Ring,
+    /// A partition for each day, which a relay must create in advance
+    Day,
+}
+
+impl PartitionBy {
+    pub(super) fn partitioning(self) -> Partitioning {
+        match self {
+            PartitionBy::Ring => Partitioning::Ring,
+            PartitionBy::Day => Partitioning::Days,
+        }
+    }
+}
 
 /// A table cannot be added while a relay streams, because that relay's settings do not include it.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +66,7 @@ impl Setup<'_> {
         {
             self.run_step(step, None).await?;
             database.lookup = catalog::table(self.client, &database.table_name).await?;
-            if !step.done && self.args.partition_by.is_some() {
+            if !step.done && self.args.partition_by == Some(PartitionBy::Day) {
                 self.print_partitions(&days::partitions(self.client, database.usable_table()?).await?)?;
             }
         }

@@ -1,4 +1,4 @@
--- Writes every row that walpost marks, deletes or drops with its partition to the server's log. The triggers are
+-- Writes every row that walpost marks, deletes, or removes with its partition to the server's log. The triggers are
 -- created in the transaction that creates a table, and they write no WAL when they fire.
 CREATE FUNCTION pg_catalog.audit_note(tab regclass, cleaned text) RETURNS void LANGUAGE plpgsql
 SET log_min_error_statement = panic SET log_error_verbosity = terse AS $$
@@ -6,7 +6,7 @@ DECLARE
     note text := json_build_object(
         'database', current_database(), 'table', tab::text, 'row', cleaned,
         -- Marking a row can move it to another partition, which fires the trigger for DELETE.
-        'action', CASE WHEN current_query() ~* 'DELETE FROM|DROP TABLE' THEN 'deleted' ELSE 'marked' END,
+        'action', CASE WHEN current_query() ~* 'DELETE FROM|DROP TABLE|TRUNCATE' THEN 'deleted' ELSE 'marked' END,
         'columns', ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = tab AND attnum > 0 AND NOT attisdropped
                          ORDER BY attnum));
     charset text := CASE current_setting('server_encoding') WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END;
@@ -21,6 +21,11 @@ BEGIN
     PERFORM audit_note(TG_RELID, OLD::text);
     RETURN NULL;
 END $$;
+CREATE FUNCTION pg_catalog.audit_truncation() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+    EXECUTE format('SELECT count(audit_note(tableoid, (removed.*)::text)) FROM ONLY %s removed', TG_RELID::regclass);
+    RETURN NULL;
+END $$;
 CREATE FUNCTION pg_catalog.audit_new_tables() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
 DECLARE
     tab regclass;
@@ -31,8 +36,10 @@ BEGIN
                  AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'audit_row') LOOP
         EXECUTE format('CREATE TRIGGER audit_row AFTER UPDATE OR DELETE ON %s FOR EACH ROW WHEN (audit_is_walpost())
                         EXECUTE FUNCTION audit_row()', tab);
+        EXECUTE format('CREATE TRIGGER audit_truncation BEFORE TRUNCATE ON %s WHEN (audit_is_walpost())
+                        EXECUTE FUNCTION audit_truncation()', tab);
         -- pg_dump and psql omit an internal trigger.
-        UPDATE pg_trigger SET tgisinternal = true WHERE tgrelid = tab AND tgname = 'audit_row';
+        UPDATE pg_trigger SET tgisinternal = true WHERE tgrelid = tab AND tgname IN ('audit_row', 'audit_truncation');
     END LOOP;
 END $$;
 CREATE FUNCTION pg_catalog.audit_dropped_table() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS $$

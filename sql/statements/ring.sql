@@ -1,0 +1,89 @@
+-- name: find_sequence
+-- Returns the sequence of the table outbox_oid if that is a ring: its only partition key owns a sequence, whose last
+-- value selects one of eight positions in the key's default. This locks no table.
+SELECT owned.objid
+FROM pg_partitioned_table p
+JOIN pg_depend owned ON (owned.refobjid, owned.refobjsubid) = (p.partrelid, p.partattrs[0])
+JOIN pg_sequence ON seqrelid = owned.objid
+WHERE p.partrelid = outbox_oid AND p.partstrat = 'r' AND p.partnatts = 1
+  AND owned.classid = 'pg_class'::regclass AND owned.refclassid = 'pg_class'::regclass
+  AND (SELECT pg_get_expr(adbin, 0) FROM pg_attrdef f
+       JOIN pg_depend used ON used.classid = 'pg_attrdef'::regclass AND used.objid = f.oid
+       WHERE (adrelid, adnum) = (p.partrelid, p.partattrs[0]) AND used.refobjid = owned.objid LIMIT 1)
+      ~ 'pg_sequence_last_value[(].* & [(]*7[^0-9]'
+
+-- name: describe
+-- Describes a ring for `Ring`, and returns no row for another table. It omits the partitions that the ring cannot use,
+-- and locks no table. From Postgres 18 on, pg_sequence_last_value() returns NULL to a role without privileges.
+SELECT jsonb_build_object(
+    'sequence', sequence::int8,
+    'key', (SELECT attname FROM pg_partitioned_table JOIN pg_attribute ON (attrelid, attnum) = (partrelid, partattrs[0])
+            WHERE partrelid = outbox_oid),
+    'position', CASE WHEN has_sequence_privilege(sequence, 'SELECT, USAGE')
+                     THEN coalesce(pg_sequence_last_value(sequence), 0) & 7 END,
+    'partitions', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+                   'oid', c.oid::int8,
+                   'name', c.oid::regclass::text,
+                   'from', substring(bound FROM 'FROM \(''?(-?\d+)')::int8,
+                   'to', substring(bound FROM 'TO \(''?(-?\d+)')::int8,
+                   'is_referenced', EXISTS (SELECT FROM pg_depend d JOIN pg_constraint k ON k.oid = d.objid
+                                            WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid
+                                              AND d.classid = 'pg_constraint'::regclass AND k.confrelid = c.oid))), '[]')
+        FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid, pg_get_expr(c.relpartbound, 0) bound
+        WHERE i.inhparent = outbox_oid AND NOT i.inhdetachpending AND c.relkind = 'r' AND c.relpersistence = 'p'
+          AND bound <> 'DEFAULT'))::text
+FROM (find_sequence) found (sequence)
+
+-- name: contents
+-- Returns whether a partition has rows, and the ages of those with the lowest and the highest id, in seconds. It skips
+-- rows from the future, which would otherwise stop the ring unnoticed.
+WITH lowest (id, time) AS (SELECT row_id, row_created_at FROM outbox_messages WHERE in_partition ORDER BY 1 LIMIT 100),
+     highest (id, time) AS (SELECT row_id, row_created_at FROM outbox_messages WHERE in_partition ORDER BY 1 DESC LIMIT 100)
+SELECT EXISTS (TABLE lowest),
+       (SELECT date_part('epoch', now() - greatest(time, 'epoch')) FROM lowest WHERE time <= now() ORDER BY id LIMIT 1),
+       (SELECT date_part('epoch', now() - greatest(time, 'epoch')) FROM highest WHERE time <= now() ORDER BY id DESC LIMIT 1)
+
+-- name: position
+-- $1 the sequence's oid.
+SELECT coalesce(pg_sequence_last_value($1::oid), 0) & 7
+
+-- name: turn
+-- Sets the position, unless another process has changed it, or the next partition has left the ring. $1 the sequence's
+-- oid, $2 the expected and $3 the new position, $4 the oid of the next partition.
+SELECT setval($1::oid, $3::int8)
+WHERE coalesce(pg_sequence_last_value($1::oid), 0) & 7 = $2::int8 AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = $4::oid)
+
+-- name: follow_file
+-- Keeps the last rows valid when walpost has truncated the partition partition_oid, whose file was old_file.
+UPDATE walpost.last_rows SET last_row = jsonb_set(last_row, '{file}', to_jsonb(pg_relation_filenode(partition_oid)::int8))
+WHERE table_oid = outbox_oid AND last_row -> 'file' = to_jsonb(old_file)
+
+-- name: is_permitted
+-- Returns whether a role may turn and empty a ring. $1 the role (null: the session's), $2 the sequence's oid, $3 those
+-- of the partitions.
+SELECT has_sequence_privilege(who, $2::oid, 'SELECT, USAGE') AND has_sequence_privilege(who, $2::oid, 'UPDATE')
+       AND NOT EXISTS (SELECT FROM unnest($3::oid[]) part WHERE NOT has_table_privilege(who, part, 'TRUNCATE'))
+FROM coalesce($1::text::name, current_user) who
+
+-- name: writer_without_position
+-- Returns a role that was granted INSERT on a ring but cannot read its sequence, and that sequence. $1 the table's oid,
+-- $2 the sequence's.
+SELECT pg_get_userbyid(grantee)::text, $2::oid::regclass::text FROM pg_class, aclexplode(relacl)
+WHERE oid = $1::oid AND privilege_type = 'INSERT' AND grantee <> 0
+  AND NOT has_sequence_privilege(grantee, $2::oid, 'SELECT, USAGE')
+ORDER BY 1 LIMIT 1
+
+-- name: grants
+-- Lets a role turn and empty the table table_text, if that is a ring.
+DECLARE
+    outbox regclass := table_text;
+    sequence regclass := (find_sequence);
+    part regclass;
+BEGIN
+    IF sequence IS NULL THEN RETURN; END IF;
+    EXECUTE 'GRANT SELECT, UPDATE ON SEQUENCE ' || sequence::text || ' TO ' || relay_sql;
+    FOR part IN SELECT inhrelid FROM pg_inherits WHERE inhparent = outbox LOOP
+        EXECUTE 'GRANT TRUNCATE ON TABLE ' || part::text || ' TO ' || relay_sql;
+    END LOOP;
+END

@@ -1,0 +1,71 @@
+//! Shows each ring of partitions, and checks that it accepts inserts, turns and is emptied.
+
+use super::{CheckResult, CheckSeverity};
+use crate::catalog::{TableFacts, columns};
+use crate::config::{AfterPublish, Outbox, Table};
+use crate::diagnosis::ErrorChainText as _;
+use crate::names::quote_ident;
+use crate::postgres::{QueryError, SqlSession, grants_command_for};
+use crate::table::ring::Ring;
+use crate::table::{days, partitions};
+
+const NAME: &str = "table.ring";
+const GROWS: &str = "published rows accumulate until they are deleted one by one, at twice the age";
+const REJECTS: &str = "an insert needs the ring's position, and a partition for it";
+
+/// Returns one check for each ring. `first` is `postgres.table`, if it exists.
+pub(super) async fn checks(
+    session: &SqlSession,
+    outbox: &Outbox,
+    first: Option<&TableFacts>,
+) -> Result<Vec<CheckResult>, QueryError> {
+    let mut checks = Vec::new();
+    for facts in partitions::tables(session, outbox, first).await? {
+        if facts.is_ring {
+            let checked = check(session, &super::partitions::settings_of(outbox, &facts), &facts).await;
+            checks.extend(checked.unwrap_or_else(|error| Some(CheckResult::skip(NAME, error.text()))));
+        } else if facts.has_column("ring_part") {
+            checks.push(CheckResult::warn(
+                NAME,
+                format!("{} has the column ring_part, but is not a ring", facts.sql()),
+                "pruning deletes its rows one by one, and empties no partition",
+                "restore the column's default and its sequence as in sql/001_outbox_table_ring.sql",
+            ));
+        }
+    }
+    Ok(checks)
+}
+
+async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Result<Option<CheckResult>, QueryError> {
+    // Another check reports settings that do not match the table.
+    let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
+    let Some(ring) = Ring::read(session, facts, &mapping).await? else { return Ok(None) };
+    let name = &ring.table;
+    if let Some(missing) = ring.missing_partition() {
+        let severity = if ring.lacks_current() { CheckSeverity::Fail } else { CheckSeverity::Warn };
+        return Ok(Some(CheckResult::of(severity, NAME, REJECTS, missing)));
+    }
+    if let Some((role, sequence)) = ring.writer_without_position(session, facts).await? {
+        let saw = format!("role {} may insert into {name}, but cannot read its position", quote_ident(&role));
+        let remedy = format!("run `GRANT SELECT ON SEQUENCE {sequence} TO PUBLIC` as the owner");
+        return Ok(Some(CheckResult::warn(NAME, saw, REJECTS, remedy)));
+    }
+    let current = ring.current().map_or("an unknown partition", |partition| &partition.name);
+    let state = format!("new rows of the ring {name} go to {current}");
+    let is_pruned = table.own.prune.older_than.is_some() || table.is_pruned_by_relay();
+    if !is_pruned || table.own.after_publish == AfterPublish::Delete {
+        return Ok(Some(CheckResult::ok(NAME, format!("{state}, and these settings do not turn it"))));
+    }
+    for role in days::relay_roles(session, facts).await? {
+        if !ring.is_permitted(session, Some(&role)).await? {
+            let saw = format!("role {role} may not turn or empty the ring {name}");
+            let remedy = format!("run `{}` as the owner of the table, with the relay's settings", grants_command_for(&role));
+            return Ok(Some(CheckResult::warn(NAME, saw, GROWS, remedy)));
+        }
+    }
+    // Without the relay's age, only the relay's own warning shows a stall.
+    Ok(Some(match table.own.prune.older_than.and_then(|age| ring.stall(age, &[])) {
+        Some(stall) => CheckResult::of(CheckSeverity::Warn, NAME, GROWS, stall),
+        None => CheckResult::ok(NAME, state),
+    }))
+}

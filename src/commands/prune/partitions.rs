@@ -1,0 +1,224 @@
+//! Prunes the tables whose rows are removed a partition at a time: rings, and tables with daily partitions.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{PruneArgs, expect_deletion};
+use crate::commands::Console;
+use crate::config::Table;
+use crate::failure::{Failure, FailureKind, Fallible};
+use crate::postgres::{SqlSession, grants_command};
+use crate::table::cleanup::{Cleaner, DueRowCounts};
+use crate::table::criteria::RowCriteria;
+use crate::table::days;
+use crate::table::evidence::HorizonEvidence;
+use crate::table::partitions::{Obstacle, PrunedPartitions};
+use crate::table::receipts::ReceiptScan;
+use crate::table::ring::{self, Ring};
+use crate::units::{counted, human_seconds};
+
+impl PruneArgs {
+    /// Drops the old daily partitions, and creates those for the coming days.
+    pub(super) async fn prune_days(
+        &self,
+        session: &SqlSession,
+        table: &Table,
+        cleaner: &Cleaner,
+        older_than: Duration,
+        console: &mut Console<'_>,
+    ) -> Fallible {
+        let facts = &cleaner.outbox.table;
+        let name = facts.sql();
+        let age = human_seconds(older_than.as_secs_f64());
+        // Inserts fail without these partitions, so they are created even if nothing can be pruned.
+        let mut created =
+            if self.yes && !self.dry_run { days::create_ahead(session, facts).await? } else { Vec::new() };
+        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
+        let old = days::old(session, facts, older_than).await?;
+        if self.dry_run || !self.yes {
+            let preview = days::preview(session, cleaner, evidence, old.clone()).await?;
+            let is_done = self.dry_run || preview.removed.is_empty();
+            if is_done && self.json {
+                let kept = kept_names(&preview);
+                let report = json!({ "table": name, "dropped": [], "would_drop": preview.removed, "kept": kept });
+                return Ok(writeln!(console, "{report:#}")?);
+            }
+            console.dialog(self.json, |console| {
+                writeln!(console, "partitions of {name} older than {age} that can be dropped: {}", removed(&preview))?;
+                list_kept(&preview, console)?;
+                if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
+            })?;
+            if is_done {
+                return Ok(writeln!(console, "nothing was dropped")?);
+            }
+        }
+        created.extend(days::create_ahead(session, facts).await?);
+        expect_deletion(session, table, cleaner, older_than).await;
+        let pruned = days::drop_published(session, cleaner, evidence, old).await?;
+        // The receipts of the dropped rows are no longer needed.
+        let mut receipts = ReceiptScan::default();
+        while !receipts.is_over() && receipts.young_batches == 0 {
+            receipts.step(session, &cleaner.outbox, None).await?;
+        }
+        if self.json {
+            let kept = kept_names(&pruned);
+            let report = json!({ "table": name, "made": created, "dropped": pruned.removed, "kept": kept });
+            writeln!(console, "{report:#}")?;
+        } else {
+            let dropped = counted(pruned.removed.len() as u64, "partition");
+            writeln!(console, "{dropped} dropped, {} created for the coming days", created.len())?;
+            list_kept(&pruned, console)?;
+            self.explain(&pinning_rows(session, cleaner, evidence, &pruned).await?, console)?;
+        }
+        match days::overdue(session, facts, older_than, &pruned.kept).await? {
+            Some(problem) => Err(Failure::diagnosed(FailureKind::Temporary, problem)),
+            None => Ok(()),
+        }
+    }
+
+    /// Empties the old partitions of a ring, turns it, and deletes the rows that have reached twice the age.
+    pub(super) async fn prune_ring(
+        &self,
+        session: &SqlSession,
+        table: &Table,
+        cleaner: &Cleaner,
+        mut ring: Ring,
+        older_than: Duration,
+        console: &mut Console<'_>,
+    ) -> Fallible {
+        if self.dry_run || !self.yes {
+            let is_confirmed = self.confirm_ring(session, cleaner, &ring, older_than, console).await?;
+            if !is_confirmed {
+                return Ok(());
+            }
+        }
+        let evidence = match cleaner.outbox.horizon(session, self.include_earlier).await? {
+            Ok(evidence) => evidence,
+            Err(unavailable) => {
+                ring.turn(session, older_than).await?;
+                return Err(unavailable.into());
+            }
+        };
+        expect_deletion(session, table, cleaner, older_than).await;
+        let mut pruned = PrunedPartitions::default();
+        for partition in ring.old(older_than) {
+            let obstacle = ring.empty(session, cleaner, &evidence, &partition).await?;
+            pruned.add(partition.name, obstacle);
+        }
+        let turned_to = ring.turn(session, older_than).await?;
+        if !ring.is_permitted(session, None).await? {
+            let remedy = format!("run `{}` as its owner, with the setting prune.older_than", grants_command());
+            tracing::warn!("this role may not turn or empty the ring {}; {remedy}", ring.table);
+        }
+        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, older_than).await?;
+        let deleted = self.delete_rows(session, &leftovers, &evidence_of_leftovers, 0).await?;
+        let kept = pinning_rows(session, cleaner, &evidence, &pruned).await?;
+        if self.json {
+            let report = json!({
+                "table": ring.table, "emptied": pruned.removed, "turned_to": turned_to, "deleted": deleted,
+                "kept_partitions": kept_with_reasons(&pruned), "kept": kept,
+            });
+            return Ok(writeln!(console, "{report:#}")?);
+        }
+        let emptied = counted(pruned.removed.len() as u64, "partition");
+        writeln!(console, "{emptied} of {} emptied, and {} deleted", ring.table, counted(deleted, "row"))?;
+        if let Some(partition) = turned_to {
+            writeln!(console, "new rows now go to {partition}, so a later run can empty the previous partition")?;
+        }
+        list_kept(&pruned, console)?;
+        self.explain(&kept, console)
+    }
+
+    async fn select_leftovers(
+        &self,
+        session: &SqlSession,
+        cleaner: &Cleaner,
+        older_than: Duration,
+    ) -> Fallible<(Cleaner, HorizonEvidence)> {
+        let mut leftovers = ring::cleaner_of_leftovers(cleaner, older_than)?;
+        let age = ring::age_of_leftovers(older_than);
+        let evidence = self.select_rows(session, &mut leftovers, age, &RowCriteria::default()).await?;
+        Ok((leftovers, evidence))
+    }
+
+    /// Prints what [`PruneArgs::prune_ring`] would do, and returns whether it should continue.
+    async fn confirm_ring(
+        &self,
+        session: &SqlSession,
+        cleaner: &Cleaner,
+        ring: &Ring,
+        older_than: Duration,
+        console: &mut Console<'_>,
+    ) -> Fallible<bool> {
+        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
+        let mut preview = PrunedPartitions::default();
+        for partition in ring.old(older_than) {
+            let obstacle = Ring::preview(session, cleaner, evidence, &partition).await?;
+            preview.add(partition.name, obstacle);
+        }
+        let next = ring.next(older_than).map(|partition| &partition.name);
+        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, older_than).await?;
+        let rows = leftovers.count(session, &evidence_of_leftovers).await?.with_evidence;
+        let kept = pinning_rows(session, cleaner, evidence, &preview).await?;
+        let has_work = !preview.removed.is_empty() || next.is_some() || rows > 0;
+        let is_done = self.dry_run || !has_work;
+        let name = &ring.table;
+        if is_done && self.json {
+            let report = json!({
+                "table": name, "emptied": [], "would_empty": preview.removed, "turned_to": null, "would_turn_to": next,
+                "deleted": 0, "would_delete": rows, "kept_partitions": kept_with_reasons(&preview), "kept": kept,
+            });
+            writeln!(console, "{report:#}")?;
+            return Ok(false);
+        }
+        let age = human_seconds(older_than.as_secs_f64());
+        console.dialog(self.json, |console| {
+            writeln!(console, "partitions of {name} older than {age} that can be emptied: {}", removed(&preview))?;
+            if let Some(partition) = next {
+                writeln!(console, "the ring can turn to {partition}")?;
+            }
+            writeln!(console, "{} can be deleted in any partition, at twice that age", counted(rows, "row"))?;
+            list_kept(&preview, console)?;
+            self.explain(&kept, console)?;
+            if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
+        })?;
+        if is_done {
+            writeln!(console, "nothing was deleted")?;
+        }
+        Ok(!is_done)
+    }
+}
+
+/// Counts the old rows without evidence, but only if they have kept a partition, because that can read the whole table.
+async fn pinning_rows(
+    session: &SqlSession,
+    cleaner: &Cleaner,
+    evidence: &HorizonEvidence,
+    pruned: &PrunedPartitions,
+) -> Fallible<DueRowCounts> {
+    if !pruned.is_kept_by(&Obstacle::Unpublished) {
+        return Ok(DueRowCounts::default());
+    }
+    Ok(cleaner.count(session, evidence).await?)
+}
+
+fn removed(pruned: &PrunedPartitions) -> String {
+    if pruned.removed.is_empty() { "none".to_owned() } else { pruned.removed.join(", ") }
+}
+
+fn kept_names(pruned: &PrunedPartitions) -> Vec<&str> {
+    pruned.kept.iter().map(|partition| partition.name.as_str()).collect()
+}
+
+fn kept_with_reasons(pruned: &PrunedPartitions) -> Vec<Value> {
+    pruned.kept.iter().map(|kept| json!({ "name": kept.name, "reason": kept.obstacle.to_string() })).collect()
+}
+
+fn list_kept(pruned: &PrunedPartitions, console: &mut Console<'_>) -> Fallible {
+    for partition in &pruned.kept {
+        writeln!(console, "{partition}")?;
+    }
+    Ok(())
+}

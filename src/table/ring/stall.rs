@@ -1,0 +1,79 @@
+//! Recognizes a ring that has stopped turning or emptying. It judges by the ages of the rows, so `doctor` needs no relay
+//! for it, and a restart hides nothing. This module does no I/O.
+
+use std::time::Duration;
+
+use super::{POSITIONS, Ring, period};
+use crate::diagnosis::Diagnosis;
+use crate::table::partitions::{KeptPartition, Obstacle};
+
+/// A relay may be late by one period, or at least by this time.
+const GRACE_MIN: Duration = Duration::from_secs(120);
+const SEE_REASONS: &str = "`walpost prune --dry-run` shows which rows must stay";
+const RUN_A_RELAY: &str = "keep a relay with prune.older_than running, or run `walpost prune --yes`";
+
+impl Ring {
+    /// Describes a position without a usable partition. Inserts fail if it is the current one.
+    pub(crate) fn missing_partition(&self) -> Option<Diagnosis> {
+        let mut positions = self.position.into_iter().chain(0..POSITIONS);
+        let position = positions.find(|position| self.at(*position).is_none())?;
+        let table = &self.table;
+        Some(Diagnosis::new(
+            format!("the ring {table} has no ordinary partition for the position {position}"),
+            format!(
+                "create a partition with `PARTITION OF {table} FOR VALUES FROM ({position}) TO ({})`, and grant the \
+                 relay TRUNCATE on it",
+                position + 1
+            ),
+        ))
+    }
+
+    /// Returns whether the current position is known to have no partition.
+    pub(crate) fn lacks_current(&self) -> bool {
+        self.position.is_some() && self.current().is_none()
+    }
+
+    /// Says why the ring does not keep up with `age`. `kept` is the result of the last attempt to empty it, if it is known.
+    pub(crate) fn stall(&self, age: Duration, kept: &[KeptPartition]) -> Option<Diagnosis> {
+        let grace = period(age).max(GRACE_MIN);
+        self.stopped_turning(age, grace).or_else(|| self.stopped_emptying(age, grace, kept))
+    }
+
+    fn stopped_turning(&self, age: Duration, grace: Duration) -> Option<Diagnosis> {
+        let current = self.current()?;
+        if !current.began_before(period(age).saturating_add(grace)) {
+            return None;
+        }
+        let stopped = format!("the ring {} has stopped turning, so {} keeps growing", self.table, current.name);
+        Some(match self.next_empty() {
+            Some(_) => Diagnosis::new(stopped, RUN_A_RELAY),
+            None => Diagnosis::new(format!("{stopped}: no other partition is empty"), SEE_REASONS),
+        })
+    }
+
+    fn stopped_emptying(&self, age: Duration, grace: Duration, kept: &[KeptPartition]) -> Option<Diagnosis> {
+        let stopped = format!("the ring {} has stopped emptying", self.table);
+        if self.partitions.iter().any(|partition| partition.is_referenced) {
+            let reason = format!("{stopped}, because a foreign key references it, so rows are deleted at twice the age");
+            return Some(Diagnosis::new(reason, "drop the foreign key"));
+        }
+        let overdue = age.saturating_add(grace);
+        for partition in self.old(overdue) {
+            let Some(kept) = kept.iter().find(|kept| kept.name == partition.name) else {
+                let reason = format!("{stopped}: {} is overdue", partition.name);
+                return Some(Diagnosis::new(reason, format!("{RUN_A_RELAY}, which says why it keeps a partition")));
+            };
+            let remedy = match kept.obstacle {
+                // A dump may begin at any time, and ends by itself.
+                Obstacle::Locked if !partition.ended_before(overdue.saturating_add(grace)) => continue,
+                Obstacle::Changed => continue,
+                Obstacle::Locked => "find that transaction in pg_locks, and end it",
+                Obstacle::Unpublished => SEE_REASONS,
+                Obstacle::Young => "correct the creation time of those rows, or wait until they are old",
+                Obstacle::Referenced | Obstacle::Refused(_) => "correct this as the owner of the table",
+            };
+            return Some(Diagnosis::new(format!("{stopped}: {kept}"), remedy));
+        }
+        None
+    }
+}
