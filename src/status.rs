@@ -54,11 +54,11 @@ pub use health::{
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
 pub use leader::LeaderStatus;
-pub use rings::{RingReport, RingStatus};
 pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
+pub use rings::{RingReport, RingStatus};
 pub use summary::{KeyFigure, Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
 pub use traces::{TraceExporter, TracesError};
 pub use warnings::{WarningKind, WarningStatus};

@@ -1,18 +1,23 @@
 -- name: supply
--- Returns the Unix time from which no partition accepts a row, the current one, and whether there is a default partition.
--- A missing day ends the supply, even if later days exist. This locks no table. $1 the table's oid.
+-- Returns the Unix time from which no partition accepts a row, the current one, whether there is a default partition,
+-- and the seconds that the last partition covers, up to a day. A missing day ends the supply, even if later days exist.
+-- This locks no table. $1 the table's oid.
 WITH bounds AS (
     SELECT pg_get_expr(c.relpartbound, 0) AS bound FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
     WHERE i.inhparent = $1::oid
-), covered AS (
-    SELECT unnest(range_agg(tstzrange(substring(bound FROM 'FROM \(''([^'']+)''')::timestamptz,
-                                      substring(bound FROM 'TO \(''([^'']+)''')::timestamptz))) AS period
+), ranges (span) AS (
+    SELECT tstzrange(substring(bound FROM 'FROM \(''([^'']+)''')::timestamptz,
+                     substring(bound FROM 'TO \(''([^'']+)''')::timestamptz)
     FROM bounds WHERE bound <> 'DEFAULT'
+), covered AS (
+    SELECT unnest(range_agg(span)) AS period FROM ranges
 )
 SELECT extract(epoch FROM coalesce((SELECT least(upper(period), '9999-01-01') FROM covered WHERE period @> now()),
                                    date_trunc('day', now(), 'UTC')))::int8,
        floor(extract(epoch FROM now()))::int8,
-       EXISTS (SELECT FROM bounds WHERE bound = 'DEFAULT')
+       EXISTS (SELECT FROM bounds WHERE bound = 'DEFAULT'),
+       least((SELECT extract(epoch FROM upper(span)) - extract(epoch FROM lower(span)) FROM ranges ORDER BY span DESC LIMIT 1),
+             86400)::int8
 
 -- name: partitions
 -- $1 the table's oid.
@@ -64,8 +69,36 @@ WHERE locktype = 'relation' AND granted AND pid IS DISTINCT FROM pg_backend_pid(
   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
   AND (relation = $1::oid OR relation IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = $1::oid))
 
--- name: by_day
--- Lists those tables whose partitions walpost manages. $1 the oids of some tables.
-SELECT oid FROM pg_class
-WHERE oid = ANY ($1::oid[]) AND relkind = 'p'
-  AND starts_with(obj_description(oid, 'pg_class'), 'walpost: a partition for each day')
+-- name: supplier
+-- Returns whether walpost manages a table's partitions, and no row unless it is partitioned by time. $1 its oid.
+SELECT is_daily FROM pg_class c JOIN pg_partitioned_table p ON p.partrelid = c.oid
+JOIN pg_attribute a ON (a.attrelid, a.attnum) = (p.partrelid, p.partattrs[0])
+WHERE c.oid = $1::oid AND p.partstrat = 'r' AND p.partnatts = 1
+  AND a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
+
+-- name: is_daily
+-- A condition on the row c of pg_class: walpost manages the table's partitions. People and migration tools change
+-- comments, so the owner's function or walpost's own column also counts, together with partitions like walpost's.
+-- pg_partman uses the same names, so its settings table or a default partition rules that out.
+CASE WHEN starts_with(obj_description(c.oid, 'pg_class'), 'walpost: a partition for each day') THEN c.relkind = 'p'
+     WHEN EXISTS (SELECT FROM pg_class WHERE relname = 'part_config') THEN false
+     WHEN EXISTS (SELECT FROM pg_partitioned_table JOIN pg_attribute ON (attrelid, attnum) = (partrelid, partattrs[0])
+                  WHERE partrelid = c.oid AND partstrat = 'r' AND partdefid = 0 AND atttypid = 'timestamptz'::regtype)
+     THEN (
+         SELECT CASE WHEN EXISTS (SELECT FROM pg_proc WHERE proowner = c.relowner AND proname = ('create_days_' || left(encode(
+                         sha256(convert_to(c.relnamespace::regnamespace || '.' || quote_ident(c.relname), 'UTF8')), 'hex'), 16))::name)
+                     THEN bool_or(is_day) IS NOT FALSE
+                     ELSE bool_and(is_day) IS TRUE
+                          AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'inserted_by') END
+         FROM pg_inherits i JOIN pg_class child ON child.oid = i.inhrelid,
+              string_to_array(pg_get_expr(child.relpartbound, 0), '''') bound,
+              LATERAL (SELECT (right(child.relname, 10) = to_char(bound[2]::timestamptz AT TIME ZONE 'UTC', '"_p"YYYYMMDD')
+                               AND bound[4]::timestamptz = bound[2]::timestamptz + interval '24 h') IS TRUE) kind (is_day)
+         WHERE i.inhparent = c.oid)
+     ELSE false END
+
+-- name: has_outdated_function
+-- Returns whether release 0.6.0 has installed a function. Its functions require the table's comment, and leave new
+-- partitions open. $1 the function's name.
+SELECT EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+               WHERE n.nspname = 'walpost' AND p.proname = $1::text::name AND strpos(p.prosrc, 'relforcerowsecurity') = 0)

@@ -29,7 +29,7 @@ SELECT EXISTS (
 -- A condition on `part`: it is one of walpost's daily partitions, its day has not begun, and it has never had a row. Only
 -- the size needs a lock, so it is read last and with a timeout.
 (SELECT CASE
-     WHEN (obj_description(part.parent, 'pg_class') LIKE 'walpost: a partition for each day%') IS NOT TRUE THEN false
+     WHEN (SELECT is_daily FROM pg_class c WHERE c.oid = part.parent) IS NOT TRUE THEN false
      WHEN c.relkind <> 'r' OR c.relfilenode <> c.oid THEN false
      WHEN (split_part(pg_get_expr(c.relpartbound, 0), '''', 2)::timestamptz > now()) IS NOT TRUE THEN false
      WHEN set_config('lock_timeout', '500ms', true) IS NOT NULL THEN pg_relation_size(c.oid) = 0

@@ -1,5 +1,5 @@
 //! Creates the daily partitions of one table in advance, and reports how long they last. A failure to create them must
-//! not stop the rest of the cleanup.
+//! not stop the rest of the cleanup. The partitions of another program are only watched.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::failure::Fallible;
 use crate::operations::outbox;
 use crate::postgres::SqlSession;
 use crate::status::{PartitionReport, ProcessStatus};
-use crate::table::days::{self, PartitionAccess, PartitionSupply};
+use crate::table::days::{self, PartitionAccess, PartitionSupply, Supplier};
 
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 const CHECK_SHORTAGE_EVERY: Duration = Duration::from_secs(10);
@@ -33,8 +33,10 @@ impl PartitionJob {
             return Ok(());
         }
         let facts = outbox::find_table(session, table).await?;
-        if !days::is_by_day(session, &facts).await? {
-            status.report_partitions(&table.own.name, None);
+        let supplier = days::supplier(session, &facts).await?;
+        if supplier != Some(Supplier::Walpost) {
+            let report = if supplier.is_some() { Some(watch(session, &facts).await?) } else { None };
+            status.report_partitions(&table.own.name, report);
             self.next_at = Some(Instant::now() + CHECK_EVERY);
             return Ok(());
         }
@@ -61,6 +63,16 @@ impl PartitionJob {
     }
 }
 
+async fn watch(session: &SqlSession, table: &TableFacts) -> Fallible<PartitionReport> {
+    let supply = PartitionSupply::read(session, table).await?;
+    let shortage = supply.foreign_shortage(table);
+    // The alert would always fire for such a table.
+    if shortage.is_none() && supply.has_short_periods() {
+        return Ok(PartitionReport { fails_at: None, shortage });
+    }
+    Ok(PartitionReport { fails_at: supply.fails_at(), shortage })
+}
+
 /// Creates the missing partitions, or returns what prevents that.
 async fn create(session: &SqlSession, table: &TableFacts) -> Fallible<Option<Diagnosis>> {
     if days::access(session, table, DayFunction::Create, None).await? == PartitionAccess::Denied {
@@ -75,6 +87,9 @@ async fn create(session: &SqlSession, table: &TableFacts) -> Fallible<Option<Dia
         }
         Err(error) if error.is_lock_timeout() => {
             Ok(Some(Diagnosis::new(error.text(), "end the transaction that has locked the table")))
+        }
+        Err(error) if days::has_outdated_functions(session, table).await? => {
+            Ok(Some(Diagnosis::new(error.text(), days::remedy())))
         }
         Err(error) => Ok(Some(Diagnosis::new(
             error.text(),

@@ -60,7 +60,13 @@ impl RingJob {
         Ok(())
     }
 
-    async fn empty(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner, ring: &mut Ring, age: Duration) -> Fallible {
+    async fn empty(
+        &mut self,
+        context: &JobContext<'_, '_>,
+        cleaner: &Cleaner,
+        ring: &mut Ring,
+        age: Duration,
+    ) -> Fallible {
         let session = context.session;
         let old = ring.old(age);
         if old.is_empty() {
@@ -95,7 +101,9 @@ impl RingJob {
     }
 
     fn was_pinned(&self, partition: &str) -> bool {
-        self.kept.iter().any(|kept| kept.name == partition && matches!(kept.obstacle, Obstacle::Unpublished | Obstacle::Young))
+        self.kept
+            .iter()
+            .any(|kept| kept.name == partition && matches!(kept.obstacle, Obstacle::Unpublished | Obstacle::Young))
     }
 }
 

@@ -64,6 +64,7 @@ struct InspectedTable {
     ring: Option<Cleaner>,
     /// Whether each lookup reads all of a large table.
     lacks_index: bool,
+    is_by_day: bool,
     at: Instant,
 }
 
@@ -178,15 +179,15 @@ impl TableWorker {
         }
         // This future exists once for every table, so it must not contain large futures or values.
         self.table = Box::pin(definition::apply_to_table(session, &self.table)).await?;
-        let (kind, is_by_day, has_work) = Box::pin(async {
+        let (kind, is_by_time, has_work) = Box::pin(async {
             let table = outbox::find_table(session, &self.table).await?;
-            let is_by_day = days::is_by_day(session, &table).await?;
+            let is_by_time = days::supplier(session, &table).await?.is_some();
             let has_work =
-                !self.modes.is_empty() || is_by_day || has_receipts(&outbox::find(session, &self.table).await?);
-            Fallible::<_>::Ok((table.kind, is_by_day, has_work))
+                !self.modes.is_empty() || is_by_time || has_receipts(&outbox::find(session, &self.table).await?);
+            Fallible::<_>::Ok((table.kind, is_by_time, has_work))
         })
         .await?;
-        if !is_by_day {
+        if !is_by_time {
             self.status.report_partitions(&self.table.own.name, None);
         }
         if !has_work {
@@ -207,7 +208,7 @@ impl TableWorker {
         let mut inspected: Option<Box<InspectedTable>> = None;
         while !call.is_gone.get() {
             let is_last_pass = self.last_pass.is_asked();
-            let table = Box::pin(self.pass(turn, inspected.take(), is_by_day, is_last_pass)).await?;
+            let table = Box::pin(self.pass(turn, inspected.take(), is_by_time, is_last_pass)).await?;
             if is_last_pass {
                 return Ok(None);
             }
@@ -239,17 +240,17 @@ impl TableWorker {
         &mut self,
         turn: &Turn<'_>,
         inspected: Option<Box<InspectedTable>>,
-        is_by_day: bool,
+        is_by_time: bool,
         is_last_pass: bool,
     ) -> Fallible<Box<InspectedTable>> {
         let session = turn.session();
         // Partitions are created first, because inserts depend on them and the remaining steps may fail.
-        if is_by_day {
+        if is_by_time {
             Box::pin(self.partitions.run(session, &self.table, &self.status)).await?;
         }
         let table = match inspected.filter(|table| table.at.elapsed() < INSPECT_EVERY) {
             Some(table) => table,
-            None => Box::new(Box::pin(self.inspect(session, is_by_day)).await?),
+            None => Box::new(Box::pin(self.inspect(session)).await?),
         };
         let outbox = &table.outbox;
         let name = &self.table.own.name;
@@ -265,7 +266,7 @@ impl TableWorker {
             outbox,
             status: &self.status,
             name: self.table.entry_name(),
-            is_by_day,
+            is_by_day: table.is_by_day,
         };
         // The ring comes first, because it turns even if the other jobs lack evidence.
         match &table.ring {
@@ -288,15 +289,16 @@ impl TableWorker {
         Ok(table)
     }
 
-    async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> Fallible<InspectedTable> {
+    async fn inspect(&mut self, session: &SqlSession) -> Fallible<InspectedTable> {
         self.table = definition::apply_to_table(session, &self.table).await?;
         let mut modes = self.modes.clone();
         let at = Instant::now();
+        let outbox = outbox::find(session, &self.table).await?;
+        let is_by_day = days::is_by_day(session, &outbox.table).await?;
         if is_by_day && modes == [CleanupMode::DELETE_ALL] {
             // Deleting rows leaves empty partitions.
             modes.extend(self.table.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
         }
-        let outbox = outbox::find(session, &self.table).await?;
         let missing = outbox.missing_index(session, self.table.own.prune.older_than.is_some() && !is_by_day).await?;
         let missing = missing.filter(|index| index.is_table_large);
         if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
@@ -306,7 +308,15 @@ impl TableWorker {
                 index.creation
             );
         }
-        let mut table = InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, ring: None, at };
+        let mut table = InspectedTable {
+            lacks_index: missing.is_some(),
+            is_by_day,
+            outbox,
+            after_publish: None,
+            prune: None,
+            ring: None,
+            at,
+        };
         for mode in modes {
             let cleaner = outbox::usable_cleaner(session, &self.table, mode).await?;
             match mode {

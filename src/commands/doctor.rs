@@ -18,6 +18,7 @@ use crate::postgres::Connector;
 mod after_publish;
 mod certificates;
 mod connection;
+mod exposure;
 mod failover;
 mod hosts;
 mod kafka;

@@ -214,7 +214,6 @@ impl PruneArgs {
         }
         Ok(())
     }
-
 }
 
 fn is_by_age(criteria: &RowCriteria) -> bool {

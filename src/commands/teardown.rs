@@ -20,6 +20,7 @@ use crate::store::{
     checkpoint, definition, interval, new_tables, pre_slot_rows, receipts, shard_layout, steps, take_over,
 };
 use crate::table::days::{self, PartitionSupply};
+use crate::table::partitions;
 use crate::units::counted;
 
 /// The arguments of `walpost teardown`.
@@ -212,7 +213,10 @@ async fn warn_about_partitions(
     database: &Inspection,
     out: &mut Console<'_>,
 ) -> Fallible {
-    for table in days::tables(client, outbox, database.table()).await? {
+    for table in partitions::tables(client, outbox, database.table()).await? {
+        if !days::is_by_day(client, &table).await? {
+            continue;
+        }
         let supply = PartitionSupply::read(client, &table).await?;
         if supply.fails_at().is_some() {
             let default = TableName { name: format!("default_{}", table.name), ..table.table_name() };

@@ -9,17 +9,17 @@ use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
 use super::partitions::{self, KeptPartition, Obstacle, PrunedPartitions};
 use crate::catalog::setup_plan::day_routines::{self, DAYS_AHEAD, DayFunction};
-use crate::catalog::{self, TableFacts};
-use crate::config::Outbox;
+use crate::catalog::{RelationKind, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_literal;
 use crate::postgres::grants_command;
 use crate::postgres::query::{self, QueryError};
+use crate::sql::fill;
 use crate::units::utc;
 
 const DAY_SECONDS: i64 = 86_400;
-/// walpost warns if the partitions last for fewer days than this.
-const DAYS_NEEDED: i64 = 3;
+/// walpost warns if the partitions last for fewer days than this, or for fewer of their own shorter periods.
+const PERIODS_NEEDED: i64 = 3;
 
 /// Sets a short lock timeout, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '200ms'";
@@ -35,13 +35,15 @@ pub(crate) struct PartitionSupply {
     /// The server's Unix time.
     now: i64,
     has_default: bool,
+    /// The seconds that a partition covers, up to a day.
+    period: i64,
 }
 
 impl PartitionSupply {
     pub(crate) async fn read(client: &Client, table: &TableFacts) -> Result<PartitionSupply, QueryError> {
-        let (ends_at, now, has_default) =
+        let (ends_at, now, has_default, period) =
             query::read(client, &table.sql()).one(statement!(days, supply), &[&table.oid]).await?;
-        Ok(PartitionSupply { ends_at, now, has_default })
+        Ok(PartitionSupply { ends_at, now, has_default, period })
     }
 
     /// Returns the Unix time from which inserts fail, or `None` if a default partition accepts them.
@@ -50,7 +52,26 @@ impl PartitionSupply {
     }
 
     pub(crate) fn is_short(self) -> bool {
-        self.ends_at - self.now < DAYS_NEEDED * DAY_SECONDS
+        self.ends_at - self.now < PERIODS_NEEDED * self.period
+    }
+
+    /// Returns whether a sufficient supply can still end within three days, as hourly partitions do.
+    pub(crate) fn has_short_periods(self) -> bool {
+        self.period < DAY_SECONDS
+    }
+
+    /// Describes a shortage of partitions that walpost does not create. A default partition is that program's business.
+    pub(crate) fn foreign_shortage(self, table: &TableFacts) -> Option<Diagnosis> {
+        if self.has_default || !self.is_short() {
+            return None;
+        }
+        let remedy = format!(
+            "run the job that creates its partitions. If walpost should create one for each day, run `COMMENT ON TABLE {} \
+             IS 'walpost: a partition for each day'` and `{}` as the owner",
+            table.sql(),
+            grants_command()
+        );
+        Some(Diagnosis::new(self.consequence(table), remedy))
     }
 
     pub(crate) fn rejects_inserts(self) -> bool {
@@ -117,27 +138,32 @@ pub(crate) fn remedy() -> String {
     format!("run `{}` as the owner of the table, with the relay's settings", grants_command())
 }
 
+/// Who creates the partitions of a table that is partitioned by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Supplier {
+    Walpost,
+    OtherProgram,
+}
+
+/// Returns `None` unless the table is partitioned by time.
+pub(crate) async fn supplier(client: &Client, table: &TableFacts) -> Result<Option<Supplier>, QueryError> {
+    if table.kind != RelationKind::Partitioned {
+        return Ok(None);
+    }
+    let statement = fill(statement!(days, supplier), &[("is_daily", statement!(days, is_daily))]);
+    let is_daily: Option<bool> = query::read(client, &table.sql()).first(&statement, &[&table.oid]).await?;
+    Ok(is_daily.map(|is_daily| if is_daily { Supplier::Walpost } else { Supplier::OtherProgram }))
+}
+
 /// Returns whether walpost manages the partitions of this table.
 pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
-    Ok(!by_day(client, vec![table.oid]).await?.is_empty())
+    Ok(supplier(client, table).await? == Some(Supplier::Walpost))
 }
 
-/// Returns those tables of the outbox whose partitions walpost manages. `first` is `postgres.table`, if it exists.
-pub(crate) async fn tables(
-    client: &Client,
-    outbox: &Outbox,
-    first: Option<&TableFacts>,
-) -> Result<Vec<TableFacts>, QueryError> {
-    let listed = outbox.list.tables().iter().map(|table| table.oid);
-    let oids = by_day(client, listed.chain(first.map(|table| table.oid)).collect()).await?;
-    if oids.is_empty() {
-        return Ok(Vec::new());
-    }
-    catalog::tables_with_oids(client, &oids).await
-}
-
-async fn by_day(client: &Client, oids: Vec<u32>) -> Result<Vec<u32>, QueryError> {
-    query::read(client, "the table's comment").all(statement!(days, by_day), &[&oids]).await
+/// Returns whether the owner's functions must be installed again.
+pub(crate) async fn has_outdated_functions(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
+    let name = DayFunction::Create.name(&table.sql());
+    query::read(client, "the functions of schema walpost").one(statement!(days, has_outdated_function), &[&name]).await
 }
 
 /// Returns the qualified names of all partitions.
@@ -251,7 +277,10 @@ pub(crate) async fn overdue(
         return Ok(None);
     }
     Ok(Some(Diagnosis::new(
-        format!("partition {} is more than a day overdue, and another transaction keeps it from being dropped", locked.name),
+        format!(
+            "partition {} is more than a day overdue, and another transaction keeps it from being dropped",
+            locked.name
+        ),
         format!("find the transaction that has locked {} in pg_locks, and end it", table.sql()),
     )))
 }

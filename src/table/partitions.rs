@@ -107,7 +107,9 @@ pub(super) async fn begin<'c>(
 /// Locks the partition against writes in the transaction from [`begin`], and returns its OID. `lock_timeout` is a
 /// `SET LOCAL` statement, which also applies to the later locks.
 pub(super) async fn block_writes(client: &Client, partition: &str, lock_timeout: &str) -> Result<u32, QueryError> {
-    query::to(client, "lock", partition).batch(&format!("{lock_timeout}; LOCK TABLE {partition} IN SHARE MODE")).await?;
+    query::to(client, "lock", partition)
+        .batch(&format!("{lock_timeout}; LOCK TABLE {partition} IN SHARE MODE"))
+        .await?;
     oid_of(client, partition).await
 }
 

@@ -67,7 +67,10 @@ enum Contents {
     Unknown,
     Empty,
     /// The ages of the rows with the lowest and the highest id. The rows in between can have any age.
-    Rows { first_age: Duration, last_age: Duration },
+    Rows {
+        first_age: Duration,
+        last_age: Duration,
+    },
 }
 
 impl RingPartition {
@@ -113,7 +116,11 @@ pub(crate) fn cleaner_of_leftovers(cleaner: &Cleaner, age: Duration) -> Result<C
 
 impl Ring {
     /// Returns `None` if the table is not a ring. This reads a hundred rows at both ends of each partition.
-    pub(crate) async fn read(client: &Client, table: &TableFacts, mapping: &Mapping) -> Result<Option<Ring>, QueryError> {
+    pub(crate) async fn read(
+        client: &Client,
+        table: &TableFacts,
+        mapping: &Mapping,
+    ) -> Result<Option<Ring>, QueryError> {
         let name = table.sql();
         let read = query::read(client, &name);
         let oid = format!("{}::oid", table.oid);

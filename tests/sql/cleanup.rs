@@ -138,6 +138,76 @@ async fn an_old_day_is_dropped_only_if_all_of_its_rows_have_evidence() {
     outbox.clean_up().await;
 }
 
+/// Creates the daily table without its comment, and with a partition only for today.
+fn daily_table_without_comment(partition_name: &str) -> String {
+    let table = include_str!("../../sql/001_outbox_table_by_day.sql");
+    format!(
+        "{table} COMMENT ON TABLE outbox_messages IS NULL; SET LOCAL timezone = 'UTC'; DO $$ BEGIN EXECUTE format( \
+         'CREATE TABLE %I PARTITION OF outbox_messages FOR VALUES FROM (%L) TO (%L)', \
+         to_char(now(), '{partition_name}'), current_date, current_date + 1); END $$;"
+    )
+}
+
+#[tokio::test]
+async fn days_are_recognized_without_the_comment_unless_another_program_may_manage_them() {
+    let own = daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD");
+    for (name, schema, partitions) in [
+        ("own", own.clone(), "8"),
+        ("partman", format!("{own} CREATE TABLE part_config (parent_table text)"), "1"),
+        ("shape", format!("{own} ALTER TABLE outbox_messages DROP inserted_by"), "1"),
+        ("names", daily_table_without_comment("\"outbox_\"YYYY_MM_DD"), "1"),
+    ] {
+        let outbox = TestOutbox::new(&format!("cleanup_days_{name}"), &schema).await;
+        let count = "SELECT count(*) FROM pg_inherits WHERE inhparent = 'outbox_messages'::regclass";
+        assert_eq!(outbox.list(count, &[]).await, partitions, "{name}");
+        let warns = outbox.doctor(&outbox.settings).await.iter().any(|check| check.name == "table.partitions");
+        assert_eq!(warns, partitions == "1", "{name}");
+        outbox.clean_up().await;
+    }
+}
+
+#[tokio::test]
+async fn new_days_are_as_closed_as_the_outbox_and_doctor_closes_the_others() {
+    let schema = [
+        "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT ON TABLES TO PUBLIC, pg_monitor;",
+        &daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD"),
+        "REVOKE ALL ON outbox_messages FROM PUBLIC; REVOKE INSERT ON outbox_messages FROM pg_monitor; \
+         ALTER TABLE outbox_messages ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+    ];
+    let outbox = TestOutbox::new("cleanup_closed_days", &schema.concat()).await;
+    let closed = "SELECT count(*) FROM pg_class WHERE relispartition AND relrowsecurity AND relforcerowsecurity \
+                  AND has_table_privilege('pg_monitor', oid, 'SELECT') AND NOT has_table_privilege('pg_monitor', oid, 'INSERT') \
+                  AND NOT has_table_privilege('public', oid, 'SELECT')";
+    assert_eq!(outbox.list(closed, &[]).await, "7");
+    let exposure = async || outbox.doctor(&outbox.settings).await.into_iter().find(|it| it.name == "table.exposure");
+    outbox.sql(&exposure().await.expect("today's partition is open").remedy).await;
+    assert_eq!(outbox.list(closed, &[]).await, "8");
+    assert_eq!(exposure().await, None);
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_locked_day_is_kept_and_fails_the_command_only_when_it_is_a_day_overdue() {
+    let day = |name: &str, from: &str, to: &str| {
+        format!(
+            "DO $$ BEGIN EXECUTE format('CREATE TABLE {name} PARTITION OF outbox_messages FOR VALUES FROM (%L) TO (%L)', \
+             now() - interval '{from}', now() - interval '{to}'); END $$"
+        )
+    };
+    let outbox = TestOutbox::new("cleanup_locked_day", include_str!("../../sql/001_outbox_table_by_day.sql")).await;
+    let dump = connect(&outbox.config).await;
+    outbox.sql(&day("due", "25 h", "24 h")).await;
+    dump.batch_execute("BEGIN; LOCK ONLY outbox_messages IN ACCESS SHARE MODE").await.unwrap();
+    assert_eq!(outbox.prune("--yes").await.unwrap()["kept"], json!(["due"]));
+    dump.batch_execute("COMMIT").await.unwrap();
+    outbox.sql(&day("overdue", "27 h", "26 h")).await;
+    dump.batch_execute("BEGIN; LOCK ONLY outbox_messages IN ACCESS SHARE MODE").await.unwrap();
+    assert!(outbox.prune("--yes").await.unwrap_err().to_string().contains("more than a day overdue"));
+    dump.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(outbox.prune("--yes").await.unwrap()["dropped"], json!(["overdue", "due"]));
+    outbox.clean_up().await;
+}
+
 #[tokio::test]
 async fn the_marks_of_a_polling_relay_are_read_by_id_and_by_message_id() {
     let outbox = TestOutbox::new("cleanup_marks", &[DEFAULT_TABLE, ADD_MARK].concat()).await;

@@ -122,7 +122,8 @@ async fn the_last_rows_of_all_slots_follow_the_file_of_an_emptied_partition() {
          FROM (VALUES ('a', 'outbox_messages_r0'), ('b', 'outbox_messages_r0'), ('c', 'outbox_messages_r7')) rows (slot, part)";
     outbox.sql(last_rows).await;
     assert_eq!(prune(&outbox).await["emptied"], json!(["outbox_messages_r0"]));
-    let partitions = "SELECT pg_filenode_relation(0, (last_row ->> 'file')::oid) FROM walpost.last_rows ORDER BY slot_name";
+    let partitions =
+        "SELECT pg_filenode_relation(0, (last_row ->> 'file')::oid) FROM walpost.last_rows ORDER BY slot_name";
     assert_eq!(outbox.list(partitions, &[]).await, "outbox_messages_r0 outbox_messages_r0 outbox_messages_r7");
     outbox.clean_up().await;
 }
@@ -149,7 +150,9 @@ async fn a_writer_needs_only_insert_and_a_scheduled_event_enters_the_current_par
     slot::drop(&database.client, &database.slot).await.unwrap();
 
     database.setup(SetupArgs { install: vec![OptionalObject::Scheduled], ..ring }).await;
-    database.sql(&format!("INSERT INTO outbox_messages_scheduled {columns}, available_at) VALUES ('a', 'b', 'c', now())")).await;
+    database
+        .sql(&format!("INSERT INTO outbox_messages_scheduled {columns}, available_at) VALUES ('a', 'b', 'c', now())"))
+        .await;
     database.sql("SELECT setval('outbox_messages_ring', 2), walpost.release_scheduled('outbox_messages')").await;
     assert_eq!(database.list("SELECT ring_part FROM outbox_messages", &[]).await, "2");
     database.clean_up().await;

@@ -32,29 +32,25 @@ impl DayFunction {
         format!("{action}_{:016x}", u64::from_be_bytes([a, b, c, d, e, f, g, h]))
     }
 
-    /// Returns a block that defines the function and grants it to the quoted `role`, if the table has daily partitions.
-    fn installation(self, table: &str, role: &str) -> String {
+    fn signature(self, table: &str) -> String {
+        let parameter = if self == DayFunction::Create { "" } else { "date" };
+        format!("walpost.{}({parameter})", self.name(table))
+    }
+
+    fn definition(self, table: &str) -> String {
         let own_table = guard(statement!(day_routines, function_guard), table);
         let on_past_day = |action| {
             let words =
                 [("guard", &*own_table), ("table_text", &quote_literal(table)), ("action", &fill_line(action, &[]))];
             fill_line(statement!(day_routines, on_past_day), &words)
         };
-        let (parameter, result, body) = match self {
-            DayFunction::Create => ("", "void", creation_body(table, &own_table)),
-            DayFunction::Lock => ("date", "oid", on_past_day(statement!(day_routines, lock))),
-            DayFunction::Drop => ("date", "void", on_past_day(statement!(day_routines, drop))),
+        let (result, body) = match self {
+            DayFunction::Create => ("void", creation_body(table, &own_table)),
+            DayFunction::Lock => ("oid", on_past_day(statement!(day_routines, lock))),
+            DayFunction::Drop => ("void", on_past_day(statement!(day_routines, drop))),
         };
-        let signature = format!("walpost.{}({parameter})", self.name(table));
-        let words = [
-            ("guard", &*guard(statement!(day_routines, block_guard), table)),
-            ("signature", &signature),
-            ("signature_text", &quote_literal(&signature)),
-            ("result", result),
-            ("body", &dollar_quoted(&body)),
-            ("relay", role),
-        ];
-        block(statement!(day_routines, install), &words)
+        let words = [("signature", &*self.signature(table)), ("result", result), ("body", &dollar_quoted(&body))];
+        fill_line(statement!(day_routines, definition), &words)
     }
 }
 
@@ -64,14 +60,23 @@ pub(crate) fn creation(table: &str) -> String {
     format!("DO {};", dollar_quoted(&body))
 }
 
-/// Returns the statements that let the quoted `role` create partitions and, if it `prunes`, drop them.
+/// Returns a block that lets the quoted `role` create partitions and, if it `prunes`, drop them. It does nothing unless
+/// the table has daily partitions.
 pub(super) fn grants(table: &str, role: &str, prunes: bool) -> String {
     let mut functions = vec![DayFunction::Create];
     if prunes {
         functions.extend([DayFunction::Lock, DayFunction::Drop]);
     }
-    let blocks: Vec<String> = functions.iter().map(|function| function.installation(table, role)).collect();
-    blocks.join("\n")
+    let signatures = Vec::from_iter(functions.iter().map(|function| quote_literal(&function.signature(table))));
+    let definitions = Vec::from_iter(functions.iter().map(|function| function.definition(table)));
+    let words = [
+        ("table_text", &*quote_literal(table)),
+        ("is_daily", &fill_line(statement!(days, is_daily), &[])),
+        ("signature_texts", &signatures.join(", ")),
+        ("definitions", &definitions.join(" ")),
+        ("relay_sql", &quote_literal(role)),
+    ];
+    block(statement!(day_routines, install), &words)
 }
 
 fn creation_body(table: &str, guard: &str) -> String {
@@ -85,9 +90,7 @@ fn creation_body(table: &str, guard: &str) -> String {
 }
 
 fn guard(statement: &str, table: &str) -> String {
-    let table_text = ("table_text", &*quote_literal(table));
-    let find_parent = fill_line(statement!(day_routines, find_parent), &[table_text]);
-    fill_line(statement, &[table_text, ("find_parent", &find_parent)])
+    fill_line(statement, &[("table_text", &quote_literal(table))])
 }
 
 #[cfg(test)]

@@ -1,29 +1,39 @@
-//! Checks that the daily partitions last, and that the relay's role can maintain them.
+//! Checks that the partitions of a table last, and that the relay's role can maintain those that are walpost's.
 
-use super::CheckResult;
+use super::{CheckResult, CheckSeverity, exposure, ring};
 use crate::catalog::TableFacts;
 use crate::catalog::setup_plan::day_routines::DayFunction;
 use crate::config::{Outbox, Table};
 use crate::postgres::{QueryError, SqlSession, grants_command_for};
-use crate::table::days::{self, PartitionAccess, PartitionSupply};
+use crate::table::days::{self, PartitionAccess, PartitionSupply, Supplier};
+use crate::table::partitions;
 
 const NAME: &str = "table.partitions";
 const WHY: &str = "the application's transactions fail if the outbox has no partition for their rows";
 
-/// Returns one check for each table with daily partitions.
+/// Checks each partitioned table. `first` is `postgres.table`, if it exists.
 pub(super) async fn checks(
     session: &SqlSession,
     outbox: &Outbox,
     first: Option<&TableFacts>,
 ) -> Result<Vec<CheckResult>, QueryError> {
     let mut checks = Vec::new();
-    for facts in days::tables(session, outbox, first).await? {
-        checks.push(check(session, &settings_of(outbox, &facts), &facts).await?);
+    for facts in &partitions::tables(session, outbox, first).await? {
+        let table = &settings_of(outbox, facts);
+        match days::supplier(session, facts).await? {
+            Some(Supplier::Walpost) => checks.push(check(session, table, facts).await?),
+            Some(Supplier::OtherProgram) => {
+                let shortage = PartitionSupply::read(session, facts).await?.foreign_shortage(facts);
+                checks.extend(shortage.map(|shortage| CheckResult::of(CheckSeverity::Warn, NAME, WHY, shortage)));
+            }
+            None => checks.extend(ring::check(session, table, facts).await),
+        }
+        checks.extend(exposure::of_partitions(session, facts).await?);
     }
     Ok(checks)
 }
 
-pub(super) fn settings_of(outbox: &Outbox, facts: &TableFacts) -> Table {
+fn settings_of(outbox: &Outbox, facts: &TableFacts) -> Table {
     match outbox.list.with_oid(facts.oid) {
         Some(listed) => outbox.for_table(listed),
         None => outbox.reference_table(),
@@ -33,9 +43,10 @@ pub(super) fn settings_of(outbox: &Outbox, facts: &TableFacts) -> Table {
 async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Result<CheckResult, QueryError> {
     let name = facts.sql();
     let supply = PartitionSupply::read(session, facts).await?;
-    let denied = denied_role(session, facts, DayFunction::Create).await?;
+    let denied = role_with(session, facts, DayFunction::Create, PartitionAccess::Denied).await?;
+    let outdated = role_with_outdated_functions(session, facts).await?;
     if supply.is_short() {
-        let remedy = match &denied {
+        let remedy = match denied.as_ref().or(outdated.as_ref()) {
             Some(role) => grant_remedy(role),
             None => {
                 "run `walpost setup`, which creates the partitions or prints why it cannot, and keep a relay running"
@@ -54,25 +65,39 @@ async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Resul
             grant_remedy(&role),
         ));
     }
+    if let Some(role) = outdated {
+        let saw = format!("{lasts}, but an earlier release has installed the functions that create more");
+        let why = "they fail if the table's comment changes, and do not give new partitions the outbox's protection";
+        return Ok(CheckResult::warn(NAME, saw, why, grant_remedy(&role)));
+    }
     let is_pruned = table.own.prune.older_than.is_some() || table.is_pruned_by_relay();
-    if is_pruned && let Some(role) = denied_role(session, facts, DayFunction::Drop).await? {
+    if is_pruned && let Some(role) = role_with(session, facts, DayFunction::Drop, PartitionAccess::Denied).await? {
         let saw = format!("role {role} may not drop the old partitions of {name}");
         return Ok(CheckResult::warn(NAME, saw, "published rows accumulate", grant_remedy(&role)));
     }
     Ok(CheckResult::ok(NAME, lasts))
 }
 
-async fn denied_role(
+/// Returns one of the relay's roles that has this access.
+async fn role_with(
     session: &SqlSession,
     table: &TableFacts,
     function: DayFunction,
+    access: PartitionAccess,
 ) -> Result<Option<String>, QueryError> {
     for role in days::relay_roles(session, table).await? {
-        if days::access(session, table, function, Some(&role)).await? == PartitionAccess::Denied {
+        if days::access(session, table, function, Some(&role)).await? == access {
             return Ok(Some(role));
         }
     }
     Ok(None)
+}
+
+async fn role_with_outdated_functions(session: &SqlSession, table: &TableFacts) -> Result<Option<String>, QueryError> {
+    if !days::has_outdated_functions(session, table).await? {
+        return Ok(None);
+    }
+    role_with(session, table, DayFunction::Create, PartitionAccess::Function).await
 }
 
 fn grant_remedy(role: &str) -> String {

@@ -2,41 +2,39 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::{TableFacts, columns};
-use crate::config::{AfterPublish, Outbox, Table};
+use crate::config::{AfterPublish, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::quote_ident;
 use crate::postgres::{QueryError, SqlSession, grants_command_for};
+use crate::table::days;
 use crate::table::ring::Ring;
-use crate::table::{days, partitions};
 
 const NAME: &str = "table.ring";
 const GROWS: &str = "published rows accumulate until they are deleted one by one, at twice the age";
 const REJECTS: &str = "an insert needs the ring's position, and a partition for it";
 
-/// Returns one check for each ring. `first` is `postgres.table`, if it exists.
-pub(super) async fn checks(
-    session: &SqlSession,
-    outbox: &Outbox,
-    first: Option<&TableFacts>,
-) -> Result<Vec<CheckResult>, QueryError> {
-    let mut checks = Vec::new();
-    for facts in partitions::tables(session, outbox, first).await? {
-        if facts.is_ring {
-            let checked = check(session, &super::partitions::settings_of(outbox, &facts), &facts).await;
-            checks.extend(checked.unwrap_or_else(|error| Some(CheckResult::skip(NAME, error.text()))));
-        } else if facts.has_column("ring_part") {
-            checks.push(CheckResult::warn(
-                NAME,
-                format!("{} has the column ring_part, but is not a ring", facts.sql()),
-                "pruning deletes its rows one by one, and empties no partition",
-                "restore the column's default and its sequence as in sql/001_outbox_table_ring.sql",
-            ));
-        }
+/// Returns nothing for a table that neither is a ring nor has been one.
+pub(super) async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Option<CheckResult> {
+    if facts.is_ring {
+        let checked = check_ring(session, table, facts).await;
+        return checked.unwrap_or_else(|error| Some(CheckResult::skip(NAME, error.text())));
     }
-    Ok(checks)
+    if !facts.has_column("ring_part") {
+        return None;
+    }
+    Some(CheckResult::warn(
+        NAME,
+        format!("{} has the column ring_part, but is not a ring", facts.sql()),
+        "pruning deletes its rows one by one, and empties no partition",
+        "restore the column's default and its sequence as in sql/001_outbox_table_ring.sql",
+    ))
 }
 
-async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Result<Option<CheckResult>, QueryError> {
+async fn check_ring(
+    session: &SqlSession,
+    table: &Table,
+    facts: &TableFacts,
+) -> Result<Option<CheckResult>, QueryError> {
     // Another check reports settings that do not match the table.
     let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
     let Some(ring) = Ring::read(session, facts, &mapping).await? else { return Ok(None) };
@@ -59,7 +57,8 @@ async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Resul
     for role in days::relay_roles(session, facts).await? {
         if !ring.is_permitted(session, Some(&role)).await? {
             let saw = format!("role {role} may not turn or empty the ring {name}");
-            let remedy = format!("run `{}` as the owner of the table, with the relay's settings", grants_command_for(&role));
+            let remedy =
+                format!("run `{}` as the owner of the table, with the relay's settings", grants_command_for(&role));
             return Ok(Some(CheckResult::warn(NAME, saw, GROWS, remedy)));
         }
     }

@@ -54,7 +54,8 @@ impl Ring {
     fn stopped_emptying(&self, age: Duration, grace: Duration, kept: &[KeptPartition]) -> Option<Diagnosis> {
         let stopped = format!("the ring {} has stopped emptying", self.table);
         if self.partitions.iter().any(|partition| partition.is_referenced) {
-            let reason = format!("{stopped}, because a foreign key references it, so rows are deleted at twice the age");
+            let reason =
+                format!("{stopped}, because a foreign key references it, so rows are deleted at twice the age");
             return Some(Diagnosis::new(reason, "drop the foreign key"));
         }
         let overdue = age.saturating_add(grace);

@@ -62,6 +62,7 @@ fn the_relay_creates_days_and_drops_only_published_ones_slow() {
     as_owner.execute(
         "alter table outbox_messages enable row level security; create policy relay on outbox_messages using (true)",
     );
+    as_owner.execute("comment on table outbox_messages is 'Domain events'");
     let day = drop_coming_day(&as_owner);
     let relay = log_in(&mut outbox, &postgres, "relay").walpost("run").spawn();
     outbox.wait_horizon();
@@ -80,7 +81,14 @@ fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_sl
     let mut outbox = installed(&postgres);
     let check =
         |outbox: &ShortPayloadOutbox| outbox.walpost("doctor --json").output(seconds(60)).check("table.partitions");
-    // An earlier release has installed no function.
+    // Release 0.6.0 has installed a function that depends on the comment.
+    let function = outbox.sql.value(&format!("select oid::regproc {FUNCTIONS}"));
+    outbox.sql.execute(&format!(
+        "create or replace function {function}() returns void security definer language sql as 'select'"
+    ));
+    let advice = check(&outbox);
+    assert!(advice.saw.contains("earlier release") && advice.remedy.contains("--grants relay"), "{advice:?}");
+    // The releases before it have installed no function.
     outbox.sql.execute(&outbox.sql.value(&format!("select 'drop function ' || oid::regproc {FUNCTIONS}")));
     let advice = check(log_in(&mut outbox, &postgres, "owner"));
     assert!(advice.outcome == "warn" && advice.remedy.contains("`walpost setup --grants relay`"), "{advice:?}");
@@ -102,4 +110,25 @@ fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_sl
     let farewell = outbox.run("teardown --yes").stdout;
     let remedy = farewell.lines().find_map(|line| line.split_once("as its owner: ")).expect("a warning").1;
     outbox.sql.execute(remedy);
+}
+
+#[test]
+fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    outbox.set("PRUNE_OLDER_THAN", "1h").run("setup --create-table --partition-by day");
+    let bounds = "format('(%L) to (%L)', now() - interval '26 h', now() - interval '24 h')";
+    let bounds = outbox.sql.value(&format!("select {bounds}"));
+    outbox.sql.execute(&format!("create table due partition of outbox_messages for values from {bounds}"));
+    let dump = postgres.sql(&outbox.name);
+    dump.execute("begin; select from outbox_messages");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_log("due is kept", seconds(60));
+    // The metric has the time of the last pass.
+    let first_pass = outbox.sql.number("select extract(epoch from now())::int8") as f64;
+    wait_for(seconds(120), "another pass", || {
+        relay.metric("walpost_last_prune_timestamp_seconds", "") > Some(first_pass + 30.0)
+    });
+    assert_eq!(postgres.log().matches("due to lock timeout").count(), 1);
+    assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(0.0));
 }
