@@ -6,39 +6,83 @@
 -- `walpost setup --install scheduled` replaces the names of both tables. The statements can run repeatedly, and in a
 -- transaction. The table is in the outbox's schema, so that dropping the schema walpost loses no event.
 DO $walpost_scheduled$
+DECLARE
+    source  pg_class;
+    target  regclass;
+    is_new  boolean := false;
+    surplus record;
 BEGIN
-    -- Every call reads the index entries of released rows until a vacuum removes them, so autovacuum starts early.
-    CREATE TABLE outbox_messages_scheduled (LIKE outbox_messages INCLUDING ALL) WITH (
-        autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0.004, vacuum_index_cleanup = on);
-    -- DROP COLUMN IF EXISTS would print a notice that reads like an error.
     BEGIN
-        ALTER TABLE outbox_messages_scheduled DROP COLUMN available_at;
-    EXCEPTION WHEN undefined_column THEN NULL;
+        -- Every call reads the index entries of released rows until a vacuum removes them, so autovacuum starts early.
+        CREATE TABLE outbox_messages_scheduled (LIKE outbox_messages INCLUDING ALL) WITH (
+            autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0.004, vacuum_index_cleanup = on);
+        -- DROP COLUMN IF EXISTS would print a notice that reads like an error.
+        BEGIN
+            ALTER TABLE outbox_messages_scheduled DROP COLUMN available_at;
+        EXCEPTION WHEN undefined_column THEN NULL;
+        END;
+        ALTER TABLE outbox_messages_scheduled ADD COLUMN available_at timestamptz NOT NULL;
+        is_new := true;
+    EXCEPTION WHEN duplicate_table THEN
+        -- These statements fail if the name belongs to an unrelated table.
+        PERFORM (NULL::outbox_messages_scheduled).available_at;
+        IF to_regproc('walpost.release_scheduled') IS NULL THEN
+            PERFORM (NULL::outbox_messages_scheduled).release_retry_at;
+        END IF;
     END;
-    ALTER TABLE outbox_messages_scheduled
-        ADD COLUMN available_at     timestamptz NOT NULL,
-        ADD COLUMN release_order    bigint GENERATED ALWAYS AS IDENTITY,
-        ADD COLUMN release_error    text,
-        ADD COLUMN release_retry_at timestamptz;
+    SELECT * INTO source FROM pg_class WHERE reltype = pg_typeof(NULL::outbox_messages);
+    SELECT oid INTO target FROM pg_class WHERE reltype = pg_typeof(NULL::outbox_messages_scheduled);
+
+    -- An ORM may have dropped the columns and indexes that it does not know.
+    IF (SELECT count(*) < 3 FROM pg_attribute
+        WHERE attrelid = target AND attname IN ('release_order', 'release_error', 'release_retry_at')) THEN
+        ALTER TABLE outbox_messages_scheduled
+            ADD COLUMN IF NOT EXISTS release_order    bigint GENERATED ALWAYS AS IDENTITY,
+            ADD COLUMN IF NOT EXISTS release_error    text,
+            ADD COLUMN IF NOT EXISTS release_retry_at timestamptz;
+    END IF;
 
     -- Rejected rows have their own index, so that the search for other rows never has to read them.
-    CREATE INDEX ON outbox_messages_scheduled (available_at, release_order) WHERE release_retry_at IS NULL;
-    CREATE INDEX ON outbox_messages_scheduled (available_at, release_order, release_retry_at)
-        WHERE release_retry_at IS NOT NULL;
+    IF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = target
+                   AND pg_get_expr(indpred, indrelid) = '(release_retry_at IS NULL)') THEN
+        CREATE INDEX ON outbox_messages_scheduled (available_at, release_order) WHERE release_retry_at IS NULL;
+    END IF;
+    IF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = target
+                   AND pg_get_expr(indpred, indrelid) = '(release_retry_at IS NOT NULL)') THEN
+        CREATE INDEX ON outbox_messages_scheduled (available_at, release_order, release_retry_at)
+            WHERE release_retry_at IS NOT NULL;
+    END IF;
 
     -- Without a primary key, a publication FOR ALL TABLES would make every UPDATE and DELETE fail.
-    IF NOT EXISTS (SELECT FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid
-                   WHERE c.reltype = pg_typeof(NULL::outbox_messages_scheduled) AND i.indisprimary) THEN
+    IF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = target AND indisprimary) THEN
         ALTER TABLE outbox_messages_scheduled ADD PRIMARY KEY (release_order);
     END IF;
 
-    -- LIKE does not copy row security, and whoever can write this table can publish events.
-    IF (SELECT relrowsecurity FROM pg_class WHERE reltype = pg_typeof(NULL::outbox_messages)) THEN
-        ALTER TABLE outbox_messages_scheduled ENABLE ROW LEVEL SECURITY;
+    -- The owner's migrations must be able to change both tables, even if an administrator runs this script.
+    IF (SELECT relowner <> source.relowner FROM pg_class WHERE oid = target) THEN
+        BEGIN
+            EXECUTE 'ALTER TABLE ' || target::text || ' OWNER TO ' || source.relowner::regrole::text;
+        EXCEPTION WHEN insufficient_privilege THEN
+            RAISE WARNING USING MESSAGE = target::text || ' does not belong to the owner of its outbox: ' || SQLERRM;
+        END;
     END IF;
-EXCEPTION WHEN duplicate_table THEN
-    -- This fails if the name belongs to an unrelated table.
-    PERFORM (NULL::outbox_messages_scheduled).release_retry_at;
+
+    -- Whoever can write this table can publish events. LIKE copies no row security, and default privileges apply.
+    IF is_new THEN
+        FOR surplus IN
+            SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee
+            FROM pg_class, aclexplode(relacl)
+            WHERE oid = target AND grantee <> relowner AND NOT has_table_privilege(grantee, source.oid, privilege_type)
+        LOOP
+            EXECUTE 'REVOKE ' || surplus.privilege_type || ' ON ' || target::text || ' FROM ' || surplus.grantee;
+        END LOOP;
+        IF source.relrowsecurity THEN
+            ALTER TABLE outbox_messages_scheduled ENABLE ROW LEVEL SECURITY;
+        END IF;
+        IF source.relforcerowsecurity THEN
+            ALTER TABLE outbox_messages_scheduled FORCE ROW LEVEL SECURITY;
+        END IF;
+    END IF;
 END
 $walpost_scheduled$;
 
@@ -238,3 +282,12 @@ BEGIN
     EXECUTE measure_delay INTO overdue_seconds;
 END
 $walpost_release$;
+
+-- The owner of the schema must be able to replace the function, even if an administrator runs this script.
+DO $walpost_owner$
+BEGIN
+    EXECUTE 'ALTER FUNCTION walpost.release_scheduled(regclass, name) OWNER TO '
+        || (SELECT nspowner::regrole::text FROM pg_namespace WHERE nspname = 'walpost');
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END
+$walpost_owner$;

@@ -1,18 +1,29 @@
 -- name: find
--- Finds the scheduled table of the outbox with the oid $1, and locks neither. Returns its oid and the outbox's columns.
-SELECT scheduled.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = $1::oid AND attnum > 0 ORDER BY attnum)
+-- Finds the scheduled table of the outbox with the oid $1, and locks neither. Returns its oid, the outbox's columns, and
+-- those of its own columns that it lacks.
+SELECT scheduled.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = $1::oid AND attnum > 0 ORDER BY attnum),
+       ARRAY(SELECT name FROM unnest(ARRAY['available_at', 'release_order', 'release_error', 'release_retry_at']) name
+             WHERE NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = name::name OFFSET 0))
 FROM pg_class scheduled
 WHERE (relname, relnamespace) = (SELECT (relname || '_scheduled')::name, relnamespace FROM pg_class WHERE oid = $1::oid)
-  AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
+  AND is_scheduled
+
+-- name: is_scheduled
+-- A condition on the row `scheduled` of pg_class. An ORM drops the columns that the application does not map, so a table
+-- with the right name needs only its due time if the feature is installed.
+scheduled.relkind = 'r' AND (
+    EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
+    OR right(scheduled.relname, length('_scheduled')) = '_scheduled'
+       AND EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled')
+       AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'available_at' OFFSET 0))
 
 -- name: orphan
--- Finds a scheduled table whose outbox was renamed, moved or dropped. It scans pg_class only if the feature is installed.
+-- Finds a scheduled table that a rename, a move or a drop has separated from its outbox. It scans pg_class only if the
+-- feature is installed.
 SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class scheduled
-WHERE EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled')
-  AND relkind = 'r' AND right(relname, length('_scheduled')) = '_scheduled'
-  AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = scheduled.oid AND attname = 'release_retry_at' OFFSET 0)
+WHERE EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled') AND is_scheduled
   AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = scheduled.relnamespace AND relkind IN ('r', 'p')
-                  AND relname = left(scheduled.relname, -length('_scheduled'))::name OFFSET 0)
+                  AND relname = substring(scheduled.relname::text FROM '^(.*)_scheduled$')::name OFFSET 0)
 LIMIT 1
 
 -- name: among
@@ -22,8 +33,7 @@ SELECT attrelid FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attname =
 -- name: is_name_taken
 -- Returns whether a name belongs to anything but a scheduled table. $1 the qualified name.
 SELECT (to_regclass($1::text) IS NOT NULL OR to_regtype($1::text) IS NOT NULL)
-   AND (SELECT count(*) < 4 FROM pg_attribute WHERE attrelid = to_regclass($1::text)
-        AND attname IN ('available_at', 'release_order', 'release_error', 'release_retry_at'))
+   AND NOT EXISTS (SELECT FROM pg_class scheduled WHERE oid = to_regclass($1::text) AND is_scheduled)
 
 -- name: grants
 -- Lets the role relay release scheduled events, if the table exists. The outbox need not own the sequence of a default.
@@ -60,14 +70,25 @@ WHERE $3::text IS NULL
 SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost'))
 
 -- name: access
--- Returns whether the role $1 has the privileges for a release, and whether row security applies to it. $2 the outbox's
--- oid, $3 that of the scheduled table.
+-- Returns whether a role has the privileges for a release, and whether row security applies to it. $1 the role (null: the
+-- session's), $2 the outbox's oid, $3 that of the scheduled table.
 SELECT has_table_privilege(r.oid, $2::oid, 'INSERT') AND has_table_privilege(r.oid, $3::oid, 'SELECT')
-       AND has_table_privilege(r.oid, $3::oid, 'UPDATE') AND has_table_privilege(r.oid, $3::oid, 'DELETE'),
+       AND has_table_privilege(r.oid, $3::oid, 'UPDATE') AND has_table_privilege(r.oid, $3::oid, 'DELETE')
+       AND NOT EXISTS (SELECT FROM pg_proc p WHERE proname = 'release_scheduled' AND NOT has_function_privilege(r.oid, p.oid, 'EXECUTE')),
        NOT (r.rolsuper OR r.rolbypassrls) AND EXISTS (
            SELECT FROM pg_class c WHERE c.oid IN ($2::oid, $3::oid) AND c.relrowsecurity
            AND (c.relforcerowsecurity OR NOT pg_has_role(r.oid, c.relowner, 'USAGE')))
-FROM pg_roles r WHERE r.rolname = $1::text
+FROM pg_roles r WHERE r.rolname = coalesce($1::text::name, current_user)
+
+-- name: keeps_time
+-- Returns whether a release keeps the value of a time column that is not the creation time. The exceptions are those in
+-- `125_scheduled.sql`. $1 the outbox's oid, $2 the column.
+SELECT EXISTS (
+    SELECT FROM pg_attribute a
+    LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum) AND a.attgenerated = ''
+    LEFT JOIN pg_partitioned_table p ON p.partrelid = a.attrelid
+    WHERE a.attrelid = $1::oid AND a.attname = $2::text::name AND a.attgenerated = ''
+      AND (d.oid IS NOT NULL AND (pg_get_expr(d.adbin, 0) = 'clock_timestamp()' OR a.attnum = ANY (p.partattrs))) IS NOT TRUE)
 
 -- name: late_rows
 -- Counts the untried rows that are $1 seconds overdue, and the due rows that were rejected, each up to $2.

@@ -8,6 +8,7 @@ use crate::message::outbox::Field;
 use crate::names::{TableName, quote_literal};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
 
 const SUFFIX: &str = "_scheduled";
 /// The column by which a scheduled table is recognized.
@@ -29,6 +30,8 @@ pub struct ScheduledTable {
     pub outbox: Box<TableFacts>,
     /// The outbox's column for the creation time.
     pub created_at: String,
+    /// The columns for the release that the table has lost.
+    pub missing_columns: Vec<String>,
 }
 
 impl ScheduledTable {
@@ -53,6 +56,7 @@ impl ScheduledTable {
             name: name_for(&facts.table_name()).to_string(),
             created_at: mapped.map_or(CREATED_AT, |name| name).to_owned(),
             outbox: Box::new(facts),
+            missing_columns: found.missing_columns,
         }))
     }
 
@@ -72,6 +76,7 @@ pub(crate) struct CatalogEntry {
     oid: u32,
     outbox_oid: u32,
     outbox_columns: Vec<String>,
+    missing_columns: Vec<String>,
 }
 
 impl CatalogEntry {
@@ -79,17 +84,27 @@ impl CatalogEntry {
         if outbox_oid == 0 {
             return Ok(None);
         }
-        let found = query::read(client, WHAT).first(statement!(scheduled, find), &[&outbox_oid]).await?;
-        Ok(found.map(|(oid, outbox_columns)| CatalogEntry { oid, outbox_oid, outbox_columns }))
+        let found = query::read(client, WHAT).first(&recognizing(statement!(scheduled, find)), &[&outbox_oid]).await?;
+        Ok(found.map(|(oid, outbox_columns, missing_columns)| CatalogEntry {
+            oid,
+            outbox_oid,
+            outbox_columns,
+            missing_columns,
+        }))
     }
+}
+
+fn recognizing(statement: &str) -> String {
+    fill(statement, &[("is_scheduled", statement!(scheduled, is_scheduled))])
 }
 
 /// Describes a scheduled table that a migration has separated from its outbox. This can read all of `pg_class`.
 pub(crate) async fn orphan(client: &Client) -> Result<Option<Diagnosis>, QueryError> {
-    let found: Option<String> = query::read(client, WHAT).first(statement!(scheduled, orphan), &[]).await?;
+    let found: Option<String> =
+        query::read(client, WHAT).first(&recognizing(statement!(scheduled, orphan)), &[]).await?;
     let Some(name) = found else { return Ok(None) };
     Ok(Some(Diagnosis::new(
-        format!("the rows of {name} are not released, because its outbox was renamed, moved or dropped"),
+        format!("the rows of {name} are not released, because it or its outbox was renamed, moved or dropped"),
         format!("give it the schema of the outbox and the outbox's name plus {SUFFIX}, or drop it if it is obsolete"),
     )))
 }
@@ -114,7 +129,7 @@ pub(crate) fn name_for(outbox: &TableName) -> TableName {
 
 /// Returns whether a name belongs to anything but a scheduled table.
 pub(crate) async fn is_name_taken(client: &Client, name: &TableName) -> Result<bool, QueryError> {
-    query::read(client, WHAT).one(statement!(scheduled, is_name_taken), &[&name.to_string()]).await
+    query::read(client, WHAT).one(&recognizing(statement!(scheduled, is_name_taken)), &[&name.to_string()]).await
 }
 
 /// Returns those of some tables that hold scheduled events.

@@ -81,12 +81,43 @@ impl ScheduledTable {
         Diagnosis::new(format!("cannot release the rows of {}: {cause}", self.name), remedy)
     }
 
+    /// Describes the loss of columns that a release needs.
+    pub(crate) fn lost_columns(&self) -> Option<Diagnosis> {
+        if self.missing_columns.is_empty() {
+            return None;
+        }
+        let cause = format!("it has lost the columns {}", self.missing_columns.join(", "));
+        if self.missing_columns.iter().any(|column| column == "available_at") {
+            return Some(self.cannot_release(&cause, "restore available_at, which has the due times"));
+        }
+        let remedy = format!("{REINSTALL}, which keeps the rows, and exclude the table from your ORM's migrations");
+        Some(self.cannot_release(&cause, remedy))
+    }
+
     /// Describes a failure of [`ScheduledTable::release`].
+    pub(crate) async fn failed_release(&self, client: &Client, error: &QueryError) -> Diagnosis {
+        if let Some(lost) = self.lost_columns() {
+            return lost;
+        }
+        let mut failure = self.failed_call(error);
+        if error.sqlstate() == Some("42501")
+            && let Ok(access) = query::within(self.access(client, None)).await
+            && access.has_privileges
+            && !access.has_row_security
+        {
+            failure.remedy = format!(
+                "each trigger and default of the outbox runs as the relay's role, so give that role the privilege on the \
+                 object in this error, as in `GRANT INSERT ON ... TO {}`",
+                own_role_sql()
+            );
+        }
+        failure
+    }
+
+    /// Describes the failure of a statement on the releasing connection.
     pub(crate) fn failed_call(&self, error: &QueryError) -> Diagnosis {
         let cause = match error {
-            QueryError::Failed { source, .. } => {
-                source.as_db_error().map_or_else(|| source.text(), |reported| reported.message().to_owned())
-            }
+            QueryError::Failed { source, .. } => error.server_message().map_or_else(|| source.text(), str::to_owned),
             _ => error.text(),
         };
         let remedy = match error.sqlstate() {
@@ -141,11 +172,20 @@ impl ScheduledTable {
         Ok(untried + rejected)
     }
 
-    pub(crate) async fn access(&self, client: &Client, role: &str) -> Result<ReleaseAccess, QueryError> {
+    /// Returns what `role`, or else the session's role, may do.
+    pub(crate) async fn access(&self, client: &Client, role: Option<&str>) -> Result<ReleaseAccess, QueryError> {
         let params: Params<'_> = &[&role, &self.outbox.oid, &self.oid];
         let (has_privileges, has_row_security) =
             query::read(client, "the table's privileges").one(statement!(scheduled, access), params).await?;
         Ok(ReleaseAccess { has_privileges, has_row_security })
+    }
+
+    /// Returns whether a released row still has the value that this time column had when the event was scheduled.
+    pub(crate) async fn keeps_time(&self, client: &Client, column: &str) -> Result<bool, QueryError> {
+        if column == self.created_at || column == "available_at" {
+            return Ok(false);
+        }
+        query::read(client, &self.name).one(statement!(scheduled, keeps_time), &[&self.outbox.oid, &column]).await
     }
 
     /// Reads up to `limit` rows that meet a condition, the earliest first. They have the columns of the outbox.
@@ -164,6 +204,8 @@ impl ScheduledTable {
         let words = [
             ("outbox_messages_scheduled", &*self.name),
             ("is_selected", condition),
+            ("release_order", if own.has_column("release_order") { "release_order" } else { "ctid" }),
+            ("release_retry_at", if own.has_column("release_retry_at") { "release_retry_at" } else { "NULL" }),
             ("column_values", &values.join(", ")),
             ("row_created_at", created_at.as_deref().unwrap_or("NULL::timestamptz")),
         ];

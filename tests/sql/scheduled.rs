@@ -1,6 +1,8 @@
 //! Tests the installation of scheduled events, and the semantics of `walpost.release_scheduled()`.
 
+use walpost::commands::doctor::CheckResult;
 use walpost::commands::setup::{OptionalObject, SetupArgs};
+use walpost::config::Settings;
 use walpost::failure::FailureKind;
 
 use super::database::*;
@@ -217,4 +219,69 @@ async fn a_refused_installation_changes_nothing() {
     }
     database.sql("CREATE SCHEMA walpost; CREATE TABLE outbox_messages ()").await;
     assert!(database.client.batch_execute(SCRIPT).await.is_err(), "a migration also notices that the name is taken");
+}
+
+/// Returns the results of `doctor` with this name that did not pass.
+async fn complaints(database: &TestDatabase, settings: &Settings, name: &str) -> Vec<CheckResult> {
+    database.doctor(settings).await.into_iter().filter(|check| check.name == name).collect()
+}
+
+#[tokio::test]
+async fn a_table_that_an_orm_has_stripped_is_reported_and_mended_with_its_rows() {
+    let database = TestDatabase::new("scheduled_stripped").await;
+    database.setup(install()).await;
+    let indexes = "SELECT count(*) FROM pg_index WHERE indrelid = 'outbox_messages_scheduled'::regclass";
+    let installed = database.list(indexes, &[]).await;
+    for columns in ["release_error", "release_order", "release_order, DROP release_error, DROP release_retry_at"] {
+        schedule(&database, "a", 1, "now()").await;
+        database.sql(&format!("ALTER TABLE outbox_messages_scheduled DROP {columns}")).await;
+        let said = complaints(&database, &database.settings(), "table.schedule").await;
+        assert!(said.len() == 1 && said[0].remedy.contains("--install scheduled"), "{said:?}");
+        database.setup(install()).await;
+        assert_eq!(database.one(RELEASE).await, "1");
+        assert_eq!(database.list(indexes, &[]).await, installed);
+    }
+    database.sql("ALTER TABLE outbox_messages_scheduled RENAME TO reminders").await;
+    assert!(complaints(&database, &database.settings(), "table.schedule").await[0].saw.contains("reminders"));
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn the_table_gets_the_owner_and_the_protection_of_its_outbox() {
+    let database = TestDatabase::new("scheduled_closed").await;
+    database
+        .sql("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT ON TABLES TO PUBLIC, pg_monitor")
+        .await;
+    database.setup(create_table()).await;
+    let closing = "REVOKE ALL ON outbox_messages FROM PUBLIC; ALTER SCHEMA walpost OWNER TO pg_signal_backend; \
+                   ALTER TABLE outbox_messages OWNER TO pg_signal_backend, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    database.sql(closing).await;
+    database.setup(install()).await;
+    let state = "SELECT concat_ws(' ', relowner::regrole, proowner::regrole, relrowsecurity, relforcerowsecurity, \
+                     has_table_privilege('public', c.oid, 'SELECT, INSERT'), has_table_privilege('pg_monitor', c.oid, 'INSERT')) \
+                 FROM pg_class c, pg_proc WHERE relname = 'outbox_messages_scheduled' AND proname = 'release_scheduled'";
+    let closed = "pg_signal_backend pg_signal_backend t t f t";
+    assert_eq!(database.one(state).await, closed);
+
+    database.sql("GRANT UPDATE, DELETE ON outbox_messages_scheduled TO pg_monitor").await;
+    assert_eq!(complaints(&database, &database.settings(), "table.exposure").await, []);
+    database.sql("GRANT INSERT ON outbox_messages_scheduled TO PUBLIC").await;
+    database.sql("ALTER TABLE outbox_messages_scheduled NO FORCE ROW LEVEL SECURITY").await;
+    database.sql(&complaints(&database, &database.settings(), "table.exposure").await[0].remedy).await;
+    assert_eq!(database.one(state).await, closed);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn doctor_warns_if_a_record_would_have_the_time_of_scheduling() {
+    let database = TestDatabase::new("scheduled_timestamp").await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    database.sql("ALTER TABLE outbox_messages ADD occurred_at timestamptz DEFAULT now()").await;
+    database.setup(install()).await;
+    for (column, warnings) in [("occurred_at", 1), ("created_at", 0)] {
+        let mut settings = database.settings();
+        settings.main.connect.timestamp = Some(column.to_owned());
+        assert_eq!(complaints(&database, &settings, "table.schedule").await.len(), warnings, "{column}");
+    }
+    database.clean_up().await;
 }

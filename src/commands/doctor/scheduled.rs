@@ -1,7 +1,7 @@
 //! Checks that scheduled events can be released, and reports those that are overdue or were rejected.
 
 use super::rows::SCHEDULE;
-use super::{CheckResult, CheckSeverity};
+use super::{CheckResult, CheckSeverity, exposure};
 use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{self, TableFacts};
 use crate::config::Table;
@@ -13,8 +13,8 @@ use crate::table::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, REINSTALL, ha
 use crate::units::counted;
 
 const WHY: &str = "a scheduled event is published only after it has moved into the outbox";
-/// The columns that the outbox need not have.
-const OWN_COLUMNS: [&str; 4] = ["available_at", "release_order", "release_error", "release_retry_at"];
+/// The columns that only one of the tables needs. A ring may have replaced the outbox from which the table was copied.
+const OWN_COLUMNS: [&str; 5] = ["available_at", "release_order", "release_error", "release_retry_at", "ring_part"];
 
 pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
     let mut checks: Vec<CheckResult> = super::table::schedule(table, facts).into_iter().collect();
@@ -39,18 +39,44 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
     if let Some(own) = catalog::tables_with_oids(client, &[scheduled.oid]).await?.first() {
         checks.extend(columns(facts, own));
     }
-    match scheduled.late_rows(client).await {
-        Ok(rows) => checks.extend(late_rows(&scheduled, &rows)),
-        Err(error) => checks.push(CheckResult::skip(SCHEDULE, error.text())),
+    checks.extend(timestamp(client, table, &scheduled).await?);
+    if let Some(lost) = scheduled.lost_columns() {
+        checks.push(CheckResult::of(CheckSeverity::Warn, SCHEDULE, WHY, lost));
+    } else {
+        match scheduled.late_rows(client).await {
+            Ok(rows) => checks.extend(late_rows(&scheduled, &rows)),
+            Err(error) => checks.push(CheckResult::skip(SCHEDULE, error.text())),
+        }
     }
     if checks.is_empty() {
         checks.push(CheckResult::ok(SCHEDULE, format!("no row of {} is late", scheduled.name)));
     }
+    checks.extend(exposure::of_scheduled(client, &scheduled).await?);
     Ok(checks)
 }
 
+async fn timestamp(
+    client: &Client,
+    table: &Table,
+    scheduled: &ScheduledTable,
+) -> Result<Option<CheckResult>, QueryError> {
+    let Some(column) = &table.own.connect.timestamp else { return Ok(None) };
+    if !scheduled.keeps_time(client, column).await? {
+        return Ok(None);
+    }
+    Ok(Some(CheckResult::warn(
+        SCHEDULE,
+        format!(
+            "a row of {} keeps its {column} when it is released, and connect.timestamp reads that column",
+            scheduled.name
+        ),
+        "the record has the time at which the event was scheduled, so Kafka's retention can delete it at once",
+        format!("set columns.created_at = {column:?}, run `walpost setup`, and restart the relay"),
+    )))
+}
+
 async fn access(client: &Client, scheduled: &ScheduledTable, role: &str) -> Result<Vec<CheckResult>, QueryError> {
-    let access = scheduled.access(client, role).await?;
+    let access = scheduled.access(client, Some(role)).await?;
     let mut checks = Vec::new();
     if !access.has_privileges {
         let saw = format!("role {role} may not release the rows of {}", scheduled.name);

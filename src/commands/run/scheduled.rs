@@ -16,8 +16,8 @@ pub(super) async fn release_due(settings: &Settings, table: &ScheduledTable, rel
     let (_, session) = connect::postgres(settings, APPLICATION_NAME).await?;
     // Postgres streams a transaction only once it is flushed.
     checkpoint::make_durable(&session, settings.postgres.wait_until_visible).await?;
-    let result = release_batches(&session, table, released).await;
-    result.map_err(|error| Failure::diagnosed(FailureKind::of_sqlstate(error.sqlstate()), table.failed_call(&error)))
+    let Err(error) = release_batches(&session, table, released).await else { return Ok(()) };
+    Err(Failure::diagnosed(FailureKind::of_sqlstate(error.sqlstate()), table.failed_release(&session, &error).await))
 }
 
 async fn release_batches(client: &Client, table: &ScheduledTable, released: &mut i64) -> Result<(), QueryError> {

@@ -204,7 +204,10 @@ impl ConnectorTranslator<'_> {
             self.set("connect.envelope", Vec::from_iter(routing.envelope.iter().map(member)), &[&key(PLACEMENT)]);
         }
         if let Some(column) = &routing.timestamp {
-            self.set("connect.timestamp", column.as_str(), &[&key("table.field.event.timestamp")]);
+            // The release of a scheduled event renews the creation time, so that its record is not old on arrival.
+            for setting in ["connect.timestamp", "columns.created_at"] {
+                self.set(setting, column.as_str(), &[&key("table.field.event.timestamp")]);
+            }
         }
         self.other_router_options(&routing, formats);
     }

@@ -148,7 +148,7 @@ impl ReleaseTask {
             // A lost connection deserves a warning only if it cannot be replaced.
             Err(error) if session.is_closed() || error.kind() == Some(ErrorKind::ShuttingDown) => None,
             Err(error) => {
-                self.warn(&self.table.failed_call(&error));
+                self.warn(&self.table.failed_release(session, &error).await);
                 Some(RELEASE_EVERY)
             }
         }

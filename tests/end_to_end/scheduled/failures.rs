@@ -110,3 +110,29 @@ fn after_a_restore_due_events_wait_for_the_new_slot_slow() {
     outbox.run("setup --accept-gap --yes");
     outbox.wait_published("before after");
 }
+
+#[test]
+fn lost_columns_and_a_trigger_without_privileges_are_reported_with_their_remedies_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = installed(&postgres);
+    let (role, url) = outbox.role(&postgres);
+    outbox.run(&format!("setup --grants {role}"));
+    outbox.sql.execute(&format!(
+        "alter table {TABLE} drop release_order, drop release_error, drop release_retry_at;
+         create table audit (payload text);
+         create function audit() returns trigger language plpgsql
+             as 'begin insert into audit values (new.payload); return null; end';
+         create trigger audit after insert on outbox_messages for each row execute function audit()"
+    ));
+    schedule(&outbox, "0", "reminder");
+    let relay = outbox.walpost("run").env("WALPOST_DATABASE_URL", url).spawn();
+    wait_warning(&relay, "lost the columns");
+    assert!(outbox.run("find --key k").stdout.contains("scheduled"));
+    outbox.run("setup --install scheduled");
+    wait_warning(&relay, "audit");
+    assert!(
+        relay.status()["warnings"].to_string().contains("each trigger and default of the outbox runs as the relay")
+    );
+    outbox.sql.execute(&format!("grant insert on audit to {role}"));
+    outbox.wait_published("reminder");
+}
