@@ -31,12 +31,10 @@ pub(crate) fn without_comments(file: &str) -> String {
     file.lines().filter(|line| !line.trim_start().starts_with("--")).collect::<Vec<_>>().join("\n").trim().to_owned()
 }
 
-/// Does the same as [`fill`], and joins the statement's lines, because some migration tools split a script at every
-/// semicolon that ends a line.
-pub(crate) fn fill_line(statement: &str, words: &[(&str, &str)]) -> String {
-    let code = without_comments(statement);
-    let lines: Vec<&str> = code.lines().map(str::trim).collect();
-    fill(&lines.join(" "), words)
+/// Indents all lines of a statement but the first, for a place in another one. It must precede [`fill`], because a value
+/// can contain a line break.
+pub(crate) fn indented(statement: &str, columns: usize) -> String {
+    statement.replace('\n', &format!("\n{}", " ".repeat(columns)))
 }
 
 /// Quotes the body of a block or a function with a tag that it does not contain.
@@ -45,12 +43,12 @@ pub(crate) fn dollar_quoted(body: &str) -> String {
     while body.contains(&tag) {
         tag.insert(tag.len() - 1, '_');
     }
-    format!("{tag} {body} {tag}")
+    format!("{tag}\n{body}\n{tag}")
 }
 
-/// Returns a DO block with the result of [`fill_line`].
+/// Returns a DO block with the result of [`fill`].
 pub(crate) fn block(statement: &str, words: &[(&str, &str)]) -> String {
-    format!("DO {};", dollar_quoted(&fill_line(statement, words)))
+    format!("DO {};", dollar_quoted(&fill(statement, words)))
 }
 
 #[cfg(test)]

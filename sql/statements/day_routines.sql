@@ -110,7 +110,7 @@ BEGIN
         END IF;
         existing := existing || to_regprocedure(signature)::oid;
     END LOOP;
-    definitions
+definitions
     -- Postgres transfers a function only to a role that could have created it.
     lacks_schema := NOT has_schema_privilege(parent.relowner, 'walpost', 'CREATE');
     IF lacks_schema THEN EXECUTE 'GRANT CREATE ON SCHEMA walpost TO ' || parent.relowner::regrole::text; END IF;

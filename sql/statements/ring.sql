@@ -78,7 +78,8 @@ ORDER BY 1 LIMIT 1
 -- Lets a role turn and empty the table table_text, if that is a ring.
 DECLARE
     outbox regclass := table_text;
-    sequence regclass := (find_sequence);
+    sequence regclass := (
+        find_sequence);
     part regclass;
 BEGIN
     IF sequence IS NULL THEN RETURN; END IF;

@@ -47,19 +47,40 @@ DO $$ BEGIN
 END $$
 
 -- name: publication_if_missing
-BEGIN IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = publication_text) THEN creation END IF; END
+BEGIN IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = publication_text) THEN
+creation
+END IF; END
 
 -- name: table_if_missing
-BEGIN IF to_regclass(table_text) IS NULL THEN creation END IF; END
+BEGIN IF to_regclass(table_text) IS NULL THEN
+creation
+END IF; END
 
 -- name: payload_limit_if_missing
-BEGIN IF NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = table_text::regclass
-AND conname = 'outbox_messages_payload_limit') THEN creation END IF; END
+BEGIN IF NOT EXISTS (SELECT FROM pg_constraint
+                     WHERE conrelid = table_text::regclass AND conname = 'outbox_messages_payload_limit') THEN
+creation
+END IF; END
+
+-- name: grants_if_role_exists
+-- A developer's database and that of a test rarely have the roles of production.
+BEGIN IF EXISTS (SELECT FROM pg_roles WHERE rolname = role_text) THEN
+granting
+ELSE
+    RAISE NOTICE USING MESSAGE = 'role ' || role_text || ' does not exist, so it gets no privileges';
+END IF; END
 
 -- name: entry_if_missing
 -- A framework's reset drops the tables but keeps the publication. The first lock serializes this with a relay's setup.
-BEGIN LOCK TABLE outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;
-IF NOT EXISTS (SELECT FROM pg_publication p WHERE pubname = publication_text AND (puballtables OR EXISTS (
-SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = table_text::regclass))) THEN
-IF EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) THEN LOCK TABLE outbox_messages IN SHARE MODE; END IF;
-ALTER PUBLICATION publication_name ADD TABLE table_entry; END IF; END
+BEGIN
+    LOCK TABLE outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;
+    IF NOT EXISTS (
+        SELECT FROM pg_publication p WHERE pubname = publication_text AND (puballtables OR EXISTS (
+            SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = table_text::regclass))
+    ) THEN
+        IF EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) THEN
+            LOCK TABLE outbox_messages IN SHARE MODE;
+        END IF;
+        ALTER PUBLICATION publication_name ADD TABLE table_entry;
+    END IF;
+END

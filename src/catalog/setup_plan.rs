@@ -5,12 +5,13 @@
 use super::checkpoint::SCHEMA_VERSION;
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
-use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, RelationKind, TableFacts, columns};
+use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
 use crate::config::{Preset, Settings};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{block, fill, without_comments};
 
 pub(crate) mod day_routines;
+mod grants;
 pub(crate) mod ring;
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
@@ -58,6 +59,8 @@ pub struct DesiredState<'a> {
     pub grant_drop: bool,
     /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
     pub without_table: bool,
+    /// Omit the grants that all tables share, because another plan of the same script has them.
+    pub without_shared_grants: bool,
 }
 
 impl<'a> DesiredState<'a> {
@@ -80,6 +83,7 @@ impl<'a> DesiredState<'a> {
             grant_delete: false,
             grant_drop: false,
             without_table: false,
+            without_shared_grants: false,
         }
     }
 }
@@ -231,31 +235,8 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     }
     let mut replication_note_index = None;
     if let Some(role) = wanted.grants {
-        let schema = present.table.map(|table| table.schema.as_str()).or(wanted.table.schema.as_deref());
-        let schema = quote_ident(schema.unwrap_or(present.current_schema));
         let role = quote_ident(role);
-        let words = [("relay", role.as_str()), ("public", &schema), ("outbox_messages", &table)];
-        let file = include_str!("../../sql/003_grants.sql");
-        let start = file.find("GRANT USAGE ON SCHEMA walpost").filter(|_| wanted.without_table);
-        let mut sql = fill(&file[start.unwrap_or(0)..], &words);
-        let update = wanted.grant_update.as_deref().map(|columns| {
-            let names: Vec<String> = columns.iter().map(|column| quote_ident(column)).collect();
-            format!("UPDATE ({})", names.join(", "))
-        });
-        for right in update
-            .as_deref()
-            .into_iter()
-            .chain(wanted.grant_delete.then_some("DELETE"))
-            .filter(|_| !wanted.without_table)
-        {
-            sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
-        }
-        if may_have(Partitioning::Days, wanted, present) {
-            sql += &format!("\n{}", day_routines::grants(&table, &role, wanted.grant_drop));
-        }
-        if wanted.grant_drop && may_have(Partitioning::Ring, wanted, present) {
-            sql += &format!("\n{}", ring::grants(&table, &role));
-        }
+        let sql = grants::statements(wanted, present, &table_name, &role);
         let on_table = if wanted.without_table { String::new() } else { format!(" on {table}") };
         steps.push(SetupStep::todo(
             SetupObjectKind::Grants,
@@ -271,18 +252,6 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         None => SetupStep::todo(SetupObjectKind::Slot, title, slot::creation(present.version, wanted.slot)),
     });
     SetupPlan { steps, notes, replication_note_index }
-}
-
-/// Returns whether the table can have such partitions when the plan runs.
-fn may_have(partitioning: Partitioning, wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
-    if wanted.without_table {
-        return false;
-    }
-    match present.table {
-        Some(table) if table.is_ring => partitioning == Partitioning::Ring,
-        Some(table) => partitioning == Partitioning::Days && table.kind == RelationKind::Partitioned,
-        None => wanted.partitioning == Some(partitioning) || wanted.create_table.is_none(),
-    }
 }
 
 /// Returns the statements that create the outbox table.
@@ -438,9 +407,8 @@ fn replication_note(role: &str) -> String {
 
 /// Returns the SQL that gives a schema of an earlier release the added tables, and its roles the privileges on them.
 pub fn schema_completion() -> String {
-    // The block is one line, because some migration tools split statements at a semicolon that ends a line.
     let privileges = without_comments(include_str!("../../sql/009_receipts_privileges.sql"));
-    format!("{}\n{}", added_tables(), privileges.lines().map(str::trim).collect::<Vec<_>>().join(" "))
+    format!("{}\n{privileges}", added_tables())
 }
 
 /// Returns the table's entry in a publication, with a column list if one is given and the server supports it.

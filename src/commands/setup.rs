@@ -132,7 +132,7 @@ impl SetupArgs {
                 print::comment(out, &error.to_string())?;
                 let scheduled = self.plan_scheduled(None, &Outbox::declared(settings)).await?;
                 self.print_offline(settings, out)?;
-                scheduled.print(out)
+                scheduled.print(self, out)
             }
             Err(error) => Err(error),
         }
@@ -180,12 +180,16 @@ impl SetupArgs {
         shard_filter: Option<&str>,
     ) -> Fallible<SetupPlan> {
         let mut wanted = self.wanted(table, name);
+        wanted.row_filter = shard_filter.or(wanted.row_filter);
+        wanted.add_row_filter = shard_filter.is_none();
+        Self::plan_wanted(table, wanted, present)
+    }
+
+    fn plan_wanted(table: &Table, mut wanted: DesiredState<'_>, present: &CurrentState<'_>) -> Fallible<SetupPlan> {
         let new_table = wanted.create_table.map(setup_plan::preset_table);
         let facts = present.table.or(new_table.as_ref());
         wanted.columns = facts.map(|facts| columns::mapped_columns(table, facts)).transpose()?;
         wanted.key = facts.map(|facts| columns::key_columns(table, facts)).unwrap_or_default();
-        wanted.row_filter = shard_filter.or(wanted.row_filter);
-        wanted.add_row_filter = shard_filter.is_none();
         let Some(facts) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
         let mapping = columns::mapping(table, facts)?;
         if let (Some(columns), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {

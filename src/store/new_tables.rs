@@ -15,7 +15,7 @@ use crate::config::Settings;
 use crate::names::quote_literal;
 use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, query};
-use crate::sql::fill_line;
+use crate::sql::fill;
 use crate::stored_state::Schema;
 use crate::units::Lsn;
 
@@ -65,7 +65,7 @@ pub(crate) fn first_rows(table: Option<&NewTable>, common: RowRange) -> RowRange
 pub(crate) fn note_statement(settings: &Settings, table: &str) -> String {
     let words =
         [("table_text", &*quote_literal(table)), ("publication_text", &quote_literal(&settings.postgres.publication))];
-    fill_line(statement!(new_tables, note), &words)
+    fill(statement!(new_tables, note), &words)
 }
 
 pub(crate) async fn note(client: &Client, settings: &Settings, table: &TableFacts) -> Result<(), QueryError> {

@@ -31,6 +31,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
         let facts = slot::facts(&database.client, &database.slot).await.unwrap();
         let wanted = DesiredState {
             without_table: false,
+            without_shared_grants: false,
             table: &name,
             publication,
             slot: &database.slot,

@@ -4,7 +4,7 @@
 //! Every `table` in this module is a qualified and quoted name.
 
 use crate::names::quote_literal;
-use crate::sql::{block, dollar_quoted, fill_line};
+use crate::sql::{block, dollar_quoted, fill, indented};
 
 /// The number of days after today for which partitions exist. It allows the relay to be down for a week.
 pub(crate) const DAYS_AHEAD: i64 = 7;
@@ -40,9 +40,12 @@ impl DayFunction {
     fn definition(self, table: &str) -> String {
         let own_table = guard(statement!(day_routines, function_guard), table);
         let on_past_day = |action| {
-            let words =
-                [("guard", &*own_table), ("table_text", &quote_literal(table)), ("action", &fill_line(action, &[]))];
-            fill_line(statement!(day_routines, on_past_day), &words)
+            let words = [
+                ("guard", &*own_table),
+                ("table_text", &quote_literal(table)),
+                ("action", &fill(&indented(action, 4), &[])),
+            ];
+            fill(statement!(day_routines, on_past_day), &words)
         };
         let (result, body) = match self {
             DayFunction::Create => ("void", creation_body(table, &own_table)),
@@ -50,7 +53,7 @@ impl DayFunction {
             DayFunction::Drop => ("void", on_past_day(statement!(day_routines, drop))),
         };
         let words = [("signature", &*self.signature(table)), ("result", result), ("body", &dollar_quoted(&body))];
-        fill_line(statement!(day_routines, definition), &words)
+        fill(statement!(day_routines, definition), &words)
     }
 }
 
@@ -71,9 +74,9 @@ pub(super) fn grants(table: &str, role: &str, prunes: bool) -> String {
     let definitions = Vec::from_iter(functions.iter().map(|function| function.definition(table)));
     let words = [
         ("table_text", &*quote_literal(table)),
-        ("is_daily", &fill_line(statement!(days, is_daily), &[])),
+        ("is_daily", &indented(statement!(days, is_daily), 8)),
         ("signature_texts", &signatures.join(", ")),
-        ("definitions", &definitions.join(" ")),
+        ("definitions", &definitions.join("\n")),
         ("relay_sql", &quote_literal(role)),
     ];
     block(statement!(day_routines, install), &words)
@@ -86,11 +89,11 @@ fn creation_body(table: &str, guard: &str) -> String {
         ("days_ahead", &DAYS_AHEAD.to_string()),
         ("guard", guard),
     ];
-    fill_line(statement!(day_routines, create), &words)
+    fill(statement!(day_routines, create), &words)
 }
 
 fn guard(statement: &str, table: &str) -> String {
-    fill_line(statement, &[("table_text", &quote_literal(table))])
+    fill(&indented(statement, 4), &[("table_text", &quote_literal(table))])
 }
 
 #[cfg(test)]

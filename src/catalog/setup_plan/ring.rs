@@ -1,7 +1,7 @@
 //! Builds the SQL that creates a ring of partitions, and that lets a relay turn and empty it.
 
 use crate::names::{TableName, quote_literal};
-use crate::sql::{block, fill, fill_line};
+use crate::sql::{block, fill, indented};
 
 const TABLE_FILE: &str = include_str!("../../../sql/001_outbox_table_ring.sql");
 /// The number of positions, which the default of `ring_part` limits with `& 7`.
@@ -37,7 +37,7 @@ fn part(table: &TableName, suffix: &str) -> String {
 pub(super) fn grants(table: &str, role: &str) -> String {
     let words = [
         ("table_text", &*quote_literal(table)),
-        ("find_sequence", &fill_line(statement!(ring, find_sequence), &[("outbox_oid", "outbox")])),
+        ("find_sequence", &fill(&indented(statement!(ring, find_sequence), 8), &[("outbox_oid", "outbox")])),
         ("relay_sql", &quote_literal(role)),
     ];
     block(statement!(ring, grants), &words)

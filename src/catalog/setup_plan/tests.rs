@@ -93,6 +93,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     let columns = Some(strings(&["aggregate_id", "payload"]));
     let wanted = DesiredState {
         without_table: false,
+        without_shared_grants: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -133,6 +134,7 @@ fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
     let name = name();
     let wanted = DesiredState {
         without_table: false,
+        without_shared_grants: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -267,6 +269,7 @@ fn odd_names_are_quoted_everywhere() {
     let name = TableName { schema: Some("My \"App\"".into()), name: "Order Out; box".into() };
     let wanted = DesiredState {
         without_table: false,
+        without_shared_grants: false,
         table: &name,
         publication: "Odd, Pub",
         slot: "walpost",

@@ -140,6 +140,11 @@ fn senders(input: &ServerInput<'_>) -> CheckResult {
     let saw = format!("{used} of {limit} WAL senders in use");
     // A relay that is streaming already has its WAL sender.
     if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
+        if limit == 1 {
+            let why = "`run --dev` needs a second WAL sender to start, and a relay needs one to check the \
+                       publication while its control connection fails";
+            return CheckResult::warn(name, saw, why, "set max_wal_senders to at least 2, and restart the server");
+        }
         return CheckResult::ok(name, saw);
     }
     CheckResult::fail(
@@ -420,6 +425,7 @@ mod tests {
         case("server.wal_level", Warn, "logical", |s| set(s, "wal_level", "logical", None, true));
         case("server.slots", Fail, "idle (inactive)", |s| s.slots.push(slot("idle", false, 0)));
         case("server.senders", Fail, "max_wal_senders", |s| s.senders_used = 2);
+        case("server.senders", Warn, "at least 2", |s| set(s, "max_wal_senders", "1", None, false));
         case("server.encoding", Warn, "UTF8", |s| s.encoding = "SQL_ASCII".into());
         case("server.wal_cap", Warn, "max_slot_wal_keep_size", |s| {
             set(s, "max_slot_wal_keep_size", "-1", Some("MB"), false);

@@ -47,18 +47,18 @@ impl SetupArgs {
             )?);
         }
         comment(out, "The objects that walpost needs. `walpost setup` or `walpost run --setup` creates the slot.")?;
-        for step in steps {
+        for step in &steps {
             writeln!(out)?;
             comment(out, &step.title)?;
-            writeln!(out, "{}", step.sql.trim_end())?;
+            writeln!(out, "{}", self.portable(step).sql.trim_end())?;
         }
-        scheduled.print(out)
+        scheduled.print(self, out)
     }
 
     fn table_steps(&self, table: &Table, facts: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
         let name = facts.sql();
         let present = CurrentState { table: is_found.then_some(facts), ..CurrentState::default() };
-        let mut steps = self.plan_for(table, &facts.table_name(), &present, None)?.steps;
+        let mut steps = Self::plan_wanted(table, self.wanted_in_script(table, &facts.table_name()), &present)?.steps;
         steps.retain(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot));
         // Any other column list would only make Postgres refuse later migrations.
         let all = Vec::from_iter(
@@ -75,7 +75,7 @@ impl SetupArgs {
             step.sql = block(statement!(setup, entry_if_missing), table, &words);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Table) {
-            let creation = format!("{} {}", step.sql, new_tables::note_statement(table, &name));
+            let creation = format!("{}\n{}", step.sql, new_tables::note_statement(table, &name));
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
         }
         for object in self.single_step_objects().iter().filter(|_| table.listed.entry == 0) {
@@ -94,9 +94,9 @@ impl SetupArgs {
     }
 }
 
-/// Returns a DO block that runs `creation` only once for a table. See [`sql::fill_line`] for the line breaks.
+/// Returns a DO block that runs `creation` only once for a table.
 fn unless_present(statement: &str, table: &str, creation: &str) -> String {
-    sql::block(statement, &[("table_text", &quote_literal(table)), ("creation", &creation.replace(";\n", "; "))])
+    sql::block(statement, &[("table_text", &quote_literal(table)), ("creation", creation)])
 }
 
 /// Returns a DO block that refers to the publication.

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use super::{Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
 use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
-use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupPlan};
-use crate::config::{ListedTable, Outbox, Settings, TableState};
+use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
+use crate::config::{ListedTable, Outbox, Settings, Table, TableState};
 use crate::failure::Fallible;
-use crate::names::TablePattern;
+use crate::names::{TableName, TablePattern, quote_literal};
 use crate::operations::slot_admin::inspect_table;
+use crate::sql;
 
 impl Setup<'_> {
     /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
@@ -28,10 +29,11 @@ impl Setup<'_> {
             }
             // The shared steps create the publication.
             database.publication.get_or_insert_with(|| PublicationFacts::empty(&table.postgres.publication));
-            add_steps(&mut plan, self.args.plan(table, &database, None)?);
+            let wanted = self.args.wanted_in_script(table, &database.table_name);
+            add_steps(&mut plan, SetupArgs::plan_wanted(table, wanted, &database.present())?);
         }
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
-        write_plan(&plan, self.out)
+        self.args.write_plan(&plan, self.out)
     }
 }
 
@@ -43,17 +45,39 @@ impl SetupArgs {
         let table = TablePattern::parse(&first.own.name)?.literal();
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
-        let wanted = setup_plan::DesiredState {
-            without_table: !outbox.kind().requires_its_table(),
-            ..self.wanted(&first, &table)
-        };
+        let wanted = DesiredState { without_table: !outbox.kind().requires_its_table(), ..self.wanted(&first, &table) };
         let mut plan = setup_plan::plan(&wanted, &empty);
         let publication = PublicationFacts::empty(&outbox.postgres.publication);
         for table in added_separately(outbox).iter().filter(|table| !outbox.list.is_pattern(table.entry)) {
             let present = CurrentState { publication: Some(&publication), ..empty.clone() };
-            add_steps(&mut plan, setup_plan::plan(&self.wanted(&outbox.for_table(table), &table.name), &present));
+            add_steps(
+                &mut plan,
+                setup_plan::plan(&self.wanted_in_script(&outbox.for_table(table), &table.name), &present),
+            );
         }
-        write_plan(&plan, out)
+        self.write_plan(&plan, out)
+    }
+
+    /// Returns the state of one table in a script that already has the shared steps.
+    pub(super) fn wanted_in_script<'a>(&'a self, table: &'a Table, name: &'a TableName) -> DesiredState<'a> {
+        DesiredState { add_row_filter: true, without_shared_grants: true, ..self.wanted(table, name) }
+    }
+
+    /// Returns the step in a form that also runs on a server without the role of `--grants`.
+    pub(super) fn portable(&self, step: &SetupStep) -> SetupStep {
+        let mut step = step.clone();
+        if step.kind == SetupObjectKind::Grants
+            && let Some(role) = &self.grants
+        {
+            let words = [("role_text", &*quote_literal(role)), ("granting", &step.sql)];
+            step.sql = sql::block(statement!(setup, grants_if_role_exists), &words);
+        }
+        step
+    }
+
+    fn write_plan(&self, plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
+        let steps = plan.steps.iter().map(|step| self.portable(step)).collect();
+        write_plan(&SetupPlan { steps, ..plan.clone() }, out)
     }
 }
 
@@ -103,7 +127,6 @@ pub(super) fn comment(out: &mut dyn Write, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::setup_plan::SetupStep;
 
     #[test]
     fn a_line_break_in_a_name_does_not_leave_its_comment() {

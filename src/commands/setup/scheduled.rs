@@ -27,11 +27,11 @@ pub(super) struct ScheduledPlan {
 }
 
 impl ScheduledPlan {
-    pub(super) fn print(&self, out: &mut dyn Write) -> Fallible {
+    pub(super) fn print(&self, args: &SetupArgs, out: &mut dyn Write) -> Fallible {
         for step in &self.steps {
             writeln!(out)?;
             comment(out, &step.title)?;
-            writeln!(out, "{}", step.script())?;
+            writeln!(out, "{}", args.portable(step).script())?;
         }
         if let Some(warning) = &self.warning {
             comment(out, warning)?;
@@ -84,7 +84,7 @@ impl SetupArgs {
 impl Setup<'_> {
     pub(super) async fn apply_scheduled(&mut self, outbox: &Outbox, plan: &ScheduledPlan) -> Fallible {
         if self.args.print {
-            return plan.print(self.out);
+            return plan.print(self.args, self.out);
         }
         for step in &plan.steps {
             if step.kind == SetupObjectKind::Grants {

@@ -63,3 +63,23 @@ fn the_rows_of_a_table_that_the_migration_did_not_create_are_not_published() {
     outbox.run("run --setup --until-caught-up");
     assert_eq!(outbox.published(), "");
 }
+
+#[test]
+fn a_migration_has_short_lines_and_runs_without_the_role_of_the_relay() {
+    let postgres = Postgres::start_major(MAJOR);
+    for table in ["", "--partition-by ring", "--partition-by day"] {
+        let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+        let role = format!("{}_relay", outbox.name);
+        let print = format!("{PRINT},scheduled --grants {role} {table}");
+        let migration = outbox.set("PRUNE_OLDER_THAN", "7d").run(&print).stdout;
+        assert_eq!(migration.lines().find(|line| line.len() > 180), None);
+        assert_eq!(migration.matches("ON TABLE walpost.checkpoint TO").count(), 1);
+        assert_eq!(migration.contains("SECURITY DEFINER"), table.ends_with("day"));
+        outbox.sql.execute(&migration);
+        add(&outbox, 1);
+
+        outbox.role(&postgres);
+        outbox.sql.execute(&migration);
+        assert!(outbox.sql.is_true(&format!("select has_table_privilege('{role}', 'outbox_messages', 'delete')")));
+    }
+}
