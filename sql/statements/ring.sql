@@ -51,7 +51,8 @@ SELECT coalesce(pg_sequence_last_value($1::oid), 0) & 7
 -- name: turn
 -- Sets the position, unless another process has changed it, or the next partition has left the ring. $1 the sequence's
 -- oid, $2 the expected and $3 the new position, $4 the oid of the next partition.
-SELECT setval($1::oid, $3::int8)
+-- A migration tool may have raised the sequence's minimum to 1.
+SELECT setval($1::oid, $3::int8 + (SELECT CASE WHEN $3::int8 < seqmin THEN 8 ELSE 0 END FROM pg_sequence WHERE seqrelid = $1::oid)) & 7
 WHERE coalesce(pg_sequence_last_value($1::oid), 0) & 7 = $2::int8 AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = $4::oid)
 
 -- name: follow_file

@@ -85,14 +85,21 @@ pub(super) fn after_sweep(started: Instant) -> Instant {
 
 /// Logs the partitions that the previous pass has not kept for the same reason.
 pub(super) fn log_kept(kept: &[KeptPartition], previous: &[KeptPartition]) {
+    let mut unpublished = Vec::new();
     for partition in kept.iter().filter(|partition| !previous.contains(partition)) {
         match partition.obstacle {
-            Obstacle::Locked | Obstacle::Changed | Obstacle::Young => tracing::info!("the old partition {partition}"),
-            Obstacle::Unpublished => {
-                tracing::warn!("the old partition {partition}; `walpost prune --yes` shows the reasons");
-            }
-            Obstacle::Referenced | Obstacle::Refused(_) => tracing::warn!("the old partition {partition}"),
+            Obstacle::Unpublished => unpublished.push(partition.name.as_str()),
+            Obstacle::Refused(_) => tracing::warn!("the old partition {partition}"),
+            // The others pass by themselves, or become a warning in the status.
+            _ => tracing::info!("the old partition {partition}"),
         }
+    }
+    if !unpublished.is_empty() {
+        tracing::warn!(
+            "old partitions are kept, because they contain rows that are not known to be in Kafka: {}; `walpost prune \
+             --yes` shows the reasons",
+            unpublished.join(", ")
+        );
     }
 }
 

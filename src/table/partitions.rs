@@ -25,6 +25,8 @@ pub(crate) enum Obstacle {
     Changed,
     /// A foreign key references the partition.
     Referenced,
+    /// The role lacks a privilege.
+    Denied,
     /// Postgres has refused a statement with this message.
     Refused(String),
 }
@@ -37,6 +39,7 @@ impl fmt::Display for Obstacle {
             Obstacle::Locked => "another transaction, such as a dump, has locked it",
             Obstacle::Changed => "the table or its row security has just changed",
             Obstacle::Referenced => "a foreign key references it",
+            Obstacle::Denied => "this role may not truncate it",
             Obstacle::Refused(message) => return write!(f, "Postgres has refused to remove its rows: {message}"),
         })
     }

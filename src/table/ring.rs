@@ -306,6 +306,7 @@ fn as_obstacle(error: QueryError) -> Result<Option<Obstacle>, QueryError> {
     match error.sqlstate() {
         // The connection has failed, or the table must be inspected again.
         None | Some(UNDEFINED_COLUMN) => Err(error),
+        Some(INSUFFICIENT_PRIVILEGE) => Ok(Some(Obstacle::Denied)),
         Some(DEADLOCK_DETECTED) => Ok(Some(Obstacle::Locked)),
         Some(_) => Ok(Some(Obstacle::Refused(error.server_message().map_or_else(|| error.text(), str::to_owned)))),
     }

@@ -71,7 +71,9 @@ impl Ring {
                 Obstacle::Locked => "find that transaction in pg_locks, and end it",
                 Obstacle::Unpublished => SEE_REASONS,
                 Obstacle::Young => "correct the creation time of those rows, or wait until they are old",
-                Obstacle::Referenced | Obstacle::Refused(_) => "correct this as the owner of the table",
+                Obstacle::Referenced | Obstacle::Denied | Obstacle::Refused(_) => {
+                    "correct this as the owner of the table"
+                }
             };
             return Some(Diagnosis::new(format!("{stopped}: {kept}"), remedy));
         }

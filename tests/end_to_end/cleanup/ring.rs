@@ -45,6 +45,8 @@ fn close_a_partition(outbox: &ShortPayloadOutbox) {
 fn the_relay_takes_the_ring_around_and_reports_when_it_may_not_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = installed(&postgres);
+    // A migration tool has given the sequence the usual minimum.
+    outbox.sql.execute("alter sequence outbox_messages_ring minvalue 1 start 1 restart");
     let relations = "select string_agg(oid::text, ' ' order by oid) from pg_class";
     let created = outbox.sql.value(relations);
     let relay = outbox.set("PRUNE_OLDER_THAN", "2m").walpost("run").spawn();
@@ -145,7 +147,14 @@ fn a_relay_recovers_by_itself_after_walpost_has_emptied_the_last_published_row()
     close_a_partition(&outbox);
     assert_eq!(outbox.run("prune --yes --json").json()["emptied"][0], "outbox_messages_r7");
     add(&outbox, 2, "0 s");
-    outbox.lose_slots();
+    outbox.sql.execute("alter system set max_slot_wal_keep_size = 0");
+    wait_for(seconds(60), "the slot to be invalidated", || {
+        outbox.sql.execute("select pg_reload_conf(), pg_logical_emit_message(false, 'tests', ''), pg_switch_wal()");
+        outbox.sql.execute("checkpoint");
+        outbox.sql.is_true("select wal_status = 'lost' from pg_replication_slots")
+    });
+    outbox.sql.execute("alter system reset max_slot_wal_keep_size");
+    outbox.sql.execute("select pg_reload_conf()");
     let _relay = outbox.walpost("run").spawn();
     outbox.wait_published("1 2");
 }
