@@ -1,5 +1,6 @@
-"""Follows the page on migration tools with separate roles, for the plain table, daily partitions and scheduled events."""
+"""Follows the page on migration tools with separate roles, for the plain table, the ring and scheduled events."""
 
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,19 @@ INSERT = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type,
 DRIZZLE_SCHEMA = """import { integer, pgTable } from "drizzle-orm/pg-core";
 export const orders = pgTable("orders", { id: integer().primaryKey() });
 """
+TYPEORM_SOURCE = """const { DataSource } = require("typeorm");
+const entities = Object.values(require("./entities"));
+const url = process.env.APP_URL ?? process.env.OWNER_URL;
+module.exports = new DataSource({ type: "postgres", url, entities, migrations: ["migrations/*.js"], installExtensions: false });
+"""
+TYPEORM_APPLICATION = """const { Outbox, Scheduled } = require("./entities");
+const event = () => ({ aggregate_type: "order", aggregate_id: "1", event_type: "Placed", payload: {} });
+require("./data-source").initialize().then(async (source) => {
+  await source.getRepository(Outbox).insert(event());
+  if (process.argv[2] === "scheduled") await source.getRepository(Scheduled).insert({ ...event(), available_at: new Date() });
+  await source.destroy();
+});
+"""
 
 
 def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
@@ -22,7 +36,7 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
     reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
     printing = PAGE["Migration tools"][0].text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
     project, written = reader.directory, []
-    for kind, option in [("plain", ""), ("daily", "--partition-by day"), ("scheduled", "--install scheduled")]:
+    for kind, option in [("plain", ""), ("ring", "--partition-by ring"), ("scheduled", "--install scheduled")]:
         reader.directory = project / kind
         reader.directory.mkdir()
         database = reader.create_database()
@@ -34,11 +48,13 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
             "WALPOST_SLOT": f"{reader.name}_{kind}",
             "WALPOST_PRUNE_OLDER_THAN": "7d",
         }
-        shell(reader, printing.replace("--partition-by day", option))
+        shell(reader, printing.replace("--partition-by ring", option))
         migrate(reader)
         for _ in range(2):
             psql(as_role(database, app), INSERT)
             shell(reader, "walpost run --setup --until-caught-up")
+        if kind == "scheduled":
+            assert not psql(database, "SELECT 1 FROM outbox_messages_scheduled"), "a due event was not released"
         written += psql(database, "SELECT message_id FROM outbox_messages ORDER BY id").split()
     for message_id, record in zip(written, reader.records().splitlines(), strict=True):
         expect(message_id, record)
@@ -58,6 +74,8 @@ def with_alembic(reader: Reader) -> None:
 def with_drizzle(reader: Reader) -> None:
     configuration, sequence, commands, scheduled_sequences = PAGE["Drizzle"]
     (reader.directory / "schema.ts").write_text(DRIZZLE_SCHEMA)
+    if reader.directory.name != "ring":
+        sequence = Block(sequence.language, re.sub(".*outbox_messages_ring.*\n", "", sequence.text))
     reader.follow([configuration, Block("sh", "npx drizzle-kit generate\n"), sequence])
     if reader.directory.name == "scheduled":
         reader.follow([scheduled_sequences])
@@ -74,6 +92,16 @@ def with_flyway(reader: Reader) -> None:
     reader.environment["FLYWAY_USER"] = str(url.username)
     reader.environment.setdefault("MAVEN_OPTS", "-XX:TieredStopAtLevel=1")
     expect("Successfully applied 1 migration", reader.follow(PAGE["Flyway"]))
+
+
+def with_typeorm(reader: Reader) -> None:
+    (reader.directory / "data-source.js").write_text(TYPEORM_SOURCE)
+    (reader.directory / "application.js").write_text(TYPEORM_APPLICATION)
+    expect("schema is up to date", reader.follow(PAGE["TypeORM"]))
+    owner, app, kind = reader.environment["OWNER_URL"], f"{reader.name}_app", reader.directory.name
+    if kind == "scheduled":
+        psql(owner, f"GRANT SELECT, INSERT ON outbox_messages_scheduled TO {app}")
+    reader.follow([Block("sh", f"APP_URL='{as_role(owner, app)}' node application.js {kind}\n")], is_localized=True)
 
 
 def shell(reader: Reader, commands: str) -> str:

@@ -132,3 +132,63 @@ fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
     assert_eq!(postgres.log().matches("due to lock timeout").count(), 1);
     assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(0.0));
 }
+
+/// Runs the guide's commands, and returns how many it has found.
+fn move_to_the_ring(outbox: &ShortPayloadOutbox, as_owner: &Sql) -> usize {
+    let guide = std::fs::read_to_string(repository().join("docs/guides/cleanup.md")).expect("the guide");
+    let section = guide.split("\n## ").find(|section| section.starts_with("Daily partitions")).expect("the section");
+    let section = section.replace("\\\n", " ");
+    let lines = Vec::from_iter(section.split("```").skip(1).step_by(2).flat_map(|block| block.lines().skip(1)));
+    let mut script = String::new();
+    for line in &lines {
+        let words = shlex::split(line).expect("balanced quotes");
+        match Vec::from_iter(words.iter().map(String::as_str)).as_slice() {
+            ["walpost", arguments @ .., ">", "ring.sql"] => script = outbox.run(&arguments.join(" ")).stdout,
+            ["walpost", arguments @ ..] => _ = outbox.run(&arguments.join(" ")),
+            ["echo", statement, ">>", "ring.sql"] => script += statement,
+            ["psql", "$OWNER_URL", "--single-transaction", "-v", _, options @ ..] => {
+                let statements = options.chunks(2).map(|option| if option[0] == "-f" { &script } else { option[1] });
+                as_owner.execute(&Vec::from_iter(statements).join(";\n"));
+            }
+            _ => panic!("the test cannot run {line}"),
+        }
+    }
+    lines.len()
+}
+
+#[test]
+fn the_documented_move_to_the_ring_loses_and_reorders_nothing_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = installed(&postgres);
+    outbox.set("PRUNE_OLDER_THAN", "7d");
+    log_in(&mut outbox, &postgres, "owner").run("setup --install scheduled --grants relay");
+    log_in(&mut outbox, &postgres, "relay");
+    let [as_owner, as_app] = ["owner", "app"].map(|role| Sql::connect(&postgres.url_as(role, &outbox.name)));
+    as_owner.execute("grant insert on outbox_messages, outbox_messages_scheduled to app");
+    let columns = "aggregate_type, aggregate_id, event_type, payload";
+    let add = |number: u32| {
+        as_app.execute(&format!("insert into outbox_messages ({columns}) values ('a', 'k', 'e', '{number}')"))
+    };
+    let schedule = |number: u32| {
+        as_app.execute(&format!(
+            "insert into outbox_messages_scheduled ({columns}, available_at) values ('a', 'k', 'e', '{number}', 'infinity')"
+        ));
+    };
+    add(1);
+    outbox.catch_up();
+    add(2);
+    schedule(4);
+
+    assert_eq!(move_to_the_ring(&outbox, &as_owner), 5);
+    add(3);
+    as_owner.execute("drop table outbox_messages_daily");
+    schedule(5);
+    as_owner.execute("update outbox_messages_scheduled set available_at = '2020-01-01'");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_published("1 2 3 4 5");
+    outbox.wait_horizon();
+    relay.stop();
+    let doctor = outbox.walpost("doctor --json").output(seconds(60));
+    assert_eq!([doctor.check("table.ring").outcome, doctor.check("table.schedule").outcome], ["ok", "ok"]);
+    assert_eq!(outbox.run("prune --older-than 0s --yes --json").json()["deleted"], 3);
+}

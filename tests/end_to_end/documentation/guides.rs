@@ -37,9 +37,9 @@ fn the_django_guide_works_as_written() {
 }
 
 #[test]
-#[ignore = "installs Alembic, Drizzle and Flyway; run with `make examples`"]
+#[ignore = "installs Alembic, Drizzle, Flyway and TypeORM; run with `make examples`"]
 fn the_migration_tools_create_the_outbox_and_keep_it() {
-    follow(&["alembic", "drizzle", "flyway"]);
+    follow(&["alembic", "drizzle", "flyway", "typeorm"]);
 }
 
 fn follow(scenarios: &[&str]) {
