@@ -11,6 +11,7 @@ mod disturbances;
 mod history;
 mod long_jobs;
 mod replays;
+mod ring;
 mod run;
 mod scheduled;
 

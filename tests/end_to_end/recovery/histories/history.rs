@@ -17,6 +17,8 @@ pub struct History {
     pub is_large: bool,
     /// Whether the application schedules events.
     pub has_schedule: bool,
+    /// Whether each table is a ring of partitions.
+    pub is_ring: bool,
     pub steps: Vec<Step>,
 }
 
@@ -62,6 +64,8 @@ pub enum Step {
     /// The relay loses its SQL sessions and is restarted while no connection is free.
     UseUpConnections,
     DiscardParked,
+    /// Turns every ring and, if the history has pruning, empties the partitions that have only published rows.
+    TurnRings,
     /// Replays rows of a key. If a relay is running, the transaction writes to that key meanwhile.
     Replay(Transaction, u64, u64),
     /// Begins a transaction that writes events, and stays open while later ones are published.
@@ -195,6 +199,7 @@ impl History {
             has_inserted_by: random.below(2) == 0,
             is_large: false,
             has_schedule: false,
+            is_ring: false,
             steps,
         };
         // Marks renew commit timestamps, so `doctor` asks for a column in this case.
@@ -209,11 +214,25 @@ impl History {
         if !seed.is_multiple_of(4) {
             history.add_schedule(random);
         }
+        if seed % 5 == 2 {
+            history.add_rings(seed % 10 == 2);
+        }
         // A replay cannot see deleted rows, and does not order rows by their commit timestamps.
         if matches!(history.cleanup.1, "keep" | "mark") && !matches!(history.order, CommitTimestamp) {
             history.add_replays(random);
         }
         history
+    }
+
+    /// Turns the rings after every third step. With `prunes`, the rows are old enough for the relay to empty partitions,
+    /// but not to delete them one by one.
+    fn add_rings(&mut self, prunes: bool) {
+        self.is_ring = true;
+        self.is_large = false;
+        if prunes {
+            self.cleanup = ("PRUNE_OLDER_THAN", "20d");
+        }
+        self.steps = self.steps.chunks(3).flat_map(|steps| [steps, &[Step::TurnRings]].concat()).collect();
     }
 
     /// Replays the key of about every second write, and a key after each outage.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use kit::*;
 
 use super::history::{History, Layout, Obstacle, OrderFact, Step, Transaction};
+use super::ring;
 use super::scheduled::Ledger;
 
 const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where state = 'parked'";
@@ -126,7 +127,12 @@ impl Run<'_> {
         if self.history.has_inserted_by {
             columns += ", inserted_by bigint not null default pg_current_xact_id()::text::bigint";
         }
-        self.outbox.sql.execute(&format!("create schema {schema}; create table {schema}.outbox ({columns})"));
+        self.outbox.sql.execute(&format!("create schema {schema}"));
+        if self.history.is_ring {
+            self.outbox.sql.execute(&ring::creation(&schema, &columns));
+        } else {
+            self.outbox.sql.execute(&format!("create table {schema}.outbox ({columns})"));
+        }
         self.schemas.push(schema);
     }
 
@@ -175,6 +181,7 @@ impl Run<'_> {
             }
             Step::UseUpConnections => self.use_up_connections(),
             Step::DiscardParked => self.discard(),
+            Step::TurnRings => self.turn_rings(),
             Step::Replay(meanwhile, table, key) => self.replay(meanwhile, index(table), key),
             Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
             Step::CommitJob => self.commit_job(),
@@ -229,8 +236,11 @@ impl Run<'_> {
     }
 
     fn maintain(&self, statement: &str, table: usize) {
-        let statement = statement.replace('#', &format!("{}.outbox", self.schemas[table]));
-        if !(statement.starts_with("vacuum full") && self.history.cleanup.1 == "delete") {
+        let mut statement = statement.replace('#', &format!("{}.outbox", self.schemas[table]));
+        if self.history.is_ring {
+            statement = statement.replace("concurrently ", "");
+        }
+        if !(statement.starts_with("vacuum full") && matches!(self.history.cleanup.1, "delete" | "20d")) {
             return self.outbox.sql.execute(&statement);
         }
         // Until a relay has passed it, this looks like TRUNCATE, as the manual says.
@@ -383,7 +393,7 @@ impl Run<'_> {
         arrivals
     }
 
-    fn served_tables(&self) -> Vec<String> {
+    pub fn served_tables(&self) -> Vec<String> {
         let served =
             "select schemaname || '.outbox' from pg_tables where tablename = 'outbox' and schemaname ~ '^tenant_'";
         self.outbox.sql.rows(served).into_iter().flatten().flatten().collect()
