@@ -24,6 +24,7 @@ fn table() -> TableFacts {
         children: Vec::new(),
         has_had_children: false,
         moving_columns: Vec::new(),
+        is_ring: false,
         columns: columns.map(|name| column(name, "text")).into(),
     }
 }

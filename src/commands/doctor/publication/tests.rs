@@ -41,6 +41,7 @@ fn odd(
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
     let wanted = DesiredState {
         without_table: false,
+        without_shared_grants: false,
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -52,7 +53,7 @@ fn odd(
         grant_update: None,
         grant_delete: false,
         grant_drop: false,
-        by_day: false,
+        partitioning: None,
         key: Vec::new(),
         all_columns: false,
         removes_list: false,
