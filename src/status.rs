@@ -37,6 +37,7 @@ mod recent;
 mod recent_latency;
 mod rings;
 mod runbook;
+mod scheduled;
 pub(crate) mod server;
 mod cleanup_metrics;
 mod traces;
@@ -59,6 +60,7 @@ pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
 pub use rings::{RingReport, RingStatus};
+pub use scheduled::ScheduledStatus;
 pub use summary::{KeyFigure, Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
 pub use traces::{TraceExporter, TracesError};
 pub use warnings::{WarningKind, WarningStatus};
@@ -194,6 +196,9 @@ impl Telemetry {
         status.in_flight.bytes = Some(counted(self.metrics.in_flight_bytes.get()));
         status.published = Some(self.metrics.messages_published.get());
         status.parked = status.leader.as_ref().map_or(status.parked, |leader| leader.parked);
+        if !status.reads_rows() {
+            status.scheduled = None;
+        }
         status.warnings = status.leader.as_ref().map_or(status.warnings, |leader| leader.warnings.clone());
         status
     }

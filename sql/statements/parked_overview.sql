@@ -21,3 +21,8 @@ FROM walpost.parked_messages p
 WHERE p.slot_name = ANY ($1::text[]) AND p.state <> 'waiting' AND p.reason <> $2::text
 ORDER BY p.id
 LIMIT $3::int8
+
+-- name: without_queue
+-- Counts the messages that lack a topic or a key, and do not wait for a topic. $1 slots, $2 the reason of those that do.
+SELECT count(*) FROM walpost.parked_messages
+WHERE slot_name = ANY ($1::text[]) AND (topic IS NULL OR coalesce(key, '') = '') AND reason <> $2::text

@@ -109,3 +109,10 @@ SELECT json_build_object(
            'is_rejected', release_retry_at IS NOT NULL)::text,
        ARRAY[column_values]
 FROM outbox_messages_scheduled WHERE is_selected ORDER BY available_at, release_order LIMIT $1::int8
+
+-- name: waiting_rows
+-- Counts the rows of each of the two partial indexes up to $1, and returns the earliest due time.
+SELECT count(*), coalesce(to_char(min(available_at) AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), min(available_at)::text)
+FROM ((SELECT available_at FROM outbox_messages_scheduled WHERE release_retry_at IS NULL ORDER BY 1 LIMIT $1::int8)
+      UNION ALL
+      (SELECT available_at FROM outbox_messages_scheduled WHERE release_retry_at IS NOT NULL ORDER BY 1 LIMIT $1::int8)) waiting

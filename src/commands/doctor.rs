@@ -25,6 +25,7 @@ mod kafka;
 mod leader;
 mod list;
 mod neighbors;
+mod parked;
 mod partitions;
 mod placement;
 mod promotion;

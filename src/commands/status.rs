@@ -4,14 +4,18 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{checkpoint, slot};
 use crate::commands::Console;
 use crate::config::{AutoRecover, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::{connect, shards};
+use crate::operations::{connect, outbox, shards};
 use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
-use crate::status::{RecentActivity, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
+use crate::status::{
+    RecentActivity, ScheduledStatus, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness,
+};
+use crate::store::definition;
 use crate::store::shards::index_in_name;
 
 /// The timeout for reading the slot's state from Postgres.
@@ -66,6 +70,9 @@ async fn run(
             let (slot, parked) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
             let mut status = without_relay(settings, &error, slot);
             status.parked.messages = parked;
+            if status.lag_bytes.is_some() {
+                status.scheduled = tokio::time::timeout(SLOT_WITHIN, count_scheduled(settings)).await.ok().flatten();
+            }
             if !json && let Ok(Some(seconds)) = tokio::time::timeout(SLOT_WITHIN, time_left(settings, &status)).await {
                 status.recent = Some(RecentActivity { safe_wal_seconds: Some(seconds), ..RecentActivity::default() });
             }
@@ -212,6 +219,16 @@ async fn time_left(settings: &Settings, status: &Status) -> Option<f64> {
 async fn count_parked(settings: &Settings) -> Option<u64> {
     let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
     shards::count_parked(&session, &Outbox::declared(settings)).await.ok().filter(|messages| *messages > 0)
+}
+
+/// Returns `None` if the outbox has no table of scheduled events, or if Postgres is unavailable.
+async fn count_scheduled(settings: &Settings) -> Option<ScheduledStatus> {
+    let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
+    let outbox = definition::apply(&session, settings).await.ok()?;
+    let table = outbox.tables().into_iter().find(scheduled::is_supported)?;
+    let oid = outbox::find_table(&session, &table).await.ok()?.oid;
+    let waiting = ScheduledTable::find(&session, &outbox, oid).await.ok()??.waiting_rows(&session).await.ok()?;
+    Some(waiting.into())
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         1 => ("ring", Some(ring.to_string())),
         count => ("ring", Some(format!("{ring} (the first of {count} rings)"))),
     });
-    let facts = facts.into_iter().chain(ring).chain(cleanup).chain(recovery).chain(phantoms);
+    let scheduled = status.scheduled.as_ref().map(|scheduled| ("scheduled", Some(scheduled.to_string())));
+    let facts = facts.into_iter().chain(scheduled).chain(ring).chain(cleanup).chain(recovery).chain(phantoms);
     facts.map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 
@@ -137,7 +138,7 @@ fn connection(status: &ConnectionStatus) -> Option<String> {
         (Some(true), None) => "connected".to_owned(),
         (Some(true), Some(error)) => format!("connected; last error: {error}"),
         (Some(false), Some(error)) => format!("not connected: {error}"),
-        (Some(false), None) => "not connected".to_owned(),
+        (Some(false), None) => "not responding".to_owned(),
         (None, error) => error.clone()?,
     })
 }
@@ -184,7 +185,9 @@ mod tests {
         let mut status = Status::of(State::Streaming);
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
         assert_eq!(fact(&status, "parked"), "2 messages, blocking 1 key; see `walpost parked list`");
-        assert!(status.reason().starts_with("parked messages are blocked"));
+        assert!(status.reason().starts_with("parked messages are blocked, and so are some keys"));
+        status.parked.keys = Some(0);
+        assert!(status.reason().contains("later events overtake them"));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::failover::{PhantomStatus, RecoveryStatus};
 use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
 use super::rings::RingStatus;
+use super::scheduled::ScheduledStatus;
 use super::warnings::WarningStatus;
 use crate::units::Lsn;
 
@@ -103,6 +104,8 @@ pub struct Status {
     pub in_flight: InFlightStatus,
     #[serde(default)]
     pub parked: ParkedStatus,
+    /// It is null unless the outbox has a table of scheduled events, and this relay releases them.
+    pub scheduled: Option<ScheduledStatus>,
     /// The number of records that Kafka has acknowledged since the relay started.
     pub published: Option<u64>,
     #[serde(default)]
@@ -195,7 +198,11 @@ impl Status {
         match &self.reason {
             Some(reason) => reason,
             None if self.state == State::Streaming && self.parked.messages > Some(0) => {
-                "parked messages are blocked, with any later rows of their keys; the other rows are being published"
+                if self.parked.keys == Some(0) {
+                    "parked messages are blocked, and later events overtake them; the other rows are being published"
+                } else {
+                    "parked messages are blocked, and so are some keys; the other rows are being published"
+                }
             }
             None => self.state.meaning(),
         }

@@ -278,6 +278,7 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
         oldest_unconfirmed_seconds: shards.iter().filter_map(|s| s.oldest_unconfirmed_seconds).reduce(f64::max),
         in_flight: InFlightStatus { messages: sum(|s| s.in_flight.messages), bytes: sum(|s| s.in_flight.bytes) },
         parked: ParkedStatus { messages: sum(|s| s.parked.messages), keys: sum(|s| s.parked.keys) },
+        scheduled: shards.iter().find_map(|status| status.scheduled.clone()),
         published: sum(|status| status.published),
         kafka: end(|status| &status.kafka),
         postgres: end(|status| &status.postgres),

@@ -37,3 +37,10 @@ pub(crate) async fn unsendable(
 ) -> Result<Vec<ParkedMessageSummary>, QueryError> {
     query::read(client, WHAT).all(statement!(parked_overview, unsendable), &[&slots, &ROUTE, &limit]).await
 }
+
+/// Counts the messages behind which nothing can wait, because they lack a valid topic or key.
+pub(crate) async fn without_queue(client: &Client, slots: &[String]) -> Result<u64, QueryError> {
+    let count: i64 =
+        query::read(client, WHAT).one(statement!(parked_overview, without_queue), &[&slots, &ROUTE]).await?;
+    Ok(count.unsigned_abs())
+}

@@ -27,6 +27,8 @@ pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LATE_SECONDS: f64 = 60.0;
 /// [`LateRows`] are counted up to this number.
 pub(crate) const COUNTED_MAX: i64 = 10_000;
+/// The status counts [`WaitingRows`] regularly, and therefore only up to this number.
+const WAITING_COUNTED_MAX: i64 = 1_000;
 pub(crate) const REINSTALL: &str = "run `walpost setup --install scheduled` as the owner";
 
 /// The result of one call of `walpost.release_scheduled()`.
@@ -50,6 +52,15 @@ pub(crate) struct LateRows {
     /// The rows that no call has tried within [`LATE_SECONDS`].
     pub overdue: i64,
     pub rejected: i64,
+}
+
+/// The rows of the table, whether or not they are due.
+pub(crate) struct WaitingRows {
+    pub count: u64,
+    /// Whether the counting has stopped at [`WAITING_COUNTED_MAX`].
+    pub is_lower_bound: bool,
+    /// The earliest due time.
+    pub next_at: Option<String>,
 }
 
 /// What decides whether a role can release rows.
@@ -161,6 +172,15 @@ impl ScheduledTable {
         let (overdue, rejected) =
             query::read(client, &self.name).one_with(settings, &statement, &[&LATE_SECONDS, &COUNTED_MAX]).await?;
         Ok(LateRows { overdue, rejected })
+    }
+
+    pub(crate) async fn waiting_rows(&self, client: &Client) -> Result<WaitingRows, QueryError> {
+        // Without statistics, Postgres would sort the whole table.
+        let settings = "SET LOCAL lock_timeout = '500ms'; SET LOCAL row_security = off; SET LOCAL enable_sort = off";
+        let statement = fill(statement!(scheduled, waiting_rows), &[("outbox_messages_scheduled", &self.name)]);
+        let (count, next_at): (i64, _) =
+            query::read(client, &self.name).one_with(settings, &statement, &[&WAITING_COUNTED_MAX]).await?;
+        Ok(WaitingRows { count: count.unsigned_abs(), is_lower_bound: count >= WAITING_COUNTED_MAX, next_at })
     }
 
     /// Counts all rows that are due, including the rejected ones.

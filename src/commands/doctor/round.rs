@@ -263,12 +263,7 @@ async fn unpublished(session: &SqlSession, table: &Table, facts: Option<&catalog
     let mut checks = Vec::new();
     let slot = &table.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
-        checks.push(CheckResult::warn(
-            "slot.parked",
-            format!("parked messages: {messages}"),
-            "these messages are not in Kafka, and later messages with the same keys are queued behind them",
-            "run `walpost parked list` to see the causes and what to do",
-        ));
+        checks.push(super::parked::check(session, slot, messages).await);
     }
     let former = parked::left_behind::all(session).await.unwrap_or_default();
     let former = former.iter().filter(|former| former.slot != *slot);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::TableFacts;
 use crate::catalog::scheduled::{self, CatalogEntry, ScheduledTable};
@@ -15,11 +15,13 @@ use crate::config::{Outbox, Settings};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::query::within;
 use crate::postgres::{Client, Connector, ErrorKind, QueryError, SqlSession};
-use crate::status::{State, Telemetry, WarningKind};
+use crate::status::{ScheduledStatus, State, Telemetry, WarningKind};
 use crate::store::checkpoint;
-use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE};
+use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE, WaitingRows};
 
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which the waiting rows are counted for the status.
+const COUNT_EVERY: Duration = Duration::from_secs(5);
 /// After this time, the connection is replaced. It allows for a batch of large payloads.
 const RELEASE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -64,6 +66,7 @@ impl Scheduler {
                     ended.table_name
                 );
                 self.may_have_orphan = true;
+                self.telemetry.update(|status| status.scheduled = None);
             }
             return self.report_orphan(client).await;
         };
@@ -107,7 +110,12 @@ impl ReleaseTask {
         loop {
             match self.connect().await {
                 Ok(session) => {
+                    let mut count_at = Instant::now();
                     while let Some(pause) = self.release(&session).await {
+                        if Instant::now() >= count_at {
+                            self.count_rows(&session).await;
+                            count_at = Instant::now() + COUNT_EVERY;
+                        }
                         sleep(pause).await;
                     }
                 }
@@ -154,7 +162,19 @@ impl ReleaseTask {
         }
     }
 
+    /// A failure is not reported, because it also affects the release.
+    async fn count_rows(&self, session: &SqlSession) {
+        let waiting = within(self.table.waiting_rows(session)).await.ok();
+        self.telemetry.update(|status| status.scheduled = waiting.map(ScheduledStatus::from));
+    }
+
     fn warn(&self, problem: &Diagnosis) {
         self.telemetry.warn(WarningKind::ScheduledRows, problem);
+    }
+}
+
+impl From<WaitingRows> for ScheduledStatus {
+    fn from(WaitingRows { count, is_lower_bound, next_at }: WaitingRows) -> ScheduledStatus {
+        ScheduledStatus { events: count, is_lower_bound, next_at }
     }
 }

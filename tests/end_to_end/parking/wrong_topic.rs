@@ -68,8 +68,12 @@ fn a_row_with_an_invalid_topic_is_overtaken_and_the_advised_steps_mend_its_key_s
         outbox.wait_published("shipped");
         relay
             .wait_status(seconds(30), "the parked message", |status| (status["parked"]["messages"] == 1).then_some(()));
+        let status = outbox.walpost("status").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port));
+        let doctor = outbox.walpost("doctor").output(seconds(60)).stdout;
         let list = outbox.run("parked list").stdout;
-        assert!(list.contains("later events overtake") && !list.contains("queued behind"), "{list}");
+        for text in [&status.succeeds(seconds(30)).stdout, &doctor, &list] {
+            assert!(text.contains("later events overtake") && !text.contains("queued behind"), "{text}");
+        }
 
         assert!(list.contains("UPDATE; it has the id 1 in "), "{list}");
         let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
@@ -96,5 +100,7 @@ fn every_command_names_the_missing_topic_once() {
     let found = outbox.run(&format!("find --id {id}")).stdout;
     assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
     let doctor = outbox.walpost("doctor --json").output(seconds(60));
-    assert!(doctor.check("kafka.topics").saw.contains(&late), "{doctor:?}");
+    for name in ["kafka.topics", "slot.parked"] {
+        assert!(doctor.check(name).saw.contains(&late), "{doctor:?}");
+    }
 }

@@ -26,6 +26,30 @@ fn find_shows_the_due_time_until_a_single_run_publishes_the_event() {
 }
 
 #[test]
+fn the_status_shows_waiting_events_without_reading_a_large_table() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = installed(&postgres);
+    let add = |rows: u32| {
+        outbox.sql.execute(&format!(
+            "insert into {TABLE} (payload, available_at) select n, '2999-01-01 12:00+02' from generate_series(1, {rows}) n"
+        ))
+    };
+    add(2);
+    let status = outbox.run("status --http off").stdout;
+    assert!(status.contains("2 events waiting; the earliest due time is 2999-01-01T10:00:00Z"), "{status}");
+
+    add(15_000);
+    let scanned = format!("select seq_tup_read + idx_tup_fetch from pg_stat_user_tables where relname = '{TABLE}'");
+    let relay = outbox.walpost("run").spawn();
+    let shown =
+        relay.wait_status(seconds(30), "the scheduled events", |status| status["scheduled"].as_object().cloned());
+    assert!(shown["events"] == 1000 && shown["is_lower_bound"] == true, "{shown:?}");
+    relay.stop();
+    outbox.wait_for_statistics();
+    assert!(outbox.sql.number(&scanned) < 15_000);
+}
+
+#[test]
 fn a_single_run_publishes_what_was_due_and_ends_although_more_falls_due() {
     let postgres = Postgres::builder(MAJOR).conf("wal_writer_delay = 10s").start();
     let outbox = installed(&postgres);
