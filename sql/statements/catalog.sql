@@ -265,19 +265,6 @@ SELECT c.oid::regclass::text, p.pubname::text
 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid JOIN pg_class c ON c.oid = r.prrelid
 WHERE $1::oid IN (r.prrelid, 0) AND r.prpubid = $2::text::oid AND p.pubname <> $3::text
 
--- name: schema_table
--- Returns whether the schema walpost has this table, since some tables are created on demand. $1 its name.
--- to_regclass() would fail for a role without USAGE on the schema.
-SELECT EXISTS (
-    SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE n.nspname = 'walpost' AND c.relname = $1::text AND has_schema_privilege(n.oid, 'USAGE'))
-
--- name: schema_column
--- Returns whether a table of the schema walpost has this column, which earlier releases may lack. $1 table, $2 column.
-SELECT EXISTS (
-    SELECT FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE n.nspname = 'walpost' AND c.relname = $1::text AND a.attname = $2::text)
-
 -- name: publication_name
 -- $1 the oid of a publication, as text.
 SELECT pubname::text FROM pg_publication WHERE oid::text = $1::text
