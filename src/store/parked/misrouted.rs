@@ -60,6 +60,7 @@ impl ParkedStore {
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<(), QueryError> {
         let mut lookup = TopicLookup::new(client, outbox, router).await?;
+        let mut topic_of = reroute::topics(outbox, router, called);
         loop {
             let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
             let mut batch: Vec<MisroutedMessage> =
@@ -71,9 +72,9 @@ impl ParkedStore {
                 let key = message.key.as_deref();
                 let topic = match message.source() {
                     _ if message.is_dead_letter => Some(outbox.dead_letter.topic.clone()),
-                    Some(source) => (source.row(message.value.as_deref()))
-                        .and_then(|row| reroute::topic(row, outbox, router, &called))
-                        .map(|topic| topic.to_string()),
+                    Some(source) => {
+                        (source.row(message.value.as_deref())).and_then(&mut topic_of).map(|topic| topic.to_string())
+                    }
                     None => (lookup.constant.as_deref().or_else(|| result_for(&rows, &message.message_id, key)))
                         .map(str::to_owned),
                 };

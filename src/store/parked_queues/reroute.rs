@@ -63,20 +63,28 @@ pub fn ordering_scopes(
     router: &mut Router,
     called: impl Fn(&Relation) -> Option<TableName>,
 ) -> impl FnMut(&str) -> Option<OrderingScope> {
-    let mut binding: Option<Binding> = None;
+    let mut binding = None;
     move |columns| {
         if injected_bug!(LeavesParkedRowsNowhere) {
             return None;
         }
-        let row = Row::from_json(columns)?;
-        let parked = row.relation.clone();
-        let (row, mapping) = match binding.take().filter(|binding| binding.parked == parked) {
-            Some(Binding { bound, mapping, .. }) => (Row { relation: bound, ..row }, mapping),
-            None => bind(row, outbox, router, &called).ok()?,
-        };
-        let message = binding.insert(Binding { parked, bound: row.relation.clone(), mapping }).mapping.readable(&row);
+        let (row, mapping) = rebind(Row::from_json(columns)?, &mut binding, outbox, router, &called)?;
+        let message = mapping.readable(&row);
         let topic = router.topic(&message, &row).ok()?;
         OrderingScope::of(&topic, router.key(&message, &row).as_ref())
+    }
+}
+
+/// Returns a function that gives the row of a parked record its topic under the current settings.
+pub fn topics(
+    outbox: &Outbox,
+    router: &mut Router,
+    called: impl Fn(&Relation) -> Option<TableName>,
+) -> impl FnMut(Row) -> Option<Arc<str>> {
+    let mut binding = None;
+    move |row| {
+        let (row, mapping) = rebind(row, &mut binding, outbox, router, &called)?;
+        router.topic(&mapping.readable(&row), &row).ok()
     }
 }
 
@@ -88,13 +96,19 @@ struct Binding {
     mapping: Mapping,
 }
 
-/// Returns the topic that the current settings give the row of a parked record.
-pub fn topic(
+/// Binds the router to the row's table, unless the previous row has left it so.
+fn rebind<'a>(
     row: Row,
+    binding: &'a mut Option<Binding>,
     outbox: &Outbox,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
-) -> Option<Arc<str>> {
-    let (row, mapping) = bind(row, outbox, router, called).ok()?;
-    router.topic(&mapping.readable(&row), &row).ok()
+) -> Option<(Row, &'a Mapping)> {
+    let parked = row.relation.clone();
+    let (row, mapping) = match binding.take().filter(|binding| binding.parked == parked) {
+        Some(Binding { bound, mapping, .. }) => (Row { relation: bound, ..row }, mapping),
+        None => bind(row, outbox, router, called).ok()?,
+    };
+    let binding = binding.insert(Binding { parked, bound: row.relation.clone(), mapping });
+    Some((row, &binding.mapping))
 }

@@ -5,6 +5,7 @@ use std::num::NonZeroI64;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 use super::reference::{ValueReference, row_of_table_to_json};
 use crate::pgoutput::{Row, Value};
@@ -41,10 +42,23 @@ pub struct RecordDetails {
 /// The row from which a record was built, so that its topic can be determined again under other settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceRow {
-    row: serde_json::Value,
+    row: RowJson,
     /// The index of the column that is omitted because it equals the record's value.
     value_column: Option<usize>,
 }
+
+/// JSON that stays text until it is needed, because a relay's start reads the source of every deferred record.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct RowJson(Box<RawValue>);
+
+impl PartialEq for RowJson {
+    fn eq(&self, other: &RowJson) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
+
+impl Eq for RowJson {}
 
 impl ParkedRow {
     /// Parses the column. Returns `None` for JSON that walpost does not write. Columns may be large, so they are
@@ -94,12 +108,13 @@ impl SourceRow {
         if let Some(column) = value_column.and_then(|index| row.values.get_mut(index)) {
             *column = Value::Null;
         }
-        Some(SourceRow { row: serde_json::from_str(&row_of_table_to_json(&row, None)).ok()?, value_column })
+        let json = RawValue::from_string(row_of_table_to_json(&row, None)).ok()?;
+        Some(SourceRow { row: RowJson(json), value_column })
     }
 
     /// Restores the row, given the value of its record.
     pub fn row(&self, value: Option<&[u8]>) -> Option<Row> {
-        let mut row = Row::from_json(&self.row.to_string())?;
+        let mut row = Row::from_json(self.row.0.get())?;
         if let Some(index) = self.value_column {
             row.set_text(index, value?);
         }
@@ -142,7 +157,10 @@ mod tests {
                 partition_hash: Some(3),
                 timestamp: NonZeroI64::new(5),
                 in_table: serde_json::from_str(reference).unwrap(),
-                source: Some(SourceRow { row: serde_json::json!({ "a": 1, "deferred": true }), value_column: None }),
+                source: Some(SourceRow {
+                    row: serde_json::from_str(r#"{"a":1,"deferred":true}"#).unwrap(),
+                    value_column: None,
+                }),
                 deferred,
             };
             let least = RecordDetails { partition_hash: Some(3), deferred, ..RecordDetails::default() };
@@ -157,7 +175,7 @@ mod tests {
     fn a_source_row_does_not_repeat_the_value_of_its_record() {
         let row = Row::from_json(r#"[["type",25,"order"],["payload",25,"the payload"]]"#).unwrap();
         let source = SourceRow::of(row.clone(), Some(&"the payload".into())).unwrap();
-        assert!(!source.row.to_string().contains("the payload"));
+        assert!(!source.row.0.get().contains("the payload"));
         assert_eq!(source.row(Some(b"the payload")).unwrap().to_json(), row.to_json());
     }
 }
