@@ -2,17 +2,14 @@
 -- Lists what the queues of a slot are built from, in one row for each message. The client groups them, because sorting
 -- them here would take many times as long. $1 slot, $2 system identifier, $3 the slot's epoch. The position is null if
 -- it belongs to another server's WAL, and therefore precedes every streamed row. The other columns are the size, whether
--- `advance_epoch` would change the message, whether it is deferred, and whether it has only ever waited for its topic.
+-- `advance_epoch` would change the message, whether it is deferred, whether it has only ever waited for its topic, and
+-- whether `misrouted` must read its topic.
 SELECT topic, key, CASE WHEN system_identifier = $2::text THEN commit_lsn::text END, ordinal, value_bytes,
        system_identifier = $2::text AND epoch < $3::int8,
        (reason = 'route' AND state = 'retry' AND right(row::text, 17) = ',"deferred":true}') IS TRUE,
-       state <> 'parked' AND attempts = 0 AND reason = 'route'
+       state <> 'parked' AND attempts = 0 AND reason = 'route', reason = 'route'
 FROM walpost.parked_messages
 WHERE slot_name = $1::text
-
--- name: refusing_topics
--- Lists the topics whose messages were parked because the topic rejected every record. $1 slot.
-SELECT DISTINCT topic FROM walpost.parked_messages WHERE slot_name = $1::text AND reason = 'route' AND topic IS NOT NULL
 
 -- name: file_size
 -- Returns the size of the table in bytes, without its large values and its indexes.

@@ -25,6 +25,8 @@ pub struct LoadedQueues {
     pub queues: ParkedQueues,
     /// Whether [`ParkedStore::advance_epoch`] would change a message.
     pub has_earlier_epoch: bool,
+    /// The topics whose messages were parked because the topic rejected every record.
+    refusing_topics: Vec<String>,
 }
 
 /// The progress of [`ParkedStore::load_rerouted`], from which a later call resumes.
@@ -48,6 +50,7 @@ struct MessageGroups {
     /// The messages of a topic that have no key form a group with an empty key.
     groups: HashMap<OrderingScope, MessageGroup>,
     topics: HashSet<Arc<str>>,
+    refusing_topics: HashSet<Arc<str>>,
     messages: u64,
     bytes: u64,
     has_earlier_epoch: bool,
@@ -72,6 +75,9 @@ impl MessageGroups {
         let Some(topic) = row.try_get::<_, Option<&str>>(0)? else { return Ok(()) };
         let key = Bytes::copy_from_slice(row.try_get::<_, Option<&[u8]>>(1)?.unwrap_or_default());
         let scope = OrderingScope { topic: self.shared_name(topic), key };
+        if row.try_get(8)? {
+            self.refusing_topics.insert(scope.topic.clone());
+        }
         let at = row.try_get::<_, Option<Lsn>>(2)?.zip(row.try_get(3)?).map(position);
         let is_deferred: bool = row.try_get(6)?;
         let new_group = MessageGroup { head: at, has_deferred: false, only_waits: true, deferred_to: Lsn::INVALID };
@@ -108,7 +114,8 @@ impl MessageGroups {
                 queues.load_head(scope, group.head);
             }
         }
-        LoadedQueues { queues, has_earlier_epoch: self.has_earlier_epoch }
+        let refusing_topics = self.refusing_topics.iter().map(ToString::to_string).collect();
+        LoadedQueues { queues, has_earlier_epoch: self.has_earlier_epoch, refusing_topics }
     }
 }
 
@@ -139,10 +146,17 @@ impl ParkedStore {
         let Ok(mut router) = Router::new(outbox) else { return self.load(client).await };
         let scope_of = reroute::ordering_scopes(outbox, &mut router, &called);
         self.place(client, &mut progress.placed, scope_of).await?;
-        let refusing: Vec<String> = read(client).all(statement!(parked, refusing_topics), &[&self.slot]).await?;
-        if !refusing.is_empty() {
-            self.correct_topics(client, &refusing, &mut progress.topics, outbox, &mut router, called).await?;
+        let loaded = self.load(client).await?;
+        if loaded.refusing_topics.is_empty() {
+            return Ok(loaded);
         }
+        self.correct_topics(client, &loaded.refusing_topics, &mut progress.topics, outbox, &mut router, called).await?;
+        // The late statement of an abandoned connection may have moved messages. With a holder, only this process can
+        // have sent it.
+        if self.holder.is_some() && !progress.topics.has_written {
+            return Ok(loaded);
+        }
+        drop(loaded);
         self.load(client).await
     }
 

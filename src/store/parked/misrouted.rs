@@ -34,6 +34,8 @@ type Queue = (String, Option<Vec<u8>>);
 #[derive(Default)]
 pub(super) struct TopicCorrection {
     pub last_id: i64,
+    /// Whether any call has sent the statement that moves messages.
+    pub has_written: bool,
     /// The queues with a message whose topic is unknown. The messages behind it stay too, or they would overtake it.
     kept: HashSet<Queue>,
     /// The id, the queue and the new topic of each message. They are written together, so that no queue is split.
@@ -92,6 +94,7 @@ impl ParkedStore {
         }
         let moved = &progress.moves;
         if !moved.is_empty() {
+            progress.has_written = true;
             let ids = column(moved, |(id, ..)| *id);
             let topics = column(moved, |(.., new)| new);
             let keys = column(moved, |(_, (_, key), _)| key.as_deref());
