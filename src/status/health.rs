@@ -390,6 +390,7 @@ mod tests {
             "lag_bytes": null, "oldest_unconfirmed_seconds": null,
             "in_flight": { "messages": null, "bytes": null },
             "parked": { "messages": null, "keys": null },
+            "scheduled": null,
             "published": null,
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
