@@ -79,7 +79,8 @@ fn a_row_with_an_invalid_topic_is_overtaken_and_the_advised_steps_mend_its_key_s
         let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
         outbox.sql.execute("update outbox_messages set topic = null where id = 1");
         outbox.run(&format!("{discard} --yes"));
-        outbox.wait_in_table("published_at is null", if after_publish == "mark" { "" } else { "paid shipped" });
+        // The corrected row differs from the one that was parked, so it is not marked.
+        outbox.wait_in_table("published_at is null", if after_publish == "mark" { "paid" } else { "paid shipped" });
         outbox.wait_horizon();
         outbox.run(&format!("{replay} --yes"));
         assert_eq!(outbox.published(), "shipped paid shipped");

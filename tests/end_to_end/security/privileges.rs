@@ -165,14 +165,16 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it_slow() {
             remedy.contains(&format!("--operation {operation} ")).then(|| remedy.to_owned())
         })
     };
-    let relay = walpost("run").env("WALPOST_TOPIC", template(&reads)).spawn();
     insert("order");
+    // The relay will park the event, and `find` then needs no topic to answer.
+    let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
+    let unreadable = find(&template(&none));
+    assert!(unreadable.contains("an ACL does not allow reading"), "{unreadable}");
+    let relay = walpost("run").env("WALPOST_TOPIC", template(&reads)).spawn();
     let remedy = waits_for(&relay, "Write");
     hold(seconds(8), "there is a pause between attempts", || {
         relay.metric("walpost_retries_total", "kafka").unwrap_or_default() < 10.0
     });
-    let find = |topic: &str| walpost("find --key 1").env("WALPOST_TOPIC", topic).succeeds(seconds(60)).stdout;
-    assert!(find(&template(&none)).contains("an ACL does not allow reading"));
     kafka.acl(grant(&remedy));
     relay.wait_published(1, seconds(40));
     assert!(find(&template(&reads)).contains("published: "));
