@@ -135,7 +135,10 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     }
     // If only one partition is blocked, the others continue until the window is full.
     let stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
-    if facts.rows_wait && (stuck || facts.since_delivery >= STALLED_AFTER) {
+    // Rows that are being parked for their topic wait without a delivery, although Kafka responds.
+    let is_deferring = facts.awaited_topic.is_some() && facts.kafka_error.is_none();
+    let is_silent = facts.since_delivery >= STALLED_AFTER && !is_deferring;
+    if facts.rows_wait && (stuck || is_silent) {
         return stalled(facts);
     }
     if let Some(diagnosis) = facts.unreadable {
