@@ -17,6 +17,7 @@ use tokio_postgres::config::{SslMode, SslNegotiation};
 use crate::config::{self, Secret, SecretSource};
 
 pub(crate) mod address;
+mod client;
 mod connection_string_error;
 pub(crate) mod connect_error;
 pub(crate) mod dial;
@@ -35,11 +36,12 @@ mod token;
 mod transaction;
 
 pub use address::ConnectionStringError;
+pub use client::Client;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
 pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
-pub use tokio_postgres::{Client, Error as SqlError};
+pub use tokio_postgres::Error as SqlError;
 pub use transaction::Transaction;
 
 use address::{ChannelBinding, ConnectionConfig, PasswordSource, Server, SessionAttrs};
@@ -335,7 +337,7 @@ impl SessionHandshake for SqlSessionHandshake<'_> {
             let _ = report.send(closed);
         });
         let session = SqlSession {
-            client,
+            client: Client::from(client),
             server_version,
             server: entry.server.clone(),
             target: entry.target.clone(),

@@ -99,7 +99,7 @@ pub(crate) fn start_sink(settings: &Settings) -> Fallible<KafkaSink> {
 impl<'a> Recovery<'a> {
     pub(crate) async fn connect(outbox: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(outbox, kind.application_name()).await?;
-        let schema = Schema::read(&control).await?;
+        let schema = Schema::of(&control).await?;
         let can_leave_gaps = outbox.kind().tables_can_change() && !kind.reads_all_rows() && schema.allows_gaps;
         Ok(Recovery {
             outbox,

@@ -5,8 +5,9 @@ use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
 use crate::postgres::{Client, SqlSession, grants_command};
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::receipts::ReceiptAccess;
 use crate::store::shard_layout::{self, ShardState};
+use crate::stored_state::Schema;
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
@@ -98,7 +99,7 @@ pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: Ta
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
     let scope = HorizonScope::read(session, table, &table_facts, &mapping, filter).await?;
-    let receipts = receipts::access(session).await?;
+    let receipts = Schema::read(session).await?.receipts;
     Ok(InspectedOutbox {
         name: slot.to_owned(),
         identity: columns::identity(table, &table_facts),

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use serde::de::DeserializeOwned;
+use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
-use tokio_postgres::{Client, Row};
 
-use super::{ErrorKind, SqlError, Transaction, kind_of};
+use super::{Client, ErrorKind, SqlError, Transaction, kind_of};
 use crate::config::TABLES_MAX;
 use crate::units::Lsn;
 
@@ -184,6 +184,7 @@ impl<'c> ErrorLabelingClient<'c, '_> {
     }
 
     pub(crate) fn failed(self, source: SqlError) -> QueryError {
+        self.client.forget();
         let operation = self.operation;
         match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {
             // These are `undefined_table` and `invalid_schema_name`.

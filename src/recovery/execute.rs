@@ -120,7 +120,7 @@ impl Recovery<'_> {
         let (mut publisher, mut reader) = self.open(plan, Some(self.outbox)).await?;
         publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?).await?;
         // That step may have completed the schema of an earlier release.
-        self.schema.set(Schema::read(&self.control).await?);
+        self.schema.set(Schema::of(&self.control).await?);
         let mut progress = self.stored_progress(&plan.database).await?;
         // A relay has done this before it took the lock.
         if self.kind.relay().is_none() {

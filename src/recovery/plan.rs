@@ -369,7 +369,7 @@ impl Recovery<'_> {
                 || fingerprint::has_same_only_entry(&checkpoint.fingerprint, &database.fingerprint)
                 || fingerprint::names(&checkpoint.fingerprint, facts.oid));
         }
-        let watches = Watches::read_with(&self.control, database.schema, table).await?;
+        let watches = Watches::read(&self.control, table).await?;
         let slot_start = Moment { transaction: horizon.cast_signed(), ..watches.now };
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
             || !joining::has_history(&self.control, facts, &columns::mapping(table, facts)?).await?)

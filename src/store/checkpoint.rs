@@ -285,7 +285,7 @@ pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, Que
 
 /// Deletes the checkpoint during a teardown. Returns false if there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
-    if Schema::read(client).await?.has_table_lists {
+    if Schema::of(client).await?.has_table_lists {
         execute(client, statement!(table_list, forget), &[&slot]).await?;
     }
     execute(client, statement!(checkpoint, end), &[&slot]).await

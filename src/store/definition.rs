@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Client;
 
 use super::interval;
 use super::shard_layout::{self, ShardState};
@@ -19,8 +18,8 @@ use crate::config::{
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, FieldReader, Mapping};
 use crate::names::TableName;
-use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, Params, QueryError};
+use crate::postgres::{Client, ErrorKind};
 use crate::stored_state::{ReceiptAccess, Schema};
 
 mod joined;
@@ -154,10 +153,7 @@ pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox
 
 /// Returns one table, completed with its stored definition.
 pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
-    complete_table(client, Schema::read(client).await?, table).await
-}
-
-async fn complete_table(client: &Client, schema: Schema, table: &Table) -> Result<Table, QueryError> {
+    let schema = Schema::of(client).await?;
     let mut table = table.clone();
     let Ok(name) = TableName::parse(&table.own.name) else { return Ok(table) };
     let lookup = catalog::table(client, &name).await?;
@@ -271,7 +267,7 @@ pub(crate) async fn store(
 ) -> Result<Option<Diagnosis>, QueryError> {
     let relation = facts.relation();
     let Ok(mapping) = Mapping::resolve(&relation, &table.own.columns, table.own.preset) else { return Ok(None) };
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     if schema.receipts != ReceiptAccess::Writable {
         return Ok(None);
     }

@@ -4,11 +4,10 @@
 //! The list lets the horizon cover the rows that such a release published without receipts. It is left unchanged, so
 //! that it also covers the rows that this release publishes after a rollback.
 
-use tokio_postgres::Client;
-
 use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::stored_state::Schema;

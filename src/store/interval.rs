@@ -5,13 +5,13 @@
 //! that marks or deletes rows reads it in its own snapshot, together with the horizon.
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Client;
 
 use super::earlier_rows::{self, RowHashExpression};
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::config::{Settings, Table};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::stored_state::Schema;
@@ -72,7 +72,7 @@ pub(crate) async fn read(
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     let Some((first, number)) = stored(client, schema, outbox_name, facts.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
@@ -163,7 +163,7 @@ async fn set(
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];
     let mut statements = vec![statement!(interval, set)];
-    if Schema::read(client).await?.has_identities {
+    if Schema::of(client).await?.has_identities {
         statements.push(statement!(interval, set_column));
     }
     // A batch is one transaction.
@@ -201,7 +201,7 @@ pub(super) async fn adopt(
 /// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
 /// needs no privileges if there is no interval, so it can be part of any transaction.
 pub(crate) async fn end(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     if schema.has_intervals
         && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox_name, &table_oid]).await?
     {

@@ -74,7 +74,7 @@ pub(crate) async fn note(client: &Client, settings: &Settings, table: &TableFact
 
 /// Returns the new tables of all outboxes in the database.
 pub(crate) async fn all(client: &Client) -> Result<Vec<NewTable>, QueryError> {
-    if !Schema::read(client).await?.has_table_lists {
+    if !Schema::of(client).await?.has_table_lists {
         return Ok(Vec::new());
     }
     match query::read(client, WHAT).all::<Json<NewTable>>(statement!(new_tables, read), &[]).await {

@@ -1,12 +1,12 @@
 //! Reads and writes `walpost.parked_messages`. [`super::parked_queues`] decides what is parked.
 
 use bytes::Bytes;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
 
 use crate::message::identity::RowIdentity;
 use crate::message::router::Header;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
-use crate::postgres::{QueryError, SqlError};
+use crate::postgres::{Client, QueryError, SqlError};
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };

@@ -1,9 +1,7 @@
 //! Summarizes the parked messages for an operator. Each function reads all of them once, and changes nothing.
 
-use tokio_postgres::Client;
-
 use super::parked::ParkedMessageSummary;
-use crate::postgres::{QueryError, query};
+use crate::postgres::{Client, QueryError, query};
 
 const WHAT: &str = "walpost.parked_messages";
 /// The parking reason if a topic rejects every record. The others are in `PoisonReason` and `kafka::refusal`.

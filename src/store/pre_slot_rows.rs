@@ -1,12 +1,11 @@
 //! `walpost.backlogs` records which rows were in a table before its slot was created. The slot never sends these rows.
 //! If a polling relay marks the rows that it publishes, the unmarked ones reach Kafka only through `walpost backfill`.
 
-use tokio_postgres::Client;
-
 use crate::catalog::{TableFacts, checkpoint};
 use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::stored_state::Schema;
 
@@ -146,7 +145,7 @@ pub(crate) async fn read(
     slot: &str,
     table_oid: u32,
 ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
-    if !Schema::read(client).await?.has_pre_slot_rows {
+    if !Schema::of(client).await?.has_pre_slot_rows {
         return Ok(None);
     }
     Ok(query::read(client, WHAT)
@@ -174,7 +173,7 @@ pub(crate) async fn note(
 
 /// Removes the entry after a backfill or a teardown.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
-    if Schema::read(client).await?.has_pre_slot_rows {
+    if Schema::of(client).await?.has_pre_slot_rows {
         query::write(client, WHAT).execute(statement!(pre_slot_rows, forget), &[&slot]).await?;
     }
     Ok(())

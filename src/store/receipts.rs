@@ -8,7 +8,6 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
-use tokio_postgres::Client;
 
 use super::interval;
 use super::parked::RetryBatchResults;
@@ -18,8 +17,8 @@ use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{IdentityColumns, KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
-use crate::postgres::grants_command;
 use crate::postgres::query::{self, Params, QueryError};
+use crate::postgres::{Client, grants_command};
 use crate::sql::fill;
 pub use crate::stored_state::ReceiptAccess;
 use crate::stored_state::Schema;
@@ -33,15 +32,10 @@ const QUEUED_MAX: usize = 250_000;
 /// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
 
-/// Returns the role's current access, which a `GRANT` or `walpost setup` may change while a relay runs.
-pub(crate) async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
-    Ok(Schema::read(client).await?.receipts)
-}
-
 /// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
 /// replica would receive them.
 pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> Result<ReceiptAccess, QueryError> {
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     let found = schema.receipts;
     if found != ReceiptAccess::Missing {
         if schema.has_additions {
@@ -64,14 +58,14 @@ pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> R
     if let Err(error) = query::to(client, "create", WHAT).batch(&create).await {
         tracing::debug!(error = error.text(), "could not add the missing tables to the schema walpost");
     }
-    access(client).await
+    Ok(Schema::of(client).await?.receipts)
 }
 
 /// Completes a statement that stores identities. A schema of an earlier release has no column for them, and its entries
 /// then protect every row with their message id.
 pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<String, QueryError> {
     let value = format!(", {}", statement!(receipts, identity_value));
-    let [column, value] = if Schema::read(client).await?.has_identities { [", row_identity", &value] } else { [""; 2] };
+    let [column, value] = if Schema::of(client).await?.has_identities { [", row_identity", &value] } else { [""; 2] };
     Ok(fill(statement, &[("identity_column", column), ("identity_value", value)]))
 }
 

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tokio_postgres::Client;
 
 use crate::catalog::TableFacts;
 use crate::catalog::fingerprint;
@@ -12,7 +11,7 @@ use crate::catalog::setup_plan::{
     SetupObjectKind, SetupStep, WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry,
 };
 use crate::names::quote_ident;
-use crate::postgres::{Transaction, query};
+use crate::postgres::{Client, Transaction, query};
 use crate::sql::fill;
 
 /// A step that cannot get its locks is repeated, with pauses in which the application's writes proceed.

@@ -17,11 +17,7 @@ pub(crate) fn is_stranger(gap: &Gap, outbox: &Outbox) -> bool {
 }
 
 pub(crate) async fn list(client: &Client, outbox: &Outbox) -> Result<Vec<Gap>, QueryError> {
-    list_with(client, Schema::read(client).await?, outbox).await
-}
-
-async fn list_with(client: &Client, schema: Schema, outbox: &Outbox) -> Result<Vec<Gap>, QueryError> {
-    if !schema.allows_gaps {
+    if !Schema::of(client).await?.allows_gaps {
         return Ok(Vec::new());
     }
     let mut strangers = gaps::list(client, &outbox.postgres.slot).await?;
@@ -31,8 +27,8 @@ async fn list_with(client: &Client, schema: Schema, outbox: &Outbox) -> Result<V
 
 /// Says what to do about each stranger. One that has become the only table is released, because that change has taken
 /// a recovery or an accepted gap, which has dealt with its earlier rows.
-pub(crate) async fn review(client: &Client, schema: Schema, outbox: &Outbox) -> Result<(), QueryError> {
-    for gap in list_with(client, schema, outbox).await? {
+pub(crate) async fn review(client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
+    for gap in list(client, outbox).await? {
         if gap.details.table_oid == catalog::recorded_table(client, outbox).await?.oid {
             gap.close(client).await?;
             continue;

@@ -60,10 +60,7 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<Watches, QueryError> {
-        Watches::read_with(client, Schema::read(client).await?, settings).await
-    }
-
-    pub(crate) async fn read_with(client: &Client, schema: Schema, settings: &Settings) -> Result<Watches, QueryError> {
+        let schema = Schema::of(client).await?;
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&settings.postgres.publication]).await?;
@@ -199,7 +196,7 @@ async fn write_watches(
     replaced: &[String],
 ) -> Result<(), QueryError> {
     // `setup` reads the watches before it creates the schema.
-    if Schema::read(client).await?.has_table_lists {
+    if Schema::of(client).await?.has_table_lists {
         let params: Params<'_> =
             &[&settings.postgres.outbox_name(), &serde_json::json!(watches).to_string(), &replaced];
         query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
@@ -215,7 +212,7 @@ pub(crate) async fn follow(
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     while let Some(change) = members::harmless_change(client, version, schema, outbox, first, joining).await? {
         // A single table has no stored members until its publication has others.
         let needs_members = outbox.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
@@ -255,7 +252,7 @@ pub(crate) async fn leave_rows(
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
 pub(crate) async fn undecided(client: &Client, settings: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
-    if !Schema::read(client).await?.has_table_lists {
+    if !Schema::of(client).await?.has_table_lists {
         return Ok(Vec::new());
     }
     query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox_name()]).await

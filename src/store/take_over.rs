@@ -116,7 +116,7 @@ pub(crate) async fn read(client: &Client, outbox_name: &str, system_identifier: 
 }
 
 async fn read_any(client: &Client, outbox_name: &str) -> Result<Option<TakeOver>, QueryError> {
-    if !Schema::read(client).await?.has_take_overs {
+    if !Schema::of(client).await?.has_take_overs {
         return Ok(None);
     }
     query::read(client, WHAT).json(statement!(take_over, read), &[&outbox_name]).await
@@ -136,7 +136,7 @@ pub(crate) async fn abandon(client: &Client, outbox_name: &str) -> Result<Vec<St
 
 /// Removes the record during a teardown.
 pub(crate) async fn forget(client: &Client, outbox_name: &str) -> Result<(), QueryError> {
-    if Schema::read(client).await?.has_take_overs {
+    if Schema::of(client).await?.has_take_overs {
         query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox_name]).await?;
     }
     Ok(())

@@ -32,13 +32,11 @@ pub enum ReceiptAccess {
 }
 
 /// The capabilities of the schema, for the role that has read them. A schema that does not exist has none.
-///
-/// A session takes this value from its `Inspection`, and passes it down. Only code that can run before and after a
-/// `walpost setup`, such as the polls of a running relay, reads it again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Schema {
     pub has_parked_messages: bool,
-    /// The table of shards is created when an outbox is first sharded, which can happen while a relay runs.
+    /// The table of shards is created when an outbox is first sharded, which can happen while a relay runs. This
+    /// capability must therefore come from [`Schema::read`].
     pub has_shards: bool,
     pub has_intervals: bool,
     /// Only release 0.1.0 has created `walpost.earlier_rows`.
@@ -73,7 +71,16 @@ struct OwnTable {
 }
 
 impl Schema {
-    /// Reads only the system catalogs, so it needs no privileges and waits for no lock.
+    /// Returns the capabilities that this connection has read. It reads them again only while `walpost setup` or a
+    /// `GRANT` can still add one, and after a statement has failed.
+    pub async fn of(client: &Client) -> Result<Schema, QueryError> {
+        match client.remembered::<Schema>() {
+            Some(schema) if schema.is_complete && schema.allows_gaps => Ok(schema),
+            _ => Schema::read(client).await,
+        }
+    }
+
+    /// Reads the capabilities anew. It queries only the system catalogs, so it needs no privileges and waits for no lock.
     pub async fn read(client: &Client) -> Result<Schema, QueryError> {
         let catalogs = query::read(client, "the tables of schema walpost");
         let rows = catalogs.all(statement!(schema, tables), &[&TABLES, &COLUMNS]).await?;
@@ -84,10 +91,12 @@ impl Schema {
             is_writable,
             columns,
         };
-        Ok(Schema::of(&Vec::from_iter(rows.into_iter().map(table))))
+        let schema = Schema::from_tables(&Vec::from_iter(rows.into_iter().map(table)));
+        client.remember(schema);
+        Ok(schema)
     }
 
-    fn of(tables: &[OwnTable]) -> Schema {
+    fn from_tables(tables: &[OwnTable]) -> Schema {
         let find = |name: &str| tables.iter().find(|table| table.name == name);
         let visible = |name: &str| find(name).filter(|table| table.is_visible);
         let has_table = |name: &str| visible(name).is_some();
@@ -172,7 +181,7 @@ mod tests {
             ..format_4
         };
         for (format, expected) in [("format_2", format_2), ("format_4", format_4), ("format_6", format_6)] {
-            let found = Schema::of(&tables_of(format));
+            let found = Schema::from_tables(&tables_of(format));
             assert_eq!(Schema { has_additions: false, is_complete: false, ..found }, expected, "{format}");
         }
     }
@@ -180,11 +189,11 @@ mod tests {
     #[test]
     fn only_the_latest_format_is_complete() {
         let completeness = ["format_2", "format_4", "format_6"].map(|format| {
-            let schema = Schema::of(&tables_of(format));
+            let schema = Schema::from_tables(&tables_of(format));
             (schema.has_additions, schema.is_complete)
         });
         assert_eq!(completeness, [(false, false), (false, false), (true, true)]);
-        assert_eq!(Schema::of(&[]), Schema::default());
+        assert_eq!(Schema::from_tables(&[]), Schema::default());
     }
 
     #[test]
@@ -193,7 +202,7 @@ mod tests {
             let mut tables = tables_of("format_6");
             let table = tables.iter_mut().find(|table| table.name == name).unwrap();
             (table.may_insert, table.is_writable) = (false, false);
-            let schema = Schema::of(&tables);
+            let schema = Schema::from_tables(&tables);
             (schema.allows_gaps, schema.receipts)
         };
         assert_eq!(without("parked_messages"), (false, ReceiptAccess::Writable));

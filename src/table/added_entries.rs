@@ -39,7 +39,7 @@ pub(crate) async fn accept_unless_streaming(
     acceptor: Acceptor,
 ) -> Result<(), QueryError> {
     let name = &outbox.postgres.slot;
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     let is_in_use = async || -> Result<bool, QueryError> {
         Ok(slot::facts(client, name).await?.is_some_and(|slot| slot.active)
             || leader::is_slot_reserved(client, name).await.unwrap_or(false))
@@ -79,7 +79,7 @@ async fn compare(
 /// Updates the checkpoint for the added tables, and for those that the settings have named late. Returns false if there
 /// are none, or if the publication has also changed in a way that can have cost rows. The caller must hold the slot.
 pub(crate) async fn accept(client: &Client, version: u32, outbox: &Outbox) -> Result<bool, QueryError> {
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     let Some((first, change)) = compare(client, version, schema, outbox).await? else { return Ok(false) };
     accept_change(client, version, schema, outbox, &first, &change, &change.named_late()).await
 }

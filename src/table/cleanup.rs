@@ -6,8 +6,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use tokio_postgres::Client;
-
 use super::creation_time::{self, Readings};
 use super::evidence::{HorizonEvidence, InspectedOutbox};
 use super::unsent::UnsentKind;
@@ -16,8 +14,8 @@ use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::MARK;
-use crate::postgres::Transaction;
 use crate::postgres::query::{self, Params, QueryError};
+use crate::postgres::{Client, Transaction};
 use crate::sql::fill;
 use crate::units::counted;
 

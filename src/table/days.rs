@@ -3,8 +3,6 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use tokio_postgres::Client;
-
 use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
 use super::partitions::{self, KeptPartition, Obstacle, PrunedPartitions};
@@ -12,8 +10,8 @@ use crate::catalog::setup_plan::day_routines::{self, DAYS_AHEAD, DayFunction};
 use crate::catalog::{RelationKind, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_literal;
-use crate::postgres::grants_command;
 use crate::postgres::query::{self, QueryError};
+use crate::postgres::{Client, grants_command};
 use crate::sql::fill;
 use crate::units::utc;
 

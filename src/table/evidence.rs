@@ -10,8 +10,6 @@
 
 use std::sync::Arc;
 
-use tokio_postgres::Client;
-
 use super::recovery;
 use super::unsent::UnsentKind;
 use crate::catalog::row_filter::RowFilter;
@@ -21,6 +19,7 @@ use crate::message::identity::IdentityColumns;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;

@@ -22,7 +22,8 @@ use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::{COMPARABLE, SettledSnapshot};
 use crate::store::interval::integer_id;
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::receipts::ReceiptAccess;
+use crate::stored_state::Schema;
 use crate::units::human_bytes;
 
 /// A smaller table is read so quickly that it needs no shortcut.
@@ -105,7 +106,7 @@ impl TrustedColumn {
     ) -> Result<Option<TrustedColumn>, QueryError> {
         let table = &watch.table;
         let Some(column) = InsertedBy::read(client, table).await? else { return Ok(None) };
-        if receipts::access(client).await? != ReceiptAccess::Writable
+        if Schema::of(client).await?.receipts != ReceiptAccess::Writable
             || column.has_false_values(client, settings, table).await?
         {
             return Ok(None);
@@ -218,7 +219,7 @@ pub(super) async fn is_doubtful(
     mapping: &Mapping,
 ) -> Result<Option<String>, QueryError> {
     let Some(column) = InsertedBy::read(client, table).await? else { return Ok(None) };
-    if receipts::access(client).await? == ReceiptAccess::Missing {
+    if Schema::of(client).await?.receipts == ReceiptAccess::Missing {
         return Ok(None);
     }
     let id = integer_id(table, mapping).unwrap_or_else(|| "NULL".to_owned());
@@ -243,7 +244,7 @@ pub(crate) async fn full_scan(
     let column = InsertedBy::read(client, table).await?;
     let mut distrusted = None;
     if let Some(column) = &column {
-        if receipts::access(client).await? == ReceiptAccess::Writable
+        if Schema::of(client).await?.receipts == ReceiptAccess::Writable
             && column.has_false_values(client, settings, table).await?
         {
             distrusted = Some(column.sql());

@@ -236,7 +236,7 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
     let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
     if !owns_table
         || publication.as_ref().is_some_and(|publication| !publication.owned)
-        || !Schema::read(client).await?.has_table_lists
+        || !Schema::of(client).await?.has_table_lists
     {
         return Err(JoinError::NotPermitted(Diagnosis::new(
             "only an owner can add a table to the publication",

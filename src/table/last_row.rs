@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Client;
 
 use super::cleanup::CleanupMode;
 use super::evidence::created_at;
@@ -20,6 +19,7 @@ use crate::config::{AfterPublish, Table};
 use crate::message::identity::{IdentityColumns, RowKey};
 use crate::names::quote_ident;
 use crate::pgoutput::oid::{INTEGERS, UUID};
+use crate::postgres::Client;
 use crate::postgres::query::{self, FromRow, Params, QueryError};
 use crate::sql::fill;
 use crate::store::pre_slot_rows;
@@ -246,7 +246,7 @@ impl LastRowWatch {
 
 /// Reads the last row of each of a slot's tables. The result is empty if the schema cannot hold them.
 async fn stored(client: &Client, tables: &[LastRowWatch]) -> Result<Vec<Option<LastRow>>, QueryError> {
-    if tables.is_empty() || !Schema::read(client).await?.has_notes {
+    if tables.is_empty() || !Schema::of(client).await?.has_notes {
         return Ok(Vec::new());
     }
     let oids = Vec::from_iter(tables.iter().map(|watch| watch.table.oid));

@@ -2,13 +2,12 @@
 
 use std::collections::HashSet;
 
-use tokio_postgres::Client;
-
 use super::evidence::InspectedOutbox;
 use crate::catalog::{RelationKind, TableFacts};
 use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::store::interval::integer_id;
 

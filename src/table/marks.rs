@@ -1,10 +1,9 @@
 //! Reads the marks that a polling relay sets in the outbox, such as `published_at`, for `walpost tail --compare`.
 
-use tokio_postgres::Client;
-
 use super::evidence::created_at;
 use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
+use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;

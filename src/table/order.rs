@@ -1,8 +1,6 @@
 //! Chooses the order in which rows are published from the table. The table does not record the order of commits, so
 //! this picks the best substitute: a sequence, a timestamp or the transaction id.
 
-use tokio_postgres::Client;
-
 use super::evidence::created_at;
 use super::recovery::{BY_AGE, StreamedColumn};
 use crate::catalog::TableFacts;
@@ -11,6 +9,7 @@ use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_ident;
 use crate::pgoutput::oid::INTEGERS;
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 

@@ -5,15 +5,13 @@
 
 use std::fmt;
 
-use tokio_postgres::Client;
-
 use super::cleanup::Cleaner;
 use super::evidence::HorizonEvidence;
 use crate::catalog::setup_plan::WAIT_FOR_VACUUM;
 use crate::catalog::{self, RowAccessKind, TableFacts};
 use crate::config::Outbox;
-use crate::postgres::Transaction;
 use crate::postgres::query::{self, Params, QueryError};
+use crate::postgres::{Client, Transaction};
 
 /// The reasons why an old partition keeps its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,14 +8,14 @@
 
 use std::collections::HashSet;
 
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
 
 use super::cleanup::{BY_INDEX, Cleaner, CleanupMode};
 use super::evidence::InspectedOutbox;
 use super::lookup;
 use crate::catalog::{self, RowAccessKind};
-use crate::postgres::SqlError;
 use crate::postgres::query::{self, FromRow, Param, Params, QueryError};
+use crate::postgres::{Client, SqlError};
 use crate::sql::fill;
 use crate::store::receipts::{BATCH_ROWS, ReceiptAccess};
 

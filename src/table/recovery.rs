@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use tokio_postgres::Client;
 
 use crate::catalog::slot::SlotHolder;
 use crate::catalog::{self, DatabaseIdentity, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
 use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
+use crate::postgres::Client;
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::{COMPARABLE, Checkpoint, HoldingCommand, LastHolderState, NewEpochValues, execute};

@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use tokio_postgres::Client;
-
 use super::creation_time::Readings;
 use super::criteria::{CriteriaError, RowCriteria, RowIds};
 use super::evidence::InspectedOutbox;
@@ -17,6 +15,7 @@ use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::Relation;
+use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;

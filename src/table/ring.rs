@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio_postgres::Client;
 
 use super::cleanup::{BY_INDEX, Cleaner, CleanupMode, CleanupUnsupported};
 use super::creation_time;
@@ -17,6 +16,7 @@ use crate::catalog::setup_plan::ring::POSITIONS;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
+use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;
@@ -255,7 +255,7 @@ impl Ring {
         let table = &cleaner.outbox.table;
         let name = &partition.name;
         let query = query::to(client, "empty", name);
-        let has_last_rows = Schema::read(client).await?.has_notes;
+        let has_last_rows = Schema::of(client).await?.has_notes;
         let transaction = partitions::begin(client, table, name).await?;
         // Another process may have emptied the partition, and turned to it.
         if partition.receives(self.read_position(client).await?) {

@@ -5,10 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use tokio_postgres::Client;
-
 use super::cleanup::{Cleaner, CleanupMode};
 use super::evidence::HorizonEvidence;
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::store::interval::integer_id;
 use crate::store::receipts::BATCH_ROWS;

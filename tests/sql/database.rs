@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Config, NoTls};
+use tokio_postgres::{Config, NoTls};
 use walpost::catalog::slot;
 use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
 use walpost::commands::Console;
@@ -13,6 +13,7 @@ use walpost::commands::teardown::TeardownArgs;
 use walpost::config::{Outbox, Secret, SecretSource, Settings};
 use walpost::failure::Failure;
 use walpost::names::TableName;
+use walpost::postgres::Client;
 use walpost::store::checkpoint::{self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
@@ -31,7 +32,7 @@ pub fn server_config() -> Config {
 pub async fn connect(config: &Config) -> Client {
     let (client, connection) = config.connect(NoTls).await.expect("the test server answers");
     tokio::spawn(connection);
-    client
+    Client::from(client)
 }
 
 /// A Postgres database that belongs to one test, with a superuser connection and the name of the test's replication

@@ -19,6 +19,7 @@ mod recovery;
 mod replay;
 mod ring;
 mod scheduled;
+mod schema;
 mod setup;
 mod shards;
 mod slot;

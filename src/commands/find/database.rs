@@ -26,7 +26,8 @@ use crate::status::LeaderStatus;
 use crate::store::leader;
 use crate::store::notes::{self, Note};
 use crate::store::parked_overview::ROUTE;
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::receipts::ReceiptAccess;
+use crate::stored_state::Schema;
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::table::evidence::created_at;
@@ -258,7 +259,7 @@ impl Findings {
                 });
             }
         }
-        if receipts::access(session).await? == ReceiptAccess::Missing {
+        if Schema::of(session).await?.receipts == ReceiptAccess::Missing {
             return Ok(());
         }
         for event in

@@ -226,7 +226,7 @@ impl Preparation {
         if self.sets_up {
             self.set_up(session).await?;
         }
-        if !development::note(session, Schema::read(session).await?, outbox).await? {
+        if !development::note(session, Schema::of(session).await?, outbox).await? {
             self.sets_up = true;
             return refuse("--dev needs the schema walpost", "connect as the owner of the database");
         }

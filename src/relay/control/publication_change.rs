@@ -47,7 +47,7 @@ pub(super) async fn harmless_reason(
     recorded: &StoredFingerprint,
     now: &str,
 ) -> Option<String> {
-    let has_new_owner = async { owner::has_changed(session, Schema::read(session).await?, outbox).await };
+    let has_new_owner = async { owner::has_changed(session, Schema::of(session).await?, outbox).await };
     if within(has_new_owner).await.unwrap_or(false) {
         return Some("the publication has a new owner".to_owned());
     }

@@ -60,7 +60,7 @@ impl RecoveryNoteWriter {
     /// Notes that this relay is streaming, unless that is already done, and stores these last rows.
     pub(super) async fn write(&mut self, client: &Client, settled: &SettledRows) -> Result<(), QueryError> {
         if let Some(note) = &self.unwritten {
-            self.schema = Schema::read(client).await?;
+            self.schema = Schema::of(client).await?;
             if !notes::write(client, self.schema, &self.slot, RecoveryNote::KEY, note).await? {
                 return Ok(());
             }

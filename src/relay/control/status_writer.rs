@@ -39,7 +39,7 @@ impl StatusWriter {
         if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
             return Ok(());
         }
-        if self.lacks_column && !Schema::read(client).await?.has_leader_status {
+        if self.lacks_column && !Schema::of(client).await?.has_leader_status {
             return Ok(());
         }
         match leader::write(client, slot, &self.holder, &report).await {

@@ -148,11 +148,11 @@ impl SessionStarter {
         let (outbox, schema) = (&self.outbox, inspection.schema);
         owner::remember(control, schema, outbox).await?;
         development::note(control, schema, outbox).await?;
-        Watches::read_with(control, schema, outbox).await?.store(control, outbox, true).await?;
+        Watches::read(control, outbox).await?.store(control, outbox, true).await?;
         if inspection.checkpoint.is_none() {
             table_list::follow(control, inspection.version, outbox, &inspection.recorded, &[]).await?;
         }
-        stranger_tables::review(control, schema, outbox).await
+        stranger_tables::review(control, outbox).await
     }
 
     /// Assembles the components that the control connection drives.

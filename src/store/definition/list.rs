@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::settings::DefinitionRow;
-use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, complete_table};
+use super::{DefinitionWriter, IS_JSON, StoredTableDefinition, WHAT, apply_to_table};
 use crate::catalog::members::{self, SurveyedTable};
 use crate::catalog::{self, InspectedTable, columns};
 use crate::config::{ListedTable, Outbox, Settings, StoredColumnFacts, TABLES_MAX, TableList, TableOrigin, TableState};
@@ -50,8 +50,8 @@ pub(crate) async fn refresh(client: &Client, outbox: &Outbox) -> Result<Option<O
 
 async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
     let Some((digest, found)) = members::survey(client, outbox, &known.digest).await? else { return Ok(None) };
-    let schema = Schema::read(client).await?;
-    let watches = Watches::read_with(client, schema, outbox).await?;
+    let schema = Schema::of(client).await?;
+    let watches = Watches::read(client, outbox).await?;
     let list = &outbox.list;
     if watches.last_run.is_none() && found.iter().filter(|table| table.entry.is_some()).count() > TABLES_MAX {
         return Err(QueryError::TooManyTables);
@@ -75,7 +75,7 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
         let definition = by_oid.get(&table.oid);
         let has_past = !completed.is_pattern_match() || stored.contains_key(&completed.own.name);
         if completed.own.connect.is_used() || definition.is_none() && has_past {
-            completed = complete_table(client, schema, &completed).await?;
+            completed = apply_to_table(client, &completed).await?;
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
             completed.own.columns.stored =
@@ -158,7 +158,7 @@ pub(crate) async fn store_all(
     let stored = if oids.is_empty() {
         Definitions::new()
     } else {
-        read(client, Schema::read(client).await?, outbox, &[], &oids).await?
+        read(client, Schema::of(client).await?, outbox, &[], &oids).await?
     };
     for InspectedTable { table, facts, .. } in tables {
         let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Client;
 
 use super::{DefinitionWriter, ProgressWhenCheckFailed, StoredTableDefinition, WHAT};
 use crate::catalog;
@@ -11,9 +10,9 @@ use crate::config::{Outbox, RecordSettings, SettingDifference, Settings, Setting
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::TableName;
-use crate::postgres::ErrorKind;
 use crate::postgres::query::{self, Json, QueryError};
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::postgres::{Client, ErrorKind};
+use crate::store::receipts::ReceiptAccess;
 use crate::stored_state::Schema;
 
 /// The stored settings of an outbox.
@@ -43,7 +42,7 @@ pub(crate) async fn store_settings(
     // A relay of an earlier release may be running with settings that this process was not given.
     let is_telling = by_backfill || !own.own.is_default();
     if !by_relay && !is_telling && !outbox.kind().tables_can_change()
-        || receipts::access(client).await? != ReceiptAccess::Writable
+        || Schema::of(client).await?.receipts != ReceiptAccess::Writable
     {
         return Ok(());
     }
@@ -109,7 +108,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
         return Ok(settings);
     }
     Arc::make_mut(&mut settings.record_settings).comparison = Some(SettingsComparison::default());
-    if !Schema::read(client).await?.has_definitions {
+    if !Schema::of(client).await?.has_definitions {
         return Ok(settings);
     }
     let definitions = query::read(client, WHAT);

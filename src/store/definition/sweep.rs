@@ -2,11 +2,11 @@
 //! read them again. The position only saves work, and is no evidence.
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Client;
 
 use super::WHAT;
 use crate::catalog::TableFacts;
 use crate::config::{AfterPublish, Table};
+use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::stored_state::Schema;
 
@@ -32,7 +32,7 @@ impl FinishedSweep {
 
 /// Returns the id up to which the table has been swept with these settings.
 pub(crate) async fn swept_to(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<i64>, QueryError> {
-    let schema = Schema::read(client).await?;
+    let schema = Schema::of(client).await?;
     let stored = super::read(client, schema, table, Some(facts)).await?.filter(|(oid, _)| *oid == facts.oid);
     Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(table)).map(|sweep| sweep.last_id))
 }

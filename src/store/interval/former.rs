@@ -4,9 +4,8 @@
 //! that id on that were written before that horizon, and never a later row. It is stored in the table's definition, and
 //! is tied to the interval that follows it. Any release that ends that interval therefore ends this evidence too.
 
-use tokio_postgres::Client;
-
 use super::of_table;
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;

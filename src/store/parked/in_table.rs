@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use tokio_postgres::Client;
 
 use super::ActionableMessage;
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::decoder::BYTEA_OID;
-use crate::postgres::{QueryError, grants_command, query};
+use crate::postgres::{Client, QueryError, grants_command, query};
 use crate::sql::fill;
 use crate::store::parked_queues::ParkedRow;
 use crate::store::parked_queues::reference::{self, ValueReference};

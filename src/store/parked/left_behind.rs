@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use tokio_postgres::Client;
-
 use super::outbox_rows::{MappedOutbox, column_value, common_result};
 use super::{ParkedStore, read, write};
 use crate::config::Outbox;
@@ -14,12 +12,14 @@ use crate::message::router::Router;
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
 use crate::pgoutput::decoder::BYTEA_OID;
+use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::parked_queues::reroute;
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::receipts::ReceiptAccess;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::shards::{self, is_slot_of};
+use crate::stored_state::Schema;
 use crate::units::counted;
 
 /// A slot that has parked messages but no checkpoint, because it was torn down or replaced.
@@ -84,7 +84,7 @@ pub(crate) async fn hand_on(client: &Client, outbox: &Outbox, outbox_name: &str,
         }
         moves.entry(slots[shards::index_of(hash.unwrap_or(0), slots.len())]).or_default().extend(ids);
     }
-    let has_receipts = receipts::access(client).await? == ReceiptAccess::Writable;
+    let has_receipts = Schema::of(client).await?.receipts == ReceiptAccess::Writable;
     let table = write(client);
     let transaction = table.begin(statement!(parked_moves, lock)).await?;
     for (to, ids) in &moves {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
 
 use super::misrouted::TopicCorrection;
 use super::{
@@ -16,7 +16,7 @@ use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::{Params, typed};
-use crate::postgres::{QueryError, SqlError};
+use crate::postgres::{Client, QueryError, SqlError};
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkedRow, StreamPosition, reroute};
 use crate::units::Lsn;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
 
 use super::outbox_rows::{MappedOutbox, RowsByMessageId, result_for};
 use super::{BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, read, write};
@@ -12,7 +12,7 @@ use crate::message::router::{Router, check_topic_name};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::{FromRow, Params};
-use crate::postgres::{QueryError, SqlError};
+use crate::postgres::{Client, QueryError, SqlError};
 use crate::store::parked_queues::{ParkedRow, SourceRow, reroute};
 use crate::units::counted;
 

@@ -3,14 +3,13 @@
 
 use std::collections::HashMap;
 
-use tokio_postgres::Client;
-
 use crate::catalog::{self, TableFacts, columns};
 use crate::config::{Converter, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::plain_key;
 use crate::names::TableName;
+use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
 

@@ -6,14 +6,14 @@
 use std::collections::HashMap;
 
 use openssl::sha::Sha256;
-use tokio_postgres::Client;
 
 use crate::message::identity::RowIdentity;
-use crate::postgres::QueryError;
 use crate::postgres::query::Json;
+use crate::postgres::{Client, QueryError};
 use crate::store::gaps::Gap;
 use crate::store::parked_queues::OrderingScope;
-use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::receipts::ReceiptAccess;
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 /// The parked messages of some slots, by their message ids.
@@ -71,7 +71,7 @@ impl ParkedRows {
         from: Lsn,
     ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        let has_receipts = receipts::access(client).await? == ReceiptAccess::Writable;
+        let has_receipts = Schema::of(client).await?.receipts == ReceiptAccess::Writable;
         let receipt = if has_receipts { statement!(parked, missing_receipt) } else { "NULL::text" };
         let statement = statement!(parked, contents).replace("missing_receipt", receipt);
         let messages = super::read(client).all(&statement, &[&slots, &topic, &from]).await?;

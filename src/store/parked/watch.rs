@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
 
 use super::{
     ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BY_INDEX, ParkedAction, ParkedStore, RetryBatchResults, in_table,
     position, read, within_scan,
 };
 use crate::postgres::query::{FromRow, Params, within};
-use crate::postgres::{QueryError, SqlError};
+use crate::postgres::{Client, QueryError, SqlError};
 use crate::sql::fill;
 use crate::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
 use crate::units::Lsn;
