@@ -17,7 +17,7 @@ use crate::failure::{Failure, Fallible};
 use crate::postgres::SqlSession;
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
-use crate::store::receipts::{ReceiptAccess, access};
+use crate::stored_state::{ReceiptAccess, Schema};
 use crate::table::cleanup::CleanupMode;
 use crate::table::receipts;
 
@@ -189,7 +189,7 @@ impl ScheduledTables {
                 in_turn.push(*oid);
             }
         }
-        if !watched.is_empty() && access(session).await? == ReceiptAccess::Writable {
+        if !watched.is_empty() && Schema::of(session).await?.receipts == ReceiptAccess::Writable {
             due.extend(receipts::pending(session, self.outbox.postgres.outbox_name(), &watched).await?);
         }
         if self.turn.0 == 0 && in_turn.len() >= MANY {
