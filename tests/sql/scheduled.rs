@@ -39,7 +39,7 @@ async fn schedule(database: &TestDatabase, keys: &str, copies: u32, due: &str) {
     }
 }
 
-async fn failure(client: &tokio_postgres::Client) -> String {
+async fn failure(client: &walpost::postgres::Client) -> String {
     let error = client.batch_execute(RELEASE).await.unwrap_err();
     // Postgres reports an error before it releases the locks, so a call from another session could still be skipped.
     client.batch_execute("SELECT").await.unwrap();
