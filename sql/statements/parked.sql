@@ -150,33 +150,29 @@ WHERE NOT EXISTS (
     SELECT FROM walpost.parked_messages p
     WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key OFFSET 0)
 
+-- name: summary
+-- The columns that describe the message p. A value that was left in the outbox has its size in its reference. In a user's
+-- text, the quotes would be escaped.
+p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts,
+greatest(p.value_bytes, (SELECT max(size[1]::int8) FROM regexp_matches(
+    CASE WHEN p.value IS NULL THEN p.row::text END, '"bytes": ?([0-9]{1,18})[}]', 'g') size)),
+to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
+(SELECT count(*) FROM walpost.parked_messages b
+ WHERE b.slot_name = p.slot_name AND b.topic = p.topic AND md5(b.key) = md5(p.key) AND b.key = p.key
+   AND length(b.key) > 0 AND b.state = 'waiting')
+
 -- name: list
--- Lists parked messages by id. $1 slots, $2 whether to include those that wait behind others, $3 the maximum number.
--- A value that was left in the outbox has its size in its reference. In a user's text, the quotes would be escaped.
-SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts,
-       greatest(p.value_bytes, (SELECT max(size[1]::int8) FROM regexp_matches(
-           CASE WHEN p.value IS NULL THEN p.row::text END, '"bytes": ?([0-9]{1,18})[}]', 'g') size)),
-       to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
-       extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
-       (SELECT count(*) FROM walpost.parked_messages b
-        WHERE b.slot_name = p.slot_name AND b.topic = p.topic AND md5(b.key) = md5(p.key) AND b.key = p.key
-          AND length(b.key) > 0 AND b.state = 'waiting')
-FROM walpost.parked_messages p
-WHERE p.slot_name = ANY ($1::text[]) AND ($2::bool OR p.state <> 'waiting')
+-- Lists parked messages by id. $1 slots, $2 whether to include those that wait behind others, $3 the maximum number, $4
+-- a reason whose messages are omitted, or NULL.
+SELECT summary FROM walpost.parked_messages p
+WHERE p.slot_name = ANY ($1::text[]) AND ($2::bool OR p.state <> 'waiting') AND p.reason IS DISTINCT FROM $4::text
 ORDER BY p.id
 LIMIT $3::int8
 
 -- name: show
 -- Returns one parked message with its full contents. $1 slots, $2 id.
-SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts,
-       greatest(p.value_bytes, (SELECT max(size[1]::int8) FROM regexp_matches(
-           CASE WHEN p.value IS NULL THEN p.row::text END, '"bytes": ?([0-9]{1,18})[}]', 'g') size)),
-       to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
-       extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
-       p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal,
-       (SELECT count(*) FROM walpost.parked_messages b
-        WHERE b.slot_name = p.slot_name AND b.topic = p.topic AND md5(b.key) = md5(p.key) AND b.key = p.key
-          AND length(b.key) > 0 AND b.state = 'waiting')
+SELECT summary, p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal
 FROM walpost.parked_messages p
 WHERE (p.slot_name = ANY ($1::text[])) IS TRUE AND p.id = $2::int8
 

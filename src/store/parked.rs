@@ -7,6 +7,7 @@ use crate::message::identity::RowIdentity;
 use crate::message::router::Header;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{Client, QueryError, SqlError};
+use crate::sql::fill;
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };
@@ -294,12 +295,27 @@ pub async fn list(
     all: bool,
     limit: i64,
 ) -> Result<Vec<ParkedMessageSummary>, QueryError> {
-    read(client).all(statement!(parked, list), &[&slots, &all, &limit]).await
+    list_without(client, slots, all, limit, None).await
+}
+
+/// Does the same as [`list`], but omits the messages that were parked for `reason`.
+pub(super) async fn list_without(
+    client: &Client,
+    slots: &[String],
+    all: bool,
+    limit: i64,
+    reason: Option<&str>,
+) -> Result<Vec<ParkedMessageSummary>, QueryError> {
+    read(client).all(&with_summary(statement!(parked, list)), &[&slots, &all, &limit, &reason]).await
+}
+
+fn with_summary(statement: &str) -> String {
+    fill(statement, &[("summary", statement!(parked, summary))])
 }
 
 /// Reads one parked message, or returns `None` if it does not exist.
 pub async fn show(client: &Client, slots: &[String], id: i64) -> Result<Option<ParkedDetails>, QueryError> {
-    read(client).first(statement!(parked, show), &[&slots, &id]).await
+    read(client).first(&with_summary(statement!(parked, show)), &[&slots, &id]).await
 }
 
 /// Sets `state` to `retry` or `discard` for these messages, or for all unresolved ones. Returns the ids that changed.
@@ -329,35 +345,31 @@ pub(crate) async fn remaining(client: &Client, ids: &[i64]) -> Result<Vec<Remain
 impl FromRow for ParkedDetails {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         Ok(ParkedDetails {
-            message: entry(row, unsigned(row, 17)?)?,
-            value: row.try_get(11)?,
-            headers: row.try_get(12)?,
-            row: row.try_get(13)?,
-            epoch: row.try_get(14)?,
-            position: position((row.try_get(15)?, row.try_get(16)?)),
+            message: ParkedMessageSummary::from_row(row)?,
+            value: row.try_get(12)?,
+            headers: row.try_get(13)?,
+            row: row.try_get(14)?,
+            epoch: row.try_get(15)?,
+            position: position((row.try_get(16)?, row.try_get(17)?)),
         })
     }
 }
 
 impl FromRow for ParkedMessageSummary {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
-        entry(row, unsigned(row, 11)?)
+        Ok(ParkedMessageSummary {
+            id: row.try_get(0)?,
+            state: row.try_get(1)?,
+            topic: row.try_get(2)?,
+            key: row.try_get(3)?,
+            message_id: row.try_get(4)?,
+            reason: row.try_get(5)?,
+            error: row.try_get(6)?,
+            attempts: row.try_get(7)?,
+            value_bytes: unsigned(row, 8)?,
+            parked_at: row.try_get(9)?,
+            age_seconds: row.try_get(10)?,
+            behind: unsigned(row, 11)?,
+        })
     }
-}
-
-fn entry(row: &Row, behind: u64) -> Result<ParkedMessageSummary, SqlError> {
-    Ok(ParkedMessageSummary {
-        id: row.try_get(0)?,
-        state: row.try_get(1)?,
-        topic: row.try_get(2)?,
-        key: row.try_get(3)?,
-        message_id: row.try_get(4)?,
-        reason: row.try_get(5)?,
-        error: row.try_get(6)?,
-        attempts: row.try_get(7)?,
-        value_bytes: unsigned(row, 8)?,
-        parked_at: row.try_get(9)?,
-        age_seconds: row.try_get(10)?,
-        behind,
-    })
 }

@@ -1,6 +1,6 @@
 //! Summarizes the parked messages for an operator. Each function reads all of them once, and changes nothing.
 
-use super::parked::ParkedMessageSummary;
+use super::parked::{self, ParkedMessageSummary};
 use crate::postgres::{Client, QueryError, query};
 
 const WHAT: &str = "walpost.parked_messages";
@@ -33,7 +33,7 @@ pub(crate) async fn unsendable(
     slots: &[String],
     limit: i64,
 ) -> Result<Vec<ParkedMessageSummary>, QueryError> {
-    query::read(client, WHAT).all(statement!(parked_overview, unsendable), &[&slots, &ROUTE, &limit]).await
+    parked::list_without(client, slots, false, limit, Some(ROUTE)).await
 }
 
 /// Counts the messages behind which nothing can wait, because they lack a valid topic or key.
