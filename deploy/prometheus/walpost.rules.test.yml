@@ -426,6 +426,19 @@ tests:
         exp_samples: [{labels: '{alertname="WalpostPartitionsRunOut"}', value: 1}]
       - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 35m, exp_samples: []}
 
+  - name: a ring is late for a few minutes, and later stops until it is repaired
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x40"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="ring_stalled"}', values: "1x5 0x3 1x19 0x10"}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 24m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 26m
+        exp_samples: [{labels: '{alertname="WalpostRingStalled"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 32m, exp_samples: []}
+
   - name: a polling relay returns, and later a connector
     interval: 1m
     input_series:

@@ -385,6 +385,22 @@ groups:
           runbook: docs/alerts.md#walpostpartitionsrunout
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostpartitionsrunout'
 
+      - alert: WalpostRingStalled
+        expr: >-
+          max by (cluster, namespace, job, database, slot) (
+            (walpost_warning{name="ring_stalled"} == 1)
+            * ignoring (database, slot, name, shard) group_left (database, slot) walpost_relay_info
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A ring of partitions of {{ $labels.slot }} in {{ $labels.database }} has stopped turning or emptying"
+          description: >-
+            The outbox keeps its rows for longer than configured, so it grows. Events are still being published. Run
+            `walpost status` to see the cause.
+          runbook: docs/alerts.md#walpostringstalled
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostringstalled'
+
       - alert: WalpostOldRelayRunning
         expr: >-
           max by (cluster, namespace, job, database, slot) (
