@@ -32,7 +32,7 @@ SEED ?= $(shell date +%s)
 SEED := $(SEED)
 MINUTES ?= 10
 
-.PHONY: test-slow test-all all-on-servers quick-on-servers slow-on-servers direct-producer
+.PHONY: test-slow test-all first-pass second-pass all-on-servers quick-on-servers slow-on-servers direct-producer
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1|\2/p' Makefile | awk -F'|' '{ printf "%-18s %s\n", $$1, $$2 }'
@@ -105,13 +105,18 @@ test-slow: test-deps programs ## the tests that `make test` omits, and those of 
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
 # The tests on servers leave the cores idle whenever they wait for timers or for each other, so the others run beside them.
-# The simulation has virtual time, and therefore needs only the CPU time that is left.
+# Most tests of the direct producer take turns, and the simulation uses the CPU time that they leave.
 test-all: test-deps programs ## the tests of `make test` and `make test-slow`, in less time than both
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
-	@$(submake) test-programs unit tidy
-	@scripts/side-by-side '$(submake) --keep-going all-on-servers direct-producer' \
-	  '$(submake) postgres jobs=2 && nice -n 19 $(submake) short-simulation'
+	@$(submake) test-programs
+	@$(submake) --keep-going first-pass second-pass
 	@sort -u $(WALPOST_TEST_SKIPPED)
+
+first-pass:
+	@scripts/side-by-side '$(submake) all-on-servers' '$(submake) --keep-going postgres tidy unit jobs=2'
+
+second-pass:
+	@scripts/side-by-side '$(submake) direct-producer' 'nice -n 19 $(submake) short-simulation'
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
