@@ -3,9 +3,10 @@
 use std::error::Error;
 use std::time::Instant;
 
+use super::figure::{self, Figure, Goal};
 use super::incidents::ledger::{self, Writer};
 use super::latency::percentile;
-use super::markdown::{self, number};
+use super::markdown;
 use super::meter::{now_s, peak_rss_mb, processor};
 use super::relay::Binaries;
 use super::report;
@@ -26,48 +27,9 @@ const STEADY: &str = "steady";
 const BURST: &str = "burst";
 const TOPICS: [&str; 3] = [ORDINARY, STEADY, BURST];
 
-struct Figure {
-    title: &'static str,
-    value: f64,
-    goal: Goal,
-}
-
-#[derive(Clone, Copy)]
-enum Goal {
-    None,
-    Zero,
-    Below(f64),
-}
-
-impl Figure {
-    fn new(title: &'static str, value: f64, goal: Goal) -> Figure {
-        eprintln!("bench: {title}: {}", number(value));
-        Figure { title, value, goal }
-    }
-
-    fn misses_goal(&self) -> bool {
-        match self.goal {
-            Goal::None => false,
-            Goal::Zero => self.value > 0.0,
-            Goal::Below(limit) => self.value >= limit,
-        }
-    }
-
-    fn row(&self) -> Vec<String> {
-        let verdict = if self.misses_goal() { "missed" } else { "met" };
-        let goal = match self.goal {
-            Goal::None => String::new(),
-            Goal::Zero => format!("0 ({verdict})"),
-            Goal::Below(limit) => format!("below {} ({verdict})", number(limit)),
-        };
-        vec![self.title.to_owned(), number(self.value), goal]
-    }
-}
-
 pub fn run(binaries: &Binaries) -> Result<(), Box<dyn Error>> {
     let figures = measure(binaries);
-    let rows: Vec<Vec<String>> = figures.iter().map(Figure::row).collect();
-    let table = markdown::table(1, &["Figure", "Result", "Goal"], &rows);
+    let table = figure::table(&figures);
     let origin = format!("These figures are from one run of commit {} on {}.", binaries.revision(), processor());
     report::publish("scheduled", &format!("{table}\n{}", markdown::paragraph(&origin)))?;
     if figures.iter().any(Figure::misses_goal) {
