@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, value_parser};
 
 use super::incidents::IncidentArgs;
 use super::plan::{self, Form, Group};
+use super::ring::RingArgs;
 use super::runner::Job;
 use super::spec::{Peer, Spec, USUAL_PAYLOAD, Workload};
 
@@ -48,6 +49,8 @@ pub enum Task {
     Incidents(IncidentArgs),
     /// Measure the delay and the cost of scheduled events beside a million waiting rows, and fail if a goal is missed
     Scheduled,
+    /// Measure the ring of partitions at a high volume, and its costs, and fail if a goal is missed
+    Ring(RingArgs),
     /// Print each ratio with its goal
     Goals,
     /// Write the results to docs/development, docs/performance.md and README.md

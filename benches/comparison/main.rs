@@ -12,6 +12,7 @@ mod costs;
 mod debezium;
 mod drain;
 mod events;
+mod figure;
 mod goals;
 mod incidents;
 mod latency;
@@ -25,6 +26,7 @@ mod pruning;
 mod relay;
 mod report;
 mod results;
+mod ring;
 mod runner;
 mod scheduled;
 mod servers;
@@ -81,6 +83,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Some(Task::Tenants) => return report::publish("tables", &tenants::table(&runner.binaries)),
         Some(Task::Incidents(args)) => return incidents::run(&runner.binaries, &args),
         Some(Task::Scheduled) => return scheduled::run(&runner.binaries),
+        Some(Task::Ring(args)) => return ring::run(&runner.binaries, &args),
         Some(Task::Goals) => {
             print!("{}", goals::table(&Results::open(&path)));
             return Ok(());
