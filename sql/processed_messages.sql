@@ -10,6 +10,8 @@
 -- 'billing' names the work that must happen once. Keep the name if you rename the consumer group, and change it to
 -- process everything again.
 --
+-- The second argument is the header "id". Spring Cloud Stream overwrites that header, so rename it with headers.id.
+--
 -- After a rebalance, two consumers may briefly hold the same records. The second one waits in the function until the
 -- first one's transaction has ended, and then gets the correct result. At REPEATABLE READ and above, it gets error
 -- 40001 instead, and must retry.

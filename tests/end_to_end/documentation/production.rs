@@ -78,6 +78,12 @@ fn the_steps_give_a_relay_and_a_standby_that_satisfy_doctor_slow() {
             assert!(check["outcome"] != "warn" && check["outcome"] != "fail", "{check:#}");
         }
     }
+    Sql::connect(&postgres.url_as("app", "app")).execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('tset', 3, 'Tested', '{}')",
+    );
+    shell.relays[0].wait_state("waiting_for_topic", seconds(60));
+    kafka.create_topic("outbox.event.tset", 1, &[]);
+    shell.relays[0].wait_streaming();
     shell.relays[0].stop();
     shell.relays[1].wait_streaming();
     shell.relays[1].stop();
@@ -107,6 +113,13 @@ impl Shell<'_> {
                 Sql::connect(url).execute(&fs::read_to_string(repository().join(file)).expect("a readable script"));
             }
             ["kafka-acls.sh", "--bootstrap-server", _, arguments @ ..] => self.kafka.acl(&arguments.join(" ")),
+            ["kafka-topics.sh", "--bootstrap-server", _, "--create", "--topic", topic, options @ ..] => {
+                let ["--partitions", partitions, "--replication-factor", "3", configs @ ..] = options else {
+                    panic!("the test cannot run {line}")
+                };
+                let configs = Vec::from_iter(configs.iter().filter_map(|config| config.split_once('=')));
+                self.kafka.create_topic(topic, partitions.parse().expect("a number"), &configs);
+            }
             ["echo", text, ">>", file] => {
                 let before = fs::read_to_string(file).expect("a readable file");
                 fs::write(file, format!("{before}{text}\n")).expect("a writable file");

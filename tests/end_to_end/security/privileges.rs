@@ -1,4 +1,4 @@
-//! The privileges and ACLs in `docs/privileges.md` suffice for the whole life of a relay, whose role owns nothing.
+//! The privileges and ACLs in the manual suffice for the whole life of a relay, whose role owns nothing.
 //! If an ACL is missing, walpost names it with the command that grants it.
 
 use std::fs;
@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use kit::*;
 
-/// Returns the document's command lines that begin with `start`, with continuation lines joined.
-fn documented(start: &str) -> Vec<String> {
-    let text = fs::read_to_string(repository().join("docs/privileges.md")).expect("a readable document");
+/// Returns the page's command lines that begin with `start`, with continuation lines joined.
+fn documented(page: &str, start: &str) -> Vec<String> {
+    let text = fs::read_to_string(repository().join("docs").join(page)).expect("a readable document");
     let text = text.replace("\\\n", " ");
     text.lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()
 }
@@ -29,16 +29,16 @@ fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery_slow() {
     // The application owns the table and runs the migration. The relay gets only the documented privileges.
     sql.execute("create role app login replication");
     sql.execute(&format!("grant create on database {name} to app; alter table outbox_messages owner to app"));
-    let roles = documented("CREATE ROLE relay ");
+    let roles = documented("privileges.md", "CREATE ROLE relay ");
     assert_eq!(roles.len(), 1, "{roles:?}");
     sql.execute(&format!("CREATE ROLE relay {}", roles[0]));
     let setup =
         fixture.walpost("setup --grants relay").env("WALPOST_AFTER_PUBLISH", "mark").env("WALPOST_TOPIC", &template);
     setup.env("WALPOST_DATABASE_URL", postgres.url_as("app", name)).succeeds(seconds(30));
-    let acls = documented("kafka-acls.sh --bootstrap-server \"$KAFKA_BOOTSTRAP_SERVERS\" ");
+    let acls = documented("production.md", "kafka-acls.sh --bootstrap-server kafka.example:9092 ");
     let own = |acl: &String| acl.replace("User:relay", &format!("User:{user}")).replace("outbox.event.", &prefix);
     let acls = Vec::from_iter(acls.iter().map(own));
-    let [on_topics, to_create] = acls.as_slice() else { panic!("{acls:?}") };
+    let [on_topics] = acls.as_slice() else { panic!("{acls:?}") };
     kafka.acl(on_topics);
 
     let walpost = |arguments: &str| {
@@ -93,7 +93,7 @@ fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery_slow() {
     insert(name, "lost", 10);
     walpost("recover --yes").succeeds(seconds(60));
 
-    kafka.acl(to_create);
+    kafka.acl(&format!("{on_topics} --operation Create"));
     let made = format!("{name}-made");
     insert(&made, "1", 10);
     let relay = walpost("run --topics-create partitions=3,replication=1").spawn();
