@@ -26,6 +26,8 @@ pub(crate) struct SessionFacts<'a> {
     pub awaited_topic: Option<BlockedTopic>,
     /// Whether any row was read but not acknowledged.
     pub rows_wait: bool,
+    /// Whether all of those rows wait to be written to `walpost.parked_messages`, and none waits for Kafka.
+    pub only_parking_waits: bool,
     pub since_delivery: Duration,
     /// The record that has waited longest for the broker.
     pub oldest: Option<OldestRecord>,
@@ -114,6 +116,12 @@ pub(crate) const COMMITS_WAIT: (&str, &str) = (
      walpost retries automatically",
 );
 
+const PARKING_WAITS: (&str, &str) = (
+    "rows are waiting because walpost cannot complete a write to walpost.parked_messages",
+    "look for an error in walpost's log, and in pg_stat_activity for what the relay's sessions are waiting for; walpost \
+     retries automatically",
+);
+
 const THROTTLED: (&str, &str) = (
     "Kafka is throttling walpost, because walpost exceeds a quota of the cluster",
     "raise the quota (producer_byte_rate) of walpost's principal or client.id, or the throughput of the hosted cluster",
@@ -134,11 +142,10 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         return (State::WaitingForTopic, blocked.diagnosis());
     }
     // If only one partition is blocked, the others continue until the window is full.
-    let stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
-    // Rows that are being parked for their topic wait without a delivery, although Kafka responds.
-    let is_deferring = facts.awaited_topic.is_some() && facts.kafka_error.is_none();
-    let is_silent = facts.since_delivery >= STALLED_AFTER && !is_deferring;
-    if facts.rows_wait && (stuck || is_silent) {
+    let stuck = facts.rows_wait && facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
+    let is_silent = facts.rows_wait && facts.since_delivery >= STALLED_AFTER;
+    let is_kafka_silent = is_silent && !facts.only_parking_waits;
+    if stuck || is_kafka_silent {
         return stalled(facts);
     }
     if let Some(diagnosis) = facts.unreadable {
@@ -160,6 +167,9 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
             ServerStall::CommitsWait => COMMITS_WAIT,
         };
         return (State::Stalled, Diagnosis::new(reason, remedy));
+    }
+    if is_silent {
+        return (State::Stalled, Diagnosis::new(PARKING_WAITS.0, PARKING_WAITS.1));
     }
     if let Some(topic) = &facts.awaited_topic
         && facts.unread != Some(UnreadCause::Decoding)
@@ -283,6 +293,7 @@ mod tests {
             waiting: None,
             awaited_topic: None,
             rows_wait: false,
+            only_parking_waits: false,
             since_delivery: Duration::from_secs(3600),
             oldest: None,
             under_min_isr: None,
@@ -363,25 +374,41 @@ mod tests {
         assert!(of(&facts(Some("Connection refused"))).1.reason.starts_with("no Kafka broker answers"));
     }
 
+    fn missing_topic(age: Duration) -> Option<BlockedTopic> {
+        let since = Instant::now().checked_sub(age)?;
+        Some(BlockedTopic {
+            topic: "orders".to_owned(),
+            problem: "unknown topic".to_owned(),
+            fix: "create it".to_owned(),
+            retry_suffices: true,
+            since,
+            refused_since: Some(since),
+        })
+    }
+
     #[test]
     fn a_missing_topic_is_reported_after_a_grace_period() {
-        let waiting = |age: Duration| {
-            Instant::now().checked_sub(age).map(|since| {
-                SinkWaitReason::Topic(crate::kafka::BlockedTopic {
-                    topic: "orders".to_owned(),
-                    problem: "unknown topic".to_owned(),
-                    fix: "create it".to_owned(),
-                    retry_suffices: true,
-                    since,
-                    refused_since: Some(since),
-                })
-            })
+        let facts = |age| SessionFacts {
+            rows_wait: true,
+            since_delivery: Duration::ZERO,
+            waiting: missing_topic(age).map(SinkWaitReason::Topic),
+            ..calm()
         };
-        let facts =
-            |age| SessionFacts { rows_wait: true, since_delivery: Duration::ZERO, waiting: waiting(age), ..calm() };
         assert_eq!(of(&facts(Duration::from_secs(5))).0, State::WaitingForTopic);
         assert!(of(&facts(Duration::from_secs(5))).1.reason.contains("orders"));
         assert_eq!(of(&facts(Duration::ZERO)).0, State::Streaming);
+    }
+
+    #[test]
+    fn an_awaited_topic_hides_neither_a_slow_write_of_parked_messages_nor_a_silent_kafka() {
+        let state = |seconds, only_parking_waits| {
+            let (since_delivery, awaited_topic) = (Duration::from_secs(seconds), missing_topic(TOPIC_PATIENCE));
+            of(&SessionFacts { rows_wait: true, only_parking_waits, since_delivery, awaited_topic, ..calm() })
+        };
+        assert_eq!(state(9, true).0, State::WaitingForTopic);
+        assert_eq!(state(10, true), (State::Stalled, Diagnosis::new(PARKING_WAITS.0, PARKING_WAITS.1)));
+        let (silent, why) = state(10, false);
+        assert!(silent == State::Stalled && why.reason.starts_with("Kafka is not acknowledging"), "{why}");
     }
 
     #[test]

@@ -113,6 +113,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.park_deferred(ticket, record);
             }
             self.retries.await_topic(topic);
+            // The time for which the rows have waited for their topic is no stall.
+            self.reset_stall_timer(now);
         }
     }
 

@@ -92,6 +92,7 @@ impl StateReporter {
             draining: read_state.is_draining(),
             waiting: sink.waiting(),
             rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
+            only_parking_waits: tracker.in_flight().0 == publisher.parking().uncommitted(),
             since_delivery: now - publisher.last_delivery(),
             oldest,
             under_min_isr: sink.under_min_isr().cloned(),
