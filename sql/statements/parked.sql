@@ -3,11 +3,11 @@
 -- them here would take many times as long. $1 slot, $2 system identifier, $3 the slot's epoch. The position is null if
 -- it belongs to another server's WAL, and therefore precedes every streamed row. The other columns are the size, whether
 -- `advance_epoch` would change the message, whether it is deferred, whether it has only ever waited for its topic, and
--- whether `misrouted` must read its topic.
+-- its id if `misrouted` must read its topic.
 SELECT topic, key, CASE WHEN system_identifier = $2::text THEN commit_lsn::text END, ordinal, value_bytes,
        system_identifier = $2::text AND epoch < $3::int8,
-       (reason = 'route' AND state = 'retry' AND right(row::text, 17) = ',"deferred":true}') IS TRUE,
-       state <> 'parked' AND attempts = 0 AND reason = 'route', reason = 'route'
+       (reason = 'route' AND state = 'retry' AND row::text LIKE '%,"deferred":true}') IS TRUE,
+       state <> 'parked' AND attempts = 0 AND reason = 'route', CASE WHEN reason = 'route' THEN id END
 FROM walpost.parked_messages
 WHERE slot_name = $1::text
 

@@ -57,16 +57,22 @@ UPDATE walpost.receipts r SET parked_as = moved.is_now
 FROM unnest($1::text[], $2::text[]) AS moved (was, is_now)
 WHERE r.stage = 'parked' AND r.parked_as = moved.was
 
+-- name: samples
+-- Returns the topic and the column `row` of those messages that are small and are no dead letters. $1 their ids.
+SELECT topic, row::text FROM walpost.parked_messages
+WHERE id = ANY ($1::int8[]) AND octet_length(row::text) <= 65536 AND strpos(headers::text, '["dead_letter.reason",') = 0
+
 -- name: misrouted
 -- Lists the messages of these topics, by id. $1 slot, $2 the last id that was read, $3 the maximum number, $4 the
--- maximum size, which the first message may exceed, $5 the topics. The last column is the value if there may be a
--- source row, which omits it.
+-- maximum size, which the first message may exceed, $5 the topics, $6 a JSON object that gives some of them a pattern
+-- for the messages to omit. The last column is the value if there may be a source row, which omits it.
 SELECT id, topic, key, message_id, row::text, strpos(headers::text, '["dead_letter.reason",') > 0,
        CASE WHEN row IS NOT NULL THEN value END
 FROM (
     SELECT p.*, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
     FROM walpost.parked_messages p
-    WHERE p.slot_name = $1::text AND p.id > $2::int8 AND p.topic = ANY ($5::text[])
+    WHERE (p.slot_name = $1::text) IS TRUE AND p.id > $2::int8 AND p.topic = ANY ($5::text[])
+      AND (p.row::text LIKE ((SELECT $6::text::jsonb) ->> p.topic)) IS NOT TRUE
     ORDER BY p.id
     LIMIT $3::int8
 ) found

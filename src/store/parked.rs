@@ -38,7 +38,7 @@ const BATCH_BYTES: i64 = 8 << 20;
 /// A queue changes faster than its statistics, and with stale statistics the planner would read all of it.
 pub(super) const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 /// The settings for reading the table in batches by id. Without statistics, each batch would sort all later messages.
-const IN_ID_ORDER: &str = "SET LOCAL enable_sort = off";
+const IN_ID_ORDER: &str = "SET LOCAL enable_sort = off; SET LOCAL jit = off";
 
 /// Gives one relay access to its parked messages.
 #[derive(Clone, Debug)]

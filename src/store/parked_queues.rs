@@ -142,11 +142,16 @@ pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
     pairs.into_iter().map(header).collect()
 }
 
+/// The position of each queue's first message. It is `None` if that message precedes every row in the stream.
+type HeadsByKey = HashMap<Box<[u8]>, Option<StreamPosition>>;
+
 /// Tracks which topics and keys have parked messages, and the total size of those messages.
 #[derive(Debug, Default)]
 pub struct ParkedQueues {
-    /// The position of each queue's first message. It is `None` if that message precedes every row in the stream.
-    heads: HashMap<OrderingScope, Option<StreamPosition>>,
+    /// The queues of each topic that has any.
+    heads: HashMap<Arc<str>, HeadsByKey>,
+    /// The number of queues.
+    scopes: usize,
     /// The number of queues that block a whole table.
     tables: usize,
     /// The topics whose streamed rows are deferred, each with the position of its first message, as in `heads`.
@@ -166,20 +171,32 @@ impl ParkedQueues {
     ) -> ParkedQueues {
         let mut queues = ParkedQueues { messages, bytes, ..ParkedQueues::default() };
         for (scope, head) in heads {
-            queues.load_head(scope, head);
+            queues.load_heads(scope.topic, [(Box::from(&*scope.key), head)]);
         }
         queues
     }
 
-    /// Reserves space for this number of queues, because a growing map needs half as much memory again.
-    pub(super) fn with_capacity(queues: usize) -> ParkedQueues {
-        ParkedQueues { heads: HashMap::with_capacity(queues), ..ParkedQueues::default() }
+    /// Adds queues of one topic, each with its key and the position of its first message.
+    pub(super) fn load_heads(
+        &mut self,
+        topic: Arc<str>,
+        queues: impl IntoIterator<Item = (Box<[u8]>, Option<StreamPosition>)>,
+    ) {
+        let heads = self.heads.entry(topic.clone()).or_default();
+        let before = heads.len();
+        heads.extend(queues);
+        let added = heads.len() - before;
+        if heads.is_empty() {
+            self.heads.remove(&topic);
+        }
+        self.scopes += added;
+        if is_table_topic(&topic) {
+            self.tables += added;
+        }
     }
 
-    /// Adds a stored queue with the position of its first message.
-    pub(super) fn load_head(&mut self, scope: OrderingScope, head: Option<StreamPosition>) {
-        self.tables += usize::from(scope.is_table());
-        self.heads.insert(scope, head);
+    fn head(&self, topic: &str, key: &[u8]) -> Option<&Option<StreamPosition>> {
+        self.heads.get(topic)?.get(key)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -193,8 +210,8 @@ impl ParkedQueues {
         if self.heads.is_empty() {
             return false;
         }
-        let Some(scope) = OrderingScope::of(topic, key) else { return false };
-        self.heads.get(&scope).is_some_and(|head| head.is_none_or(|head| position >= head))
+        let Some(key) = key else { return false };
+        self.head(topic, key).is_some_and(|head| head.is_none_or(|head| position >= head))
     }
 
     /// Defers the rows of a topic from `position` on. `None` precedes every row in the stream.
@@ -232,26 +249,30 @@ impl ParkedQueues {
     }
 
     pub fn has(&self, scope: &OrderingScope) -> bool {
-        self.heads.contains_key(scope)
+        self.head(&scope.topic, &scope.key).is_some()
     }
 
     /// Blocks the scope from `position` on, because a message at that position is about to be parked.
     pub fn hold(&mut self, scope: OrderingScope, position: StreamPosition) {
-        if let Some(head) = self.heads.get_mut(&scope) {
+        if let Some(head) = self.heads.get_mut(&scope.topic).and_then(|heads| heads.get_mut(&*scope.key)) {
             *head = head.map(|head| head.min(position));
             return;
         }
         // The key is copied because it may be a slice of a huge frame, which the queue would otherwise keep alive.
-        let scope = OrderingScope { topic: scope.topic, key: Bytes::copy_from_slice(&scope.key) };
-        self.tables += usize::from(scope.is_table());
-        self.heads.insert(scope, Some(position));
+        self.load_heads(scope.topic, [(Box::from(&*scope.key), Some(position))]);
     }
 
     /// Unblocks a scope that has no parked messages left.
     pub fn open(&mut self, scope: &OrderingScope) {
-        if self.heads.remove(scope).is_some() && scope.is_table() {
-            self.tables -= 1;
+        let Some(heads) = self.heads.get_mut(&scope.topic) else { return };
+        if heads.remove(&*scope.key).is_none() {
+            return;
         }
+        if heads.is_empty() {
+            self.heads.remove(&scope.topic);
+        }
+        self.scopes -= 1;
+        self.tables -= usize::from(scope.is_table());
     }
 
     /// Accounts for newly parked messages.
@@ -285,7 +306,7 @@ impl ParkedQueues {
     }
 
     pub fn scopes(&self) -> usize {
-        self.heads.len()
+        self.scopes
     }
 }
 

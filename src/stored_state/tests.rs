@@ -81,7 +81,7 @@ fn the_statements_that_build_json_name_the_released_fields() {
 fn the_statements_spell_the_encodings_as_this_module_does() {
     let cause = serde_json::json!(RecoveryCause::PublicationChanged);
     for (statement, spelling) in [
-        (statement!(parked, groups), format!("right(row::text, {}) = '{DEFERRED_END}'", DEFERRED_END.len())),
+        (statement!(parked, groups), format!("row::text LIKE '%{DEFERRED_END}'")),
         (statement!(parked, wish), format!("reason <> '{OPEN_GAP}'")),
         (statement!(gaps, list), format!("message_id = '{OPEN_GAP}' AND starts_with(row::text, '{GAP_START}')")),
         (statement!(gaps, open), format!("'{OPEN_GAP}', $3::text")),

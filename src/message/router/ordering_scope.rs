@@ -1,6 +1,8 @@
 //! Expresses a row's topic and key in SQL, so that a query can find the rows whose records are ordered among each
 //! other.
 
+use std::collections::BTreeSet;
+
 use super::Router;
 use super::binding::{RelationRouting, ResolvedTemplatePart};
 use crate::message::outbox::{Field, FieldReader, Mapping, MappingError};
@@ -27,6 +29,19 @@ impl Router {
     pub fn topic_sql(&mut self, relation: &Relation, mapping: &Mapping) -> Option<String> {
         self.bind(relation, mapping).ok()?;
         topic_sql(self.of(relation).bindings.get(&relation.oid)?, mapping)
+    }
+
+    /// Returns the indexes of the columns on which the topic of a row can depend, or `None` if it reads the whole row. The
+    /// relation must be bound.
+    pub fn topic_columns(&mut self, relation: &Relation, mapping: &Mapping) -> Option<BTreeSet<usize>> {
+        let binding = self.of(relation).bindings.get(&relation.oid)?;
+        let mut readers = Vec::from_iter(mapping.found(Field::Topic));
+        for part in &binding.topic {
+            if let ResolvedTemplatePart::Field(reader) = part {
+                readers.push(reader);
+            }
+        }
+        readers.into_iter().flat_map(FieldReader::alternatives).map(FieldReader::index).collect()
     }
 
     /// Returns templates for all topics that the table's rows can have. `{}` stands for any text, and `{topic}` for a

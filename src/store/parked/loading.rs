@@ -1,13 +1,12 @@
 //! Loads the queues of a slot, and first moves the messages to which the current settings give another topic or key.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio_postgres::Row;
 
-use super::misrouted::TopicCorrection;
+use super::misrouted::{RefusingTopics, TopicCorrection};
 use super::{
     BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, in_table, position, read, scope, unsigned, write,
 };
@@ -25,8 +24,7 @@ pub struct LoadedQueues {
     pub queues: ParkedQueues,
     /// Whether [`ParkedStore::advance_epoch`] would change a message.
     pub has_earlier_epoch: bool,
-    /// The topics whose messages were parked because the topic rejected every record.
-    refusing_topics: Vec<String>,
+    pub refusing_topics: RefusingTopics,
 }
 
 /// The progress of [`ParkedStore::load_rerouted`], from which a later call resumes.
@@ -47,13 +45,18 @@ impl Rerouting {
 /// The parked messages of a slot, grouped by topic and key as they are read.
 #[derive(Default)]
 struct MessageGroups {
-    /// The messages of a topic that have no key form a group with an empty key.
-    groups: HashMap<OrderingScope, MessageGroup>,
-    topics: HashSet<Arc<str>>,
-    refusing_topics: HashSet<Arc<str>>,
+    topics: HashMap<String, TopicGroups>,
     messages: u64,
     bytes: u64,
     has_earlier_epoch: bool,
+}
+
+#[derive(Default)]
+struct TopicGroups {
+    /// The messages without a key form a group with an empty key.
+    by_key: HashMap<Box<[u8]>, MessageGroup>,
+    /// The id of the newest message that was parked because the topic rejected every record.
+    newest_refused: Option<i64>,
 }
 
 struct MessageGroup {
@@ -73,15 +76,13 @@ impl MessageGroups {
         self.bytes += unsigned(row, 4)?;
         self.has_earlier_epoch |= row.try_get::<_, bool>(5)?;
         let Some(topic) = row.try_get::<_, Option<&str>>(0)? else { return Ok(()) };
-        let key = Bytes::copy_from_slice(row.try_get::<_, Option<&[u8]>>(1)?.unwrap_or_default());
-        let scope = OrderingScope { topic: self.shared_name(topic), key };
-        if row.try_get(8)? {
-            self.refusing_topics.insert(scope.topic.clone());
-        }
+        let key = row.try_get::<_, Option<&[u8]>>(1)?.unwrap_or_default();
+        let topic = self.topics.entry(topic.to_owned()).or_default();
+        topic.newest_refused = topic.newest_refused.max(row.try_get(8)?);
         let at = row.try_get::<_, Option<Lsn>>(2)?.zip(row.try_get(3)?).map(position);
         let is_deferred: bool = row.try_get(6)?;
         let new_group = MessageGroup { head: at, has_deferred: false, only_waits: true, deferred_to: Lsn::INVALID };
-        let group = self.groups.entry(scope).or_insert(new_group);
+        let group = topic.by_key.entry(key.into()).or_insert(new_group);
         group.head = group.head.min(at);
         group.has_deferred |= is_deferred;
         group.only_waits &= row.try_get::<_, bool>(7)?;
@@ -91,30 +92,24 @@ impl MessageGroups {
         Ok(())
     }
 
-    fn shared_name(&mut self, topic: &str) -> Arc<str> {
-        if let Some(name) = self.topics.get(topic) {
-            return name.clone();
-        }
-        let name: Arc<str> = topic.into();
-        self.topics.insert(name.clone());
-        name
-    }
-
     fn into_queues(self) -> LoadedQueues {
-        let mut queues = ParkedQueues::with_capacity(self.groups.len());
+        let mut queues = ParkedQueues::default();
         queues.resize(self.messages, self.bytes);
-        for (scope, group) in self.groups {
-            // Messages without a key do not block each other.
-            let is_free = group.only_waits || scope.key.is_empty();
-            if group.has_deferred && is_free {
-                let last = Some(group.deferred_to).filter(|lsn| *lsn != Lsn::INVALID);
-                queues.load_deferred(scope.topic.clone(), group.head, last);
+        let mut refusing_topics = RefusingTopics::new();
+        for (name, TopicGroups { mut by_key, newest_refused }) in self.topics {
+            let topic: Arc<str> = name.as_str().into();
+            refusing_topics.extend(newest_refused.map(|id| (name, id)));
+            for (key, group) in &by_key {
+                // Messages without a key do not block each other.
+                let is_free = group.only_waits || key.is_empty();
+                if group.has_deferred && is_free {
+                    let last = Some(group.deferred_to).filter(|lsn| *lsn != Lsn::INVALID);
+                    queues.load_deferred(topic.clone(), group.head, last);
+                }
             }
-            if !scope.key.is_empty() {
-                queues.load_head(scope, group.head);
-            }
+            by_key.remove(&[][..]);
+            queues.load_heads(topic, by_key.into_iter().map(|(key, group)| (key, group.head)));
         }
-        let refusing_topics = self.refusing_topics.iter().map(ToString::to_string).collect();
         LoadedQueues { queues, has_earlier_epoch: self.has_earlier_epoch, refusing_topics }
     }
 }

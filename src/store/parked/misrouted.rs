@@ -1,12 +1,15 @@
 //! Gives records that were parked because their topic rejected them the topic that the current settings name. This
 //! frees them after a mistyped `route.topic` has been corrected. Their keys, values and headers stay unchanged.
+//!
+//! At most starts, the settings have not changed. The newest message of each topic is therefore routed first. If it keeps
+//! its topic, so do all messages with the same values in the deciding columns, and Postgres does not send those.
 
 use std::collections::{BTreeMap, HashSet};
 
 use tokio_postgres::Row;
 
 use super::outbox_rows::{MappedOutbox, RowsByMessageId, result_for};
-use super::{BATCH_BYTES, BATCH_MESSAGES, IN_ID_ORDER, ParkedStore, column, read, write};
+use super::{BATCH_BYTES, IN_ID_ORDER, ParkedStore, column, read, write};
 use crate::config::Outbox;
 use crate::message::router::{Router, check_topic_name};
 use crate::names::TableName;
@@ -15,6 +18,12 @@ use crate::postgres::query::{FromRow, Params};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::store::parked_queues::{ParkedRow, SourceRow, reroute};
 use crate::units::counted;
+
+/// A batch can cost a scan of the outbox, so it is larger than those of other statements.
+const BATCH_MESSAGES: i64 = 5_000;
+
+/// The topics that have rejected every record, each with the id of the newest message that was parked for that reason.
+pub(super) type RefusingTopics = BTreeMap<String, i64>;
 
 /// A message of a topic that has rejected every record.
 struct MisroutedMessage {
@@ -55,16 +64,19 @@ impl ParkedStore {
     pub(super) async fn correct_topics(
         &self,
         client: &Client,
-        topics: &[String],
+        topics: &RefusingTopics,
         progress: &mut TopicCorrection,
         outbox: &Outbox,
         router: &mut Router,
         called: impl Fn(&Relation) -> Option<TableName>,
     ) -> Result<(), QueryError> {
+        let unchanged = unchanged_patterns(client, topics, outbox, router, &called).await?;
+        let topics = Vec::from_iter(topics.keys());
         let mut lookup = TopicLookup::new(client, outbox, router).await?;
         let mut topic_of = reroute::topics(outbox, router, called);
         loop {
-            let params: Params<'_> = &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics];
+            let params: Params<'_> =
+                &[&self.slot, &progress.last_id, &BATCH_MESSAGES, &BATCH_BYTES, &topics, &unchanged];
             let mut batch: Vec<MisroutedMessage> =
                 read(client).all_with(IN_ID_ORDER, statement!(parked_moves, misrouted), params).await?;
             let Some(last_id) = batch.last().map(|last| last.id) else { break };
@@ -109,6 +121,28 @@ impl ParkedStore {
         }
         Ok(())
     }
+}
+
+/// Returns a JSON object that gives topics a `LIKE` pattern for records that need not be moved. The sample is the newest
+/// message, because an older one may lack a column that decides the topic of the others.
+async fn unchanged_patterns(
+    client: &Client,
+    topics: &RefusingTopics,
+    outbox: &Outbox,
+    router: &mut Router,
+    called: impl Fn(&Relation) -> Option<TableName>,
+) -> Result<String, QueryError> {
+    let ids = Vec::from_iter(topics.values().copied());
+    let samples: Vec<(String, String)> = read(client).all(statement!(parked_moves, samples), &[&ids]).await?;
+    let mut patterns = BTreeMap::new();
+    for (topic, row) in samples {
+        let Some(ParkedRow::Record(details)) = ParkedRow::parse(row) else { continue };
+        let Some(source) = &details.source else { continue };
+        if let Some(pattern) = reroute::pattern_of_topic(source, &topic, outbox, router, &called) {
+            patterns.insert(topic, pattern);
+        }
+    }
+    Ok(serde_json::json!(patterns).to_string())
 }
 
 impl TopicLookup {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::OrderingScope;
+use super::{OrderingScope, SourceRow};
 use crate::config::Outbox;
 use crate::message::outbox::{Mapping, PoisonError, PoisonReason};
 use crate::message::router::Router;
@@ -86,6 +86,23 @@ pub fn topics(
         let (row, mapping) = rebind(row, &mut binding, outbox, router, &called)?;
         router.topic(&mapping.readable(&row), &row).ok()
     }
+}
+
+/// Returns a `LIKE` pattern for the column `row` of the parked records that get `topic` for the same reasons as `source`
+/// does. Returns `None` if the current settings give `source` another topic, or if no pattern can express that.
+pub fn pattern_of_topic(
+    source: &SourceRow,
+    topic: &str,
+    outbox: &Outbox,
+    router: &mut Router,
+    called: impl FnOnce(&Relation) -> Option<TableName>,
+) -> Option<String> {
+    // There is no pattern if the topic depends on the value.
+    let (row, mapping) = bind(source.row(Some(b""))?, outbox, router, called).ok()?;
+    if *router.topic(&mapping.readable(&row), &row).ok()? != *topic {
+        return None;
+    }
+    source.pattern(&router.topic_columns(&row.relation, &mapping)?)
 }
 
 /// The table to which the router is bound. Consecutive rows share it, because binding costs more than routing.

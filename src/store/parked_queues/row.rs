@@ -1,6 +1,7 @@
 //! The column `row` of `walpost.parked_messages`, which holds either the columns of a row that has no record, or the
 //! parts of a record that have no column of their own. This module does no I/O.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroI64;
 
 use bytes::Bytes;
@@ -47,7 +48,7 @@ pub struct SourceRow {
     value_column: Option<usize>,
 }
 
-/// JSON that stays text until it is needed, because a relay's start reads the source of every deferred record.
+/// JSON that stays text until it is needed, because most retries do not read it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 struct RowJson(Box<RawValue>);
@@ -120,6 +121,31 @@ impl SourceRow {
         }
         Some(row)
     }
+
+    /// Returns a `LIKE` pattern for the column `row` of the records whose sources have the same table, and the same values
+    /// in the columns at these indexes. No value can imitate a part of it, because the quotes in a value are escaped.
+    pub(super) fn pattern(&self, indexes: &BTreeSet<usize>) -> Option<String> {
+        #[derive(Deserialize)]
+        struct OfTable<'a> {
+            #[serde(borrow)]
+            columns: &'a RawValue,
+        }
+        if self.value_column.is_some_and(|omitted| indexes.contains(&omitted)) {
+            return None;
+        }
+        let json = self.row.0.get();
+        let all_columns = serde_json::from_str::<OfTable>(json).ok()?.columns.get();
+        let columns: Vec<&RawValue> = serde_json::from_str(all_columns).ok()?;
+        let (before, after) = json.split_once(all_columns)?;
+        let end = format!(r#"{after},"value_column":{}}}"#, serde_json::json!(self.value_column));
+        let mut parts = vec![before];
+        for index in indexes {
+            parts.push(columns.get(*index)?.get());
+        }
+        parts.push(&end);
+        let literal = |part: &str| part.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_");
+        Some(format!("%{}%", Vec::from_iter(parts.into_iter().map(literal)).join("%")))
+    }
 }
 
 #[cfg(test)]
@@ -169,6 +195,16 @@ mod tests {
                 assert_eq!(json.ends_with(DEFERRED_END), deferred, "{json}");
             }
         }
+    }
+
+    #[test]
+    fn a_pattern_has_the_table_and_the_given_columns_unless_one_of_them_is_omitted() {
+        let row = Row::from_json(r#"[["id",20,"7"],["a_type",25,"5%\\"],["payload",25,"body"]]"#).unwrap();
+        let source = SourceRow::of(row, Some(&"body".into())).unwrap();
+        let expected = r#"%{"oid":0,"schema":"","table":"","columns":%["a\_type",25,"5\%\\\\"]%},"value\_column":2}%"#;
+        assert_eq!(source.pattern(&BTreeSet::from([1])).as_deref(), Some(expected));
+        assert!(serde_json::to_string(&source).unwrap().ends_with(r#"},"value_column":2}"#));
+        assert_eq!(source.pattern(&BTreeSet::from([1, 2])), None);
     }
 
     #[test]

@@ -28,6 +28,39 @@ fn a_retry_uses_the_corrected_topic_and_later_rows_wait_for_it() {
 }
 
 #[test]
+fn a_start_moves_older_messages_although_the_newest_keeps_its_topic() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "aggregate_type text");
+    let (topic, missing) = (outbox.name.clone(), format!("{}_", outbox.name));
+    outbox.set("TOPIC", &missing).set("TOPICS_CREATE", "never").set("ON_ROUTE_ERROR", "park").run("setup");
+    // As an unescaped pattern, the missing topic would match this one.
+    let similar = format!("{topic}x");
+    Kafka::shared().create_topic(&similar, 1, &[]);
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (aggregate_id, aggregate_type, payload)
+         values ('a', '{missing}', 'stays'), ('b', '{topic}', 'moves'), ('c', '{similar}', 'too'), ('d', '{missing}', 'last')"
+    ));
+    outbox.catch_up();
+    outbox.set("TOPIC", "{aggregate_type}").catch_up();
+    let topics = outbox.sql.value("select string_agg(topic, ' ' order by id) from walpost.parked_messages");
+    assert_eq!(topics, format!("{missing} {topic} {similar} {missing}"));
+}
+
+#[test]
+fn a_start_with_unchanged_settings_does_not_fetch_the_deferred_messages() {
+    let postgres = Postgres::builder(MAJOR).conf("log_statement = 'all'").start();
+    let (outbox, _) = with_missing_topic(&postgres);
+    let relay = outbox.walpost("run").spawn();
+    add_late(&outbox, 1..=120);
+    let is_deferred = "select count(*) = 120 from walpost.parked_messages";
+    wait_for(seconds(60), "the deferral", || outbox.sql.is_true(is_deferred));
+    relay.stop();
+    outbox.walpost("run").spawn().wait_state("waiting_for_topic", seconds(60));
+    // A batch that is not empty would be followed by another.
+    assert_eq!(postgres.log().matches("CASE WHEN row IS NOT NULL THEN value END").count(), 1);
+}
+
+#[test]
 fn a_start_that_moves_parked_rows_for_longer_than_its_time_limit_completes_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
