@@ -36,6 +36,7 @@ use crate::operations::{connect, slot_admin};
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::table_publisher::{RowCounts, TablePublisher};
+use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::parked::ParkedStore;
@@ -77,6 +78,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Recovery<'a> {
     pub outbox: &'a Outbox,
     kind: RecoveryKind<'a>,
+    /// The status of the relay in which this runs.
+    telemetry: Option<&'a Telemetry>,
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: SqlSession,
@@ -104,6 +107,7 @@ impl<'a> Recovery<'a> {
         Ok(Recovery {
             outbox,
             kind,
+            telemetry: kind.relay(),
             connector,
             control,
             schema: Cell::new(schema),
@@ -160,7 +164,7 @@ impl<'a> Recovery<'a> {
         } else {
             TableReadingCommand::Recover
         });
-        publisher.telemetry = self.kind.relay();
+        publisher.telemetry = self.telemetry;
         publisher.defers_topics = self.kind.defers_topics() && self.schema.get().allows_gaps;
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =

@@ -11,6 +11,8 @@ use crate::catalog::{InspectedTable, columns};
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
+use crate::relay::table_publisher::show_first_rows_wait;
+use crate::status::Telemetry;
 use crate::store::table_list::RowRange;
 use crate::store::{checkpoint, new_tables, parked, table_list};
 use crate::table::recovery;
@@ -19,7 +21,13 @@ use crate::units::counted;
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes `rows` of the tables and the first rows of the [`new_tables`], unless a relay has already streamed from the slot.
-pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[InspectedTable], rows: RowRange) -> Fallible {
+pub(crate) async fn publish(
+    client: &Client,
+    outbox: &Outbox,
+    tables: &[InspectedTable],
+    rows: RowRange,
+    telemetry: &Telemetry,
+) -> Fallible {
     let checkpoint = match checkpoint::read(client, &outbox.postgres.slot).await {
         Err(error) if error.is_absent() => None,
         checkpoint => checkpoint?,
@@ -39,9 +47,9 @@ pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[Inspecte
         return Ok(());
     }
     loop {
-        match attempt(outbox, rows).await {
+        match attempt(outbox, rows, telemetry).await {
             Err(error) if is_parking_full(&error) && parked::has_requests(client, &outbox.postgres.slot).await? => {
-                tracing::warn!("the rows that preceded the slot are waiting, because {error}");
+                show_first_rows_wait(telemetry, error.diagnosis);
                 wait_for_space(outbox, rows).await?;
             }
             result => return result,
@@ -49,8 +57,9 @@ pub(crate) async fn publish(client: &Client, outbox: &Outbox, tables: &[Inspecte
     }
 }
 
-async fn attempt(outbox: &Outbox, rows: RowRange) -> Fallible {
+async fn attempt(outbox: &Outbox, rows: RowRange, telemetry: &Telemetry) -> Fallible {
     let mut backfill = Recovery::connect(outbox, RecoveryKind::FirstRows(rows)).await?;
+    backfill.telemetry = Some(telemetry);
     let mut sink = start_sink(outbox)?;
     backfill.identify_cluster(&mut sink, KAFKA_TIMEOUT).await?;
     if let Work::Rows(published) = backfill.execute(&mut sink).await? {

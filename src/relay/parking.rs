@@ -42,6 +42,8 @@ pub(super) struct ParkingBuffer {
     pub(super) queues: ParkedQueues,
     /// Whether the publisher has stopped because the parking limits were reached.
     pub(super) full: bool,
+    /// A topic for which messages were parked outside a session. They do not count among the deferred topics.
+    pub(super) refusing_topic: Option<Arc<str>>,
     /// The time at which records that did not fit are counted again.
     pub(super) recount_at: Option<Instant>,
     /// The messages that are not written yet, in ticket order.

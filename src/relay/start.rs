@@ -84,6 +84,7 @@ pub trait SetupHook: Send {
         &'a mut self,
         session: &'a SqlSession,
         kafka_cluster: Option<&'a str>,
+        telemetry: &'a Telemetry,
     ) -> LocalBoxFuture<'a, Result<(), StartBlocked>>;
 }
 
@@ -334,7 +335,7 @@ impl SessionStarter {
             return Err(transient(ErrorKind::ReadOnly, reason, remedy));
         }
         if let Some(prepare) = &mut self.prepare {
-            prepare.prepare(client, kafka_cluster).await?;
+            prepare.prepare(client, kafka_cluster, &self.telemetry).await?;
         }
         Ok(())
     }

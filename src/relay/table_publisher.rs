@@ -19,12 +19,11 @@ use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError, grants_command};
-use crate::relay::condition::{STALLED_AFTER, TOPIC_PATIENCE};
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{PoisonRow, Publisher, PublisherMode, StepError};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::status::{State, Telemetry};
+use crate::status::Telemetry;
 use crate::store::checkpoint;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::parked::{self, ParkedStore};
@@ -32,14 +31,17 @@ use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, Str
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::last_row::{self, LastRowWatch};
 use crate::table::reader::{TableReader, TableRow};
-use crate::units::{Lsn, counted};
+use crate::units::Lsn;
 
 mod counts;
 mod first_pass;
+mod progress;
 mod requests;
 mod source;
 
 pub(crate) use counts::RowCounts;
+use progress::report_progress;
+pub(crate) use progress::show_first_rows_wait;
 use source::TableMapping;
 pub(crate) use source::ValidatedTable;
 
@@ -104,7 +106,7 @@ pub(crate) struct TablePublisher<'a> {
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
     pub topic_gate: Option<TopicGate>,
-    /// The status of the relay that is recovering.
+    /// The status of the relay that is recovering, or is publishing its first rows.
     pub telemetry: Option<&'a Telemetry>,
     /// See [`ParkingCause::Deferred`].
     pub defers_topics: bool,
@@ -166,15 +168,18 @@ impl<'a> TablePublisher<'a> {
                 None => store.load(client).await?,
             };
             self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
-            Ok::<_, QueryError>(loaded.queues)
+            Ok::<_, QueryError>(loaded)
         };
         match load.await {
             Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(
                 "nothing can be parked, because the role may not use walpost.parked_messages; run `{}` as the owner",
                 grants_command()
             ),
-            queues => {
-                self.parking = ParkingBuffer::new(Some(queues?));
+            loaded => {
+                let loaded = loaded?;
+                let refusing_topic = loaded.refusing_topics.keys().next().map(|topic| topic.as_str().into());
+                self.parking = ParkingBuffer::new(Some(loaded.queues));
+                self.parking.refusing_topic = refusing_topic;
                 self.store = Some((client, store));
             }
         }
@@ -275,7 +280,9 @@ impl<'a> TablePublisher<'a> {
                 only_parked_are_left || blocks_reading
             };
             publisher.step(now, self.store.as_ref().map(|(client, store)| (*client, store)), parks_now).await?;
-            if let Some(Telemetry { metrics, .. }) = self.telemetry {
+            if let Some(Telemetry { metrics, .. }) = self.telemetry
+                && self.origin == TableReadingCommand::Recover
+            {
                 metrics.messages_published.inc_by(publisher.observer().delivered - before.0);
                 metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
             }
@@ -303,7 +310,7 @@ impl<'a> TablePublisher<'a> {
             }
             tokio::select! {
                 biased;
-                _ = progress.tick() => log_progress(&publisher, self.telemetry),
+                _ = progress.tick() => report_progress(&publisher, self.origin, self.telemetry),
                 () = queue.filled() => self.write_receipts().await?,
                 // Deliveries free space in the window, so they take precedence over new rows.
                 () = publisher.sink_mut().woken() => {}
@@ -423,24 +430,4 @@ impl<'a> TablePublisher<'a> {
         }
         TableRowRouting::Routed(routed.map_err(|poison| PoisonRow::unroutable(&message, poison)))
     }
-}
-
-fn log_progress(publisher: &Publisher<&mut RowCounts>, relay: Option<&Telemetry>) {
-    if let Some((telemetry, blocked)) = relay.zip(publisher.sink().refusing_topics(TOPIC_PATIENCE).first()) {
-        let Diagnosis { reason, remedy } = blocked.diagnosis();
-        telemetry.set_state(State::Recovering, format!("the recovery is waiting, because {reason}"), remedy);
-    }
-    let confirmed = publisher.observer().delivered;
-    let in_flight = publisher.waiting_for_kafka();
-    let rows = counted(confirmed, "row");
-    let seconds = STALLED_AFTER.as_secs();
-    if in_flight == 0 || publisher.last_delivery().elapsed() < STALLED_AFTER {
-        return tracing::info!(confirmed, in_flight, "published so far: {rows}");
-    }
-    let why = publisher.delay().unwrap_or_else(|| "the brokers are not responding".to_owned());
-    tracing::warn!(
-        confirmed,
-        in_flight,
-        "Kafka has acknowledged no record for more than {seconds} s ({rows} published so far): {why}"
-    );
 }

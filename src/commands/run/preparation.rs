@@ -19,7 +19,7 @@ use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_fre
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
 use crate::relay::start::{SetupHook, StartBlocked, slot_in_use};
-use crate::status::State;
+use crate::status::{State, Telemetry};
 use crate::store::new_tables::{self, NewTable};
 use crate::store::table_list::{Moment, RowRange, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
@@ -52,13 +52,14 @@ impl SetupHook for Preparation {
         &'a mut self,
         session: &'a SqlSession,
         kafka_cluster: Option<&'a str>,
+        telemetry: &'a Telemetry,
     ) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
             let result = if self.settings.is_development {
                 require_development_database(session, &self.settings).await?;
-                self.follow_reset(session, kafka_cluster).await
+                self.follow_reset(session, kafka_cluster, telemetry).await
             } else {
-                self.prepare_ordinary(session).await
+                self.prepare_ordinary(session, telemetry).await
             };
             result.map_err(|error| match error.kind() {
                 // A relay that keeps running tries again, because the row can still be corrected in the table.
@@ -82,7 +83,7 @@ impl Preparation {
         }
     }
 
-    async fn prepare_ordinary(&mut self, session: &SqlSession) -> Fallible {
+    async fn prepare_ordinary(&mut self, session: &SqlSession, telemetry: &Telemetry) -> Fallible {
         // The relay's own inspection reports a failure in more detail.
         let _ = self.note_missing_tables(session).await;
         if !self.has_first_rows(session).await? {
@@ -93,7 +94,7 @@ impl Preparation {
             let reason = "another relay is creating the slot or publishing the first rows";
             return Err(Failure::new(FailureKind::Temporary, reason, ""));
         }
-        let result = self.publish_first_rows(session).await;
+        let result = self.publish_first_rows(session, telemetry).await;
         let unlocked = new_tables::unlock(session, &self.settings).await;
         result?;
         Ok(unlocked?)
@@ -107,7 +108,7 @@ impl Preparation {
         Ok(!self.has_streamed && !new_tables::of_outbox(session, &self.settings).await?.is_empty())
     }
 
-    async fn publish_first_rows(&mut self, session: &SqlSession) -> Fallible {
+    async fn publish_first_rows(&mut self, session: &SqlSession, telemetry: &Telemetry) -> Fallible {
         if self.sets_up {
             self.set_up(session).await?;
         }
@@ -128,9 +129,9 @@ impl Preparation {
             if let Some(moment) = self.without_tables
                 && are_new(session, shard, &tables, moment).await?
             {
-                first_rows::publish(session, shard, &tables, RowRange::Since(moment.time)).await?;
+                first_rows::publish(session, shard, &tables, RowRange::Since(moment.time), telemetry).await?;
             } else if !noted.is_empty() {
-                publish_noted(session, shard, &tables, &noted).await?;
+                publish_noted(session, shard, &tables, &noted, telemetry).await?;
             } else if self.without_tables.is_some() {
                 tracing::warn!(
                     "the outbox may be an older table under a new name, so any rows from before the slot are not \
@@ -193,7 +194,12 @@ impl Preparation {
         Ok(())
     }
 
-    async fn follow_reset(&mut self, session: &SqlSession, kafka_cluster: Option<&str>) -> Fallible {
+    async fn follow_reset(
+        &mut self,
+        session: &SqlSession,
+        kafka_cluster: Option<&str>,
+        telemetry: &Telemetry,
+    ) -> Fallible {
         let outbox = &definition::apply(session, &self.settings).await?;
         let mut database = inspect(session, outbox).await?.permitted()?;
         database.require_table(outbox)?;
@@ -232,7 +238,7 @@ impl Preparation {
         }
         let outbox = &definition::apply(session, &self.settings).await?;
         let tables = catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
-        first_rows::publish(session, outbox, &tables, RowRange::Unmarked).await
+        first_rows::publish(session, outbox, &tables, RowRange::Unmarked, telemetry).await
     }
 }
 
@@ -242,6 +248,7 @@ async fn publish_noted(
     outbox: &Outbox,
     tables: &[InspectedTable],
     noted: &[NewTable],
+    telemetry: &Telemetry,
 ) -> Fallible {
     let are_all_noted = tables.iter().all(|table| noted.iter().any(|new| new.oid == table.facts.oid));
     // Replacing the slot would lose the rows that it has missed of the other tables.
@@ -252,7 +259,7 @@ async fn publish_noted(
         );
         return Ok(());
     }
-    first_rows::publish(session, outbox, tables, RowRange::None).await
+    first_rows::publish(session, outbox, tables, RowRange::None, telemetry).await
 }
 
 async fn are_new(

@@ -221,7 +221,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
         };
         let mut remedy = format!("list the parked messages (walpost parked list), {remedy}");
-        if let Some(topic) = self.parking.queues.deferred_topics().next() {
+        if let Some(topic) = self.parking.queues.deferred_topics().next().or(self.parking.refusing_topic.as_ref()) {
             remedy = format!(
                 "create the topic {topic:?} or let it accept records, because parked messages are waiting for it; \
                  otherwise, {remedy}"

@@ -230,6 +230,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             let Some(record) = self.window.take_back(ticket) else { continue };
             let is_key_blocked = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
             let error = problems[&*record.topic];
+            if self.outbox.on_route_error == OnRouteError::Wait {
+                self.parking.refusing_topic = Some(record.topic.clone());
+            }
             let state = match self.outbox.on_route_error {
                 _ if is_key_blocked => ParkingCause::Waiting,
                 OnRouteError::Wait => ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() },

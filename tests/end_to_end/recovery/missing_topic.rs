@@ -42,16 +42,22 @@ fn wait_first_arrivals(topic: &str, count: u64) {
 #[test]
 fn the_first_start_passes_a_missing_topic_slow() {
     let postgres = Postgres::start_major(MAJOR);
-    for (max_rows, fits) in [(1000, true), (10, false)] {
+    // With two rows, not even the records in the window can be parked.
+    let limits = [(1000, None), (10, Some("no more messages can be parked")), (2, Some("does not accept records"))];
+    for (max_rows, cause) in limits {
         let (mut outbox, late) = migrated(&postgres);
         add(&outbox, &late, 1, 30);
         outbox.set("WINDOW_MESSAGES", "8").set("PARKED_MAX_ROWS", &max_rows.to_string());
         let relay = outbox.walpost("run --setup").spawn();
-        if fits {
+        if let Some(cause) = cause {
+            relay.wait_status(seconds(60), "the cause and the topic", |status| {
+                let text = format!("{} {}", status["reason"].as_str()?, status["remedy"].as_str()?);
+                text.strip_prefix("the rows that preceded the slot are waiting")?.find(cause)?;
+                text.find(&late)
+            });
+        } else {
             wait_first_arrivals(&outbox.name, 30);
             relay.wait_state("waiting_for_topic", seconds(60));
-        } else {
-            relay.wait_log("no more messages can be parked", seconds(60));
         }
         add(&outbox, &late, 31, 35);
         Kafka::shared().create_topic(&late, 1, &[]);
