@@ -10,6 +10,7 @@ from reader import Block, Reader, as_role, expect, psql, sections
 
 HERE = Path(__file__).resolve().parent
 PAGE = sections(HERE.parent.parent / "docs/guides/migrations.md")
+PRINT_MIGRATION = sections(HERE.parent.parent / "docs/production.md")["5. Add the migration"][0]
 INSERT = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'Placed', '{}')"
 DRIZZLE_SCHEMA = """import { integer, pgTable } from "drizzle-orm/pg-core";
 export const orders = pgTable("orders", { id: integer().primaryKey() });
@@ -34,7 +35,7 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
     owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
     psql(reader.server, f"CREATE ROLE {owner} LOGIN; CREATE ROLE {app} LOGIN; CREATE ROLE {relay} LOGIN REPLICATION")
     reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
-    printing = PAGE["Migration tools"][0].text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
+    printing = PRINT_MIGRATION.text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
     project, written = reader.directory, []
     for kind, option in [("plain", ""), ("ring", "--partition-by ring"), ("scheduled", "--install scheduled")]:
         reader.directory = project / kind

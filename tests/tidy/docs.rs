@@ -196,14 +196,19 @@ fn shell_words(line: &str) -> Vec<String> {
 
 /// The decisions are listed in `docs/architecture.md` instead.
 #[test]
-fn the_index_lists_every_page_once() {
-    let index = RepositoryFile::read("docs/README.md").text;
-    let rows_with = |page: &str| index.matches(&format!("]({page}) |")).count();
-    // A page that only points to its successor exists because the messages of earlier releases name it.
-    let pages = files(&["docs"], &[".md"]).into_iter().filter(|page| !page.text.contains("This page has moved"));
+fn the_indexes_list_every_page_once() {
+    let manual = RepositoryFile::read("docs/README.md").text;
+    let development = RepositoryFile::read("docs/development/README.md").text;
+    let rows_with = |page: &str| {
+        let from_development = page.strip_prefix("development/").map_or(format!("../{page}"), str::to_owned);
+        manual.matches(&format!("]({page}) |")).count()
+            + development.matches(&format!("]({from_development}) |")).count()
+    };
+    let pages = files(&["docs"], &[".md"]).into_iter();
     let pages = pages.filter_map(|page| Some(page.path.strip_prefix("docs/")?.to_owned()));
-    let wrong = pages.filter(|page| page != "README.md" && !page.starts_with("decisions/") && rows_with(page) != 1);
-    assert_no_violations("docs/README.md has one row for each page:", wrong.collect());
+    let wrong =
+        pages.filter(|page| !page.ends_with("README.md") && !page.starts_with("decisions/") && rows_with(page) != 1);
+    assert_no_violations("docs/README.md or docs/development/README.md has one row for each page:", wrong.collect());
 }
 
 #[test]

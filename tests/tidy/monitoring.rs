@@ -161,16 +161,15 @@ fn each_alert_has_annotations_a_runbook_section_and_a_test() {
 }
 
 #[test]
-fn each_exit_code_has_a_section() {
-    let commands = RepositoryFile::read("docs/commands.md").text;
-    let (_, table) = commands.split_once("## Exit codes").expect("the table");
-    let rows = table.lines().take_while(|line| !line.starts_with("## ")).filter_map(|line| line.split('|').nth(1));
-    let codes: Vec<String> =
-        rows.filter_map(|cell| cell.trim().parse::<u8>().ok()).map(|code| code.to_string()).collect();
-    let runbook = RepositoryFile::read(RUNBOOK).text;
-    let sections: Vec<&str> = headings(&runbook).filter_map(|heading| heading.strip_prefix("Exit code ")).collect();
-    assert_eq!(sections, codes);
-    assert_eq!(codes.last(), Some(&walpost::commands::exit::code(walpost::failure::FailureKind::Decision).to_string()));
+fn the_runbook_has_each_exit_code_of_the_help() {
+    let codes_after = |text: &str, heading: &str| -> Vec<u8> {
+        let (_, list) = text.split_once(heading).expect(heading);
+        list.lines().filter_map(|line| words(line).next()?.parse().ok()).collect()
+    };
+    let help = walpost::commands::cli::ParsedArguments::command().render_long_help().to_string();
+    let codes = codes_after(&RepositoryFile::read(RUNBOOK).text, "## Exit codes");
+    assert_eq!(codes, codes_after(&help, "Exit codes:"));
+    assert_eq!(codes.last(), Some(&walpost::commands::exit::code(walpost::failure::FailureKind::Decision)));
 }
 
 #[test]
@@ -198,20 +197,35 @@ fn anchor(heading: &str) -> String {
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// The pages and anchors to which released alerts, charts, messages and runbooks link. Entries are never removed.
+/// The anchors to which released alert rules and status pages link. Entries are never removed, because those outlive an
+/// upgrade. The links in messages may change, because each release installs its own manual.
 const RELEASED_LINKS: &str = "tests/tidy/released_links.txt";
 
 #[test]
 fn released_links_still_resolve() {
+    let links = RepositoryFile::read(RELEASED_LINKS).text;
+    let broken = links.lines().filter(|link| !resolves(link)).map(str::to_owned);
+    assert_no_violations("the manual keeps each anchor that a release links to:", broken.collect());
+}
+
+#[test]
+fn links_in_messages_resolve() {
+    let is_in_link = |character: char| character.is_ascii_alphanumeric() || "/.#_-".contains(character);
     let mut violations = Vec::new();
-    for link in RepositoryFile::read(RELEASED_LINKS).text.lines() {
-        let (page, place) = link.split_once('#').unwrap_or((link, ""));
-        let text = RepositoryFile::read(page).text;
-        if !place.is_empty() && !headings(&text).any(|heading| anchor(heading) == place) {
-            violations.push(link.to_owned());
-        }
+    // The tests of the runbook's converter contain invented links.
+    for file in files(&["src"], &[".rs"]).into_iter().filter(|file| file.path != "src/status/runbook.rs") {
+        let candidates = file.text.split(|character| !is_in_link(character)).map(|word| word.trim_end_matches('.'));
+        let links = candidates.filter(|word| word.starts_with("docs/") && word.contains(".md"));
+        violations.extend(links.filter(|link| !resolves(link)).map(|link| format!("{}: {link}", file.path)));
     }
-    assert_no_violations("the manual keeps each anchor that a release links to:", violations);
+    assert_no_violations("a message links to an existing page and heading:", violations);
+}
+
+/// Returns whether the page exists, and has the heading if the link names one.
+fn resolves(link: &str) -> bool {
+    let (page, place) = link.split_once('#').unwrap_or((link, ""));
+    let Ok(text) = fs::read_to_string(root().join(page)) else { return false };
+    place.is_empty() || headings(&text).any(|heading| anchor(heading) == place)
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! "Prepare Postgres" in `docs/install.md`, for a table owner who may never replicate.
+//! The setup in `docs/privileges.md`, for a table owner who may never replicate.
 
 use kit::*;
 
