@@ -27,3 +27,11 @@ SELECT EXISTS (
     WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
       AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
       AND (l.classid::int8 << 32) | l.objid::int8 = hashtextextended('walpost reconnect ' || $1::text, 0))
+
+-- name: await_checkpoints
+-- The lock is shared, so that several commands can have it. $1 slot.
+SELECT pg_try_advisory_lock_shared(hashtextextended('walpost awaits checkpoints ' || $1::text, 0))
+
+-- name: are_checkpoints_awaited
+-- Trying the lock for the length of this statement is cheaper than reading pg_locks. $1 slot.
+SELECT NOT pg_try_advisory_xact_lock(hashtextextended('walpost awaits checkpoints ' || $1::text, 0))

@@ -63,6 +63,11 @@ impl CheckpointTracker {
         self.owed = CHECKPOINTS_AFTER_ROWS;
     }
 
+    /// Makes the next checkpoint due as if rows were arriving, because a command is waiting for it.
+    pub(super) fn on_awaited(&mut self) {
+        self.owed = self.owed.max(1);
+    }
+
     /// Returns whether `confirmable` should be written now. If so, no other checkpoint begins until this one is
     /// recorded.
     pub(super) fn begin_if_due(&mut self, confirmable: Lsn, urgent: bool, now: Instant) -> bool {

@@ -128,6 +128,8 @@ pub enum ControlConnectionEvent {
     Slot(Option<Box<slot::SlotFacts>>),
     /// New events may have committed before this position.
     EventsWritten(Lsn),
+    /// A command is waiting for the checkpoint to advance.
+    CheckpointAwaited,
     /// A new shard layout has taken over, and the slot sends nothing that committed after this position.
     Closes(Lsn),
     /// The standbys for which commits on this server wait.

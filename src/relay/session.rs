@@ -376,6 +376,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 }
             }
             ControlConnectionEvent::EventsWritten(before) => self.reporter.unread.on_written(before, now),
+            ControlConnectionEvent::CheckpointAwaited => self.checkpoint_tracker.on_awaited(),
             ControlConnectionEvent::Closes(at) => self.read_state.goal.closes_at = Some(at),
             ControlConnectionEvent::Snapshot(snapshot) => {
                 self.read_state.visibility.on_snapshot(snapshot, now);

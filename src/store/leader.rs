@@ -4,7 +4,7 @@
 
 use serde::de::DeserializeOwned;
 
-use crate::postgres::{Client, QueryError, query};
+use crate::postgres::{Client, ErrorKind, QueryError, query};
 
 /// The status that a leader writes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -40,4 +40,23 @@ pub(crate) async fn reserve_slot(client: &Client, slot: &str) -> Result<(), Quer
 /// Returns whether another session has called [`reserve_slot`].
 pub(crate) async fn is_slot_reserved(client: &Client, slot: &str) -> Result<bool, QueryError> {
     query::read(client, "pg_locks").one(statement!(leader, is_slot_reserved), &[&slot]).await
+}
+
+/// Asks the leader to record its position even while it is idle, until this session ends. The request fails silently if
+/// the leader is checking for it at that moment, so the caller repeats it.
+pub(crate) async fn await_checkpoints(client: &Client, slot: &str) -> Result<(), QueryError> {
+    let asked =
+        query::to(client, "ask for", "checkpoints").execute(statement!(leader, await_checkpoints), &[&slot]).await;
+    match asked {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(()),
+        asked => asked.map(drop),
+    }
+}
+
+/// Returns whether another session has called [`await_checkpoints`].
+pub(crate) async fn are_checkpoints_awaited(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    match query::read(client, "an advisory lock").one(statement!(leader, are_checkpoints_awaited), &[&slot]).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(false),
+        is_awaited => is_awaited,
+    }
 }

@@ -327,7 +327,7 @@ impl ControlDatabase for SimulatedControl {
             // With so little space, an overdue checkpoint is soon bypassed.
             let safe_wal_size = state.streaming.is_some().then_some(2_000);
             let slot = Some(SlotFacts { safe_wal_size, ..state.slot() });
-            Observation { slot, may_have_new_events: true, closes_at: None, estimated_rows: None }
+            Observation { slot, may_have_new_events: true, closes_at: None, estimated_rows: None, is_awaited: false }
         })
     }
 

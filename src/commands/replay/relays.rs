@@ -1,4 +1,4 @@
-//! Tells a replay what the relays have published and parked. It only reads, and never delays a relay.
+//! Tells a replay what the relays have published and parked. It changes nothing, and never delays a relay.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use crate::operations::shards;
 use crate::postgres::{SqlSession, query};
 use crate::printable;
 use crate::store::checkpoint::{self, CheckpointHolder, LastHolderState};
+use crate::store::leader;
 use crate::store::parked_queues::OrderingScope;
 use crate::table::replay::RowsToReplay;
 use crate::units::{Lsn, counted};
 
-/// The limit of each wait. It exceeds the minute between two checkpoints of an idle relay.
+/// The limit of each wait. It exceeds the minute between two checkpoints of an idle relay of release 0.6.0.
 pub(super) const PATIENCE: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const LOG_AFTER: Duration = Duration::from_secs(5);
@@ -109,8 +110,8 @@ impl<'a> Relays<'a> {
         self.parked(part, rows).await?.map_or(Ok(()), Err)
     }
 
-    /// Any long transaction holds back the horizon, and an idle relay rarely records its position, so either of them
-    /// suffices.
+    /// Either the horizon or the position suffices. Any long transaction holds back the former, and an idle relay records
+    /// the latter only on request.
     async fn wait_for_slot(
         &self,
         mut progress: SlotProgress,
@@ -140,11 +141,10 @@ impl<'a> Relays<'a> {
                 return Err(Failure::new(FailureKind::Temporary, reason, remedy));
             }
             if !is_logged && goal.read_at.elapsed() >= LOG_AFTER {
-                tracing::info!(
-                    "waiting for the relay to pass {rows}; an idle relay records its position once a minute"
-                );
+                tracing::info!("waiting for the relay to pass {rows}");
                 is_logged = true;
             }
+            leader::await_checkpoints(self.session, &slot).await?;
             // A query about many rows takes at most half of the time.
             sleep(LOOK_EVERY.max(began.elapsed())).await;
             progress = SlotProgress::read(self.session, &slot).await?;

@@ -56,6 +56,8 @@ pub struct Observation {
     /// The position at which other shards take over.
     pub closes_at: Option<Lsn>,
     pub estimated_rows: Option<f64>,
+    /// Whether a command is waiting for the checkpoint to advance.
+    pub is_awaited: bool,
 }
 
 /// The database behind a control connection. Each operation that takes a connection has a time limit.

@@ -259,7 +259,8 @@ impl ControlDatabase for PostgresControl {
             closes_at = within(shard_layout::closes_at(session, self.slot())).await?;
         }
         let estimated_rows = within(catalog::estimated_rows(session, self.context.recorded_table.oid)).await?;
-        Ok(Observation { slot, may_have_new_events, closes_at, estimated_rows })
+        let is_awaited = within(leader::are_checkpoints_awaited(session, self.slot())).await?;
+        Ok(Observation { slot, may_have_new_events, closes_at, estimated_rows, is_awaited })
     }
 
     async fn write_status(&mut self, session: &SqlSession) -> Answer<()> {

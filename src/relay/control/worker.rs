@@ -388,6 +388,9 @@ impl<D: ControlDatabase> ControlWorker<D> {
         if let Some(at) = observed.closes_at {
             self.emit(Event::Closes(at));
         }
+        if observed.is_awaited {
+            self.emit(Event::CheckpointAwaited);
+        }
         self.emit(Event::Slot(observed.slot.map(Box::new)));
         self.emit(Event::Rows(observed.estimated_rows));
         self.database.write_status(connection).await?;
