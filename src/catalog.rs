@@ -33,7 +33,7 @@ mod table;
 pub use fingerprint::read as fingerprint;
 pub use inspection::Inspection;
 pub use publication::*;
-pub use served::{InspectedTable, inspect_tables, publication_of};
+pub use served::{InspectedTable, inspect_tables, publication_of, renamed_tables};
 pub use table::*;
 
 /// The first Postgres version whose publications support column lists, row filters and schemas.

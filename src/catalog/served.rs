@@ -8,7 +8,7 @@ use super::{
     COLUMN_LISTS, GeneratedKind, PublicationFacts, PublishedTable, RelationName, TableFacts, TableLookup, columns,
     usable,
 };
-use crate::config::{Outbox, Table};
+use crate::config::{Outbox, Table, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::query::Json;
@@ -72,6 +72,15 @@ pub async fn inspect_tables(
         inspected.push(InspectedTable { table, facts, publication });
     }
     Ok(inspected)
+}
+
+/// Inspects the tables that were renamed out of their pattern. They are still in the publication, so the stream sends
+/// their rows.
+pub async fn renamed_tables(client: &Client, version: u32, outbox: &Outbox) -> Result<Vec<InspectedTable>, QueryError> {
+    let mut tables =
+        inspect_tables(client, version, outbox.tables_where(|table| table.state == TableState::Gone)).await?;
+    tables.retain(|table| table.publication.as_ref().is_some_and(|publication| publication.in_itself));
+    Ok(tables)
 }
 
 /// Reads the publication of `outbox` as it relates to one table. The relay's other tables do not count as unrelated.

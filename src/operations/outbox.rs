@@ -1,7 +1,7 @@
 //! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
-use crate::config::{OnPoison, Outbox, Settings, Table};
+use crate::config::{OnPoison, Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
 use crate::postgres::{Client, SqlSession, grants_command};
@@ -11,8 +11,13 @@ use crate::stored_state::Schema;
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
-/// Returns the configured table.
+/// Returns the configured table, even if it was renamed out of its pattern.
 pub(crate) async fn find_table(session: &Client, table: &Table) -> Fallible<TableFacts> {
+    if table.listed.state == TableState::Gone
+        && let Some(renamed) = catalog::tables_with_oids(session, &[table.listed.oid]).await?.pop()
+    {
+        return Ok(renamed);
+    }
     let name = TablePattern::parse(&table.own.name)?.literal();
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }

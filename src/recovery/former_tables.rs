@@ -1,23 +1,9 @@
-//! Finds the tables that the slot has served, but that the settings no longer select under their current names.
+//! Finds the tables that the slot has served, but that a recovery can no longer read.
 
-use crate::catalog::{self, InspectedTable, Inspection, TableFacts, members};
-use crate::config::{Outbox, Settings, TableState};
+use crate::catalog::{InspectedTable, TableFacts, members};
+use crate::config::Settings;
 use crate::postgres::{Client, QueryError};
 use crate::stored_state::Schema;
-
-/// Returns the tables that were renamed out of their pattern. They are still in the publication, so the stream would
-/// have sent their rows.
-pub(super) async fn renamed(
-    client: &Client,
-    outbox: &Outbox,
-    database: &Inspection,
-) -> Result<Vec<InspectedTable>, QueryError> {
-    let gone = outbox.list.tables().iter().filter(|table| table.state == TableState::Gone);
-    let gone = gone.map(|table| outbox.for_table(table)).collect();
-    let mut tables = catalog::inspect_tables(client, database.version, gone).await?;
-    tables.retain(|table| table.publication.as_ref().is_some_and(|publication| publication.in_itself));
-    Ok(tables)
-}
 
 /// Returns the tables that were in the publication when a relay last streamed, and that are not `read`. They have only
 /// their OIDs and their names.

@@ -189,7 +189,7 @@ impl Recovery<'_> {
         let horizon = self.horizon_of_plan(&checkpoint, &database, table_oid, &reason).await?;
 
         let mut candidates = self.current_tables(outbox, only_table, &database, is_replaced).await?;
-        candidates.extend(former_tables::renamed(&self.control, outbox, &database).await?);
+        candidates.extend(catalog::renamed_tables(&self.control, database.version, outbox).await?);
         let lost = former_tables::lost(&self.control, database.schema, outbox, &candidates).await?;
         let dropped: Vec<TableFacts> =
             lost.iter().filter(|table| outbox.list.with_oid(table.oid).is_some()).cloned().collect();

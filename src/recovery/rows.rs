@@ -6,7 +6,7 @@ use super::selection::{Selection, SelectionFacts, changing_columns, select};
 use super::{Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, rewritten_history, try_again};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
-use crate::config::{AfterPublish, Table, TableState};
+use crate::config::{AfterPublish, Table};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
@@ -364,16 +364,11 @@ fn horizon_of(range: RowRange) -> Option<u64> {
     if let RowRange::AtRisk(horizon) = range { Some(horizon) } else { None }
 }
 
-/// Describes the table as the stream would. A table that was renamed out of its pattern keeps its former name.
+/// Describes the table as the stream would.
 fn relation(inspected: &InspectedTable, columns: &[StreamedColumn], version: u32) -> Relation {
     let publication = inspected.publication.clone().unwrap_or_default();
-    let mut relation = recovery::streamed_relation(&inspected.facts, columns, &publication, version);
-    let listed = &inspected.table.listed;
-    if listed.state == TableState::Gone {
-        relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
-        relation.name.clone_from(&listed.name.name);
-    }
-    relation
+    let relation = recovery::streamed_relation(&inspected.facts, columns, &publication, version);
+    recovery::with_served_name(relation, &inspected.table)
 }
 
 /// Returns [`SelectionFacts::is_given_up`].

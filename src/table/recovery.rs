@@ -14,6 +14,7 @@ use serde::Deserialize;
 
 use crate::catalog::slot::SlotHolder;
 use crate::catalog::{self, DatabaseIdentity, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
+use crate::config::{Table, TableState};
 use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::Client;
@@ -203,6 +204,15 @@ pub fn streamed_relation(
     let columns = columns.iter().filter(is_sent);
     let columns = columns.map(|c| Column { name: c.name.clone(), type_oid: c.announced_type_oid, key: false });
     Relation { oid: table.oid, schema: table.schema.clone(), name: table.name.clone(), columns: columns.collect() }
+}
+
+/// Gives a table that was renamed out of its pattern its former name, under which its rows are still routed.
+pub fn with_served_name(mut relation: Relation, Table { listed, .. }: &Table) -> Relation {
+    if listed.state == TableState::Gone {
+        relation.schema = listed.name.schema.clone().unwrap_or(relation.schema);
+        relation.name.clone_from(&listed.name.name);
+    }
+    relation
 }
 
 /// The reasons why the checkpoint cannot identify the rows at risk, so that the user must choose them.

@@ -86,7 +86,8 @@ impl<'a> RowSender<'a> {
             return Err(Failure::new(FailureKind::Configuration, reason, "run `walpost setup`"));
         };
         let columns = recovery::columns(session, facts.oid).await?;
-        let relation = Arc::new(recovery::streamed_relation(facts, &columns, publication, session.server_version()));
+        let relation = recovery::streamed_relation(facts, &columns, publication, session.server_version());
+        let relation = Arc::new(recovery::with_served_name(relation, table));
         let source = ValidatedTable::new(table, facts, &relation)?;
         if self.is_evidence {
             let policy = ReceiptPolicy::read(session, table, facts, publication.row_filter()).await?;

@@ -1,12 +1,13 @@
 //! Chooses the tables and the rows of a replay, and the position at which an interrupted one resumes.
 
 use super::ReplayArgs;
+use crate::catalog::{self, InspectedTable};
 use crate::commands::selection::{TableFailures, ZoneWarning, plan_scan};
 use crate::config::{Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::Router;
-use crate::names::shell_word;
-use crate::operations::outbox;
+use crate::names::{TableName, shell_word};
+use crate::operations::{outbox, shards};
 use crate::postgres::{SqlSession, own_role_sql};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::RowCriteria;
@@ -33,19 +34,55 @@ pub(super) struct TableToReplay {
     pub rows: RowsToReplay,
 }
 
+/// A table that was renamed out of its pattern, but that the relay still streams.
+struct RenamedTable {
+    table: Table,
+    current_name: TableName,
+}
+
+async fn renamed_tables(session: &SqlSession, outbox: &Outbox) -> Fallible<Vec<RenamedTable>> {
+    // The publications of all shards have the same tables.
+    let shards = shards::of(session, &outbox.with_all_shards()).await?;
+    let found = catalog::renamed_tables(session, session.server_version(), shards.first().unwrap_or(outbox)).await?;
+    let renamed = |InspectedTable { table, facts, .. }| RenamedTable {
+        table: outbox.for_table(&table.listed),
+        current_name: TableName::qualified(&facts.schema, &facts.name),
+    };
+    Ok(found.into_iter().map(renamed).collect())
+}
+
+/// Returns the table that `--in-table` names, or else all tables. A renamed table can be given by either of its names.
+fn selected_tables(outbox: &Outbox, renamed: &[RenamedTable], args: &ReplayArgs) -> Fallible<Vec<Table>> {
+    if let Some(name) = &args.selection.in_table
+        && outbox.named(name).is_none()
+        && let Ok(name) = TableName::parse(name)
+        && let Some(found) = renamed.iter().find(|it| it.current_name == name || it.table.listed.name == name)
+    {
+        return Ok(vec![found.table.clone()]);
+    }
+    let mut all = outbox.tables();
+    all.extend(renamed.iter().map(|it| it.table.clone()));
+    args.selection.tables(outbox, all)
+}
+
 /// Returns the tables that are left, and the id after which the first one resumes. With several tables, `--after` has
 /// the form `OID/ID`, in which an empty id stands for the beginning of the table.
-fn remaining_tables(outbox: &Outbox, args: &ReplayArgs) -> Fallible<(Vec<Table>, Option<String>)> {
+fn remaining_tables(
+    outbox: &Outbox,
+    renamed: &[RenamedTable],
+    args: &ReplayArgs,
+) -> Fallible<(Vec<Table>, Option<String>)> {
     let selection = &args.selection;
-    let mut tables = selection.tables(outbox, outbox.tables())?;
+    let mut tables = selected_tables(outbox, renamed, args)?;
     if let Some((oid, id)) = args.after.as_ref().and_then(|after| after.split_once('/'))
         && let Some(index) = tables.iter().position(|table| table.listed.oid.to_string() == oid)
     {
         return Ok((tables.split_off(index), Some(id.to_owned()).filter(|id| !id.is_empty())));
     }
     let names_id = args.after.is_some() || selection.ids.is_some();
-    if names_id {
+    if names_id && selection.in_table.is_none() {
         tables = selection.main_tables(outbox, "an id")?;
+        tables.extend(renamed.iter().filter(|it| it.table.listed.entry == 0).map(|it| it.table.clone()));
     }
     if tables.is_empty() || names_id && tables.len() > 1 {
         let reason = "postgres.table does not name one existing table";
@@ -61,7 +98,7 @@ impl ChosenRows {
         args: &ReplayArgs,
         criteria: RowCriteria,
     ) -> Fallible<ChosenRows> {
-        let (remaining, mut after) = remaining_tables(outbox, args)?;
+        let (remaining, mut after) = remaining_tables(outbox, &renamed_tables(session, outbox).await?, args)?;
         let has_several_tables = remaining.len() > 1 || after != args.after;
         let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
         let mut tables = Vec::new();

@@ -99,22 +99,11 @@ fn a_replay_follows_the_topic_and_key_of_the_records() {
     assert_eq!(walpost("replay --ids 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
 }
 
-/// Returns the exit code. The WAL grows meanwhile, because an idle relay records its position only once a minute.
-fn finish(outbox: &ShortPayloadOutbox, replay: &Walpost) -> i32 {
-    wait_some(seconds(60), "the end of the replay", || {
-        outbox.sql.grow_wal();
-        replay.exit_code()
-    })
-}
-
 /// Starts a replay of one row per second, and freezes it after its first record in `topic`.
 fn frozen_replay(outbox: &ShortPayloadOutbox, options: &str, topic: &str) -> Walpost {
     let before = Kafka::shared().count(&[topic]);
     let replay = outbox.walpost("replay --rate 1 --yes").args(options).spawn();
-    wait_for(seconds(60), "the first record", || {
-        outbox.sql.grow_wal();
-        Kafka::shared().count(&[topic]) > before
-    });
+    wait_for(seconds(60), "the first record", || Kafka::shared().count(&[topic]) > before);
     replay.pause();
     replay
 }
@@ -148,7 +137,7 @@ fn an_event_that_the_relay_publishes_during_a_replay_is_repeated_at_its_end_slow
         wait_for(seconds(60), "the selected rows", || outbox.published().ends_with('4'));
         hold(seconds(1), "the replay waits for the writer", || outbox.published().ends_with('4'));
         writer.execute("rollback");
-        assert_eq!(finish(&outbox, &replay), 0, "{}", replay.log());
+        assert_eq!(replay.wait_exit(seconds(60)), 0, "{}", replay.log());
         assert_eq!(replayed(Kafka::shared(), &outbox.name), ["k=1", "k=2", "k=3", "k=4", "k=new"]);
         assert!(outbox.published().ends_with("4 new"));
 
@@ -158,7 +147,7 @@ fn an_event_that_the_relay_publishes_during_a_replay_is_repeated_at_its_end_slow
         let replay = outbox.walpost("replay --id 8 --yes").spawn();
         replay.wait_log("waiting for the relay", seconds(30));
         relay.resume();
-        assert_eq!(finish(&outbox, &replay), 0, "{}", replay.log());
+        assert_eq!(replay.wait_exit(seconds(60)), 0, "{}", replay.log());
         assert!(outbox.published().ends_with("new 5 6 6"), "{}", outbox.published());
         relay.stop();
     }
@@ -180,7 +169,7 @@ fn a_replay_of_a_busy_key_ends_and_keeps_the_order_of_first_arrivals() {
             }
             newest
         });
-        let code = finish(&outbox, &outbox.walpost("replay --key k --yes").spawn());
+        let code = outbox.walpost("replay --key k --yes").spawn().wait_exit(seconds(60));
         is_done.store(true, Ordering::Relaxed);
         (code, writing.join().expect("no failed insert"))
     });
@@ -253,9 +242,52 @@ fn rows_that_are_deleted_during_a_replay_make_it_fail() {
         replay.resume();
     }
     for replay in [&to_own_topic, &to_other_topic] {
-        assert_eq!(finish(&outbox, replay), 75);
+        assert_eq!(replay.wait_exit(seconds(60)), 75);
         assert!(replay.log().contains("1 selected row could not be sent"), "{}", replay.log());
     }
     assert!(to_own_topic.log().contains(&format!("old event: ({},k)", outbox.name)), "{}", to_own_topic.log());
     assert_eq!(replayed(Kafka::shared(), &other), ["k=1", "k=2", "k=3"]);
+}
+
+/// An idle relay would record its position only after a minute, and the open transaction holds back its horizon.
+#[test]
+fn an_idle_relay_records_its_position_for_a_waiting_replay() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let long = postgres.sql(&outbox.name);
+    let _relay = running_relay(&outbox, "setup");
+    long.execute("begin; select pg_current_xact_id()");
+    let is_idle = "select updated_at < clock_timestamp() - interval '3 s' from walpost.checkpoint";
+    wait_for(seconds(60), "the checkpoints to pause", || outbox.sql.is_true(is_idle));
+    let paused_at = outbox.sql.value("select updated_at from walpost.checkpoint");
+    outbox.sql.execute("update outbox_messages set payload = 'corrected' where id = 3");
+    outbox.run("replay --id 3 --yes");
+    assert_eq!(outbox.published(), "1 2 3 4 corrected 4");
+    let was_early = format!("select updated_at < '{paused_at}'::timestamptz + interval '59 s' from walpost.checkpoint");
+    assert!(outbox.sql.is_true(&was_early), "the replay has waited for the regular checkpoint");
+}
+
+#[test]
+fn a_table_that_was_renamed_out_of_its_pattern_is_replayed_under_its_former_name() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = |schema: &str| {
+        let ids = "id bigserial primary key, message_id uuid not null default gen_random_uuid()";
+        format!("create schema {schema}; create table {schema}.outbox ({ids}, {EVENT_COLUMNS});")
+    };
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &(table("tenant_a") + &table("tenant_b")));
+    let name = outbox.name.clone();
+    let topic = format!("{name}.tenant_b");
+    Kafka::shared().create_topic(&topic, 1, &[]);
+    outbox.set("TABLE", "tenant_*.outbox").set("TOPIC", &format!("{name}.{{schema}}")).run("setup");
+    outbox.sql.execute("insert into tenant_b.outbox (payload) values ('1')");
+    outbox.catch_up();
+    outbox
+        .sql
+        .execute("alter schema tenant_b rename to suspended; insert into suspended.outbox (payload) values ('2')");
+    outbox.catch_up();
+    for selection in ["--key k", "--id 2 --in-table tenant_b.outbox", "--id 2 --in-table suspended.outbox"] {
+        outbox.run(&format!("replay --yes {selection}"));
+    }
+    assert_eq!(replayed(Kafka::shared(), &topic), ["k=1", "k=2", "k=2", "k=2"]);
+    outbox.refuses("replay --yes --id 2", 2);
 }

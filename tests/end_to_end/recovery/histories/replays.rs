@@ -5,10 +5,6 @@ use super::run::Run;
 
 impl Run<'_> {
     pub fn replay(&mut self, meanwhile: Transaction, table: usize, key: u64) {
-        // A table that was renamed out of its pattern cannot be replayed, as the manual says.
-        if !self.schemas[table].starts_with("tenant_") {
-            return;
-        }
         self.replayed_keys.insert(format!("{table}.{key}"));
         if self.relay.is_some() {
             return self.replay_beside_relay(meanwhile, table, key);
