@@ -5,6 +5,8 @@ mod scenarios;
 mod stage;
 
 use std::error::Error;
+use std::fs;
+use std::path::Path;
 
 use clap::{Args, ValueEnum};
 
@@ -12,16 +14,23 @@ use super::markdown::{self, integer, number};
 use super::relay::Binaries;
 use super::report;
 use super::spec::Peer;
-use kit::{JvmProfile, Kafka};
+use kit::{JvmProfile, Kafka, repository};
 use ledger::{EVENTS_PER_SECOND, Tally};
 use scenarios::Incident;
 use stage::Stage;
 
+const BLOCK: &str = "incidents";
+const HEADER: [&str; 6] =
+    ["Incident", "Default producer", "Direct producer", "Polling relay", "Goal", "Commit and build"];
+
 #[derive(Args)]
 pub struct IncidentArgs {
-    /// Run only these incidents, and leave the manual unchanged
+    /// Run only these incidents, and keep the other rows of the published table
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Incident>,
+    /// The Cargo profile of the binary that --walpost names, for the published table
+    #[arg(long, value_name = "PROFILE")]
+    build: Option<String>,
 }
 
 struct Outcome {
@@ -31,6 +40,7 @@ struct Outcome {
 }
 
 pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error>> {
+    let measured = format!("{}, {}", binaries.revision(), build(binaries, args)?);
     let builder = Kafka::builder().brokers(3).heap("1g").jvm(JvmProfile::Lasting);
     let kafka = builder.property("auto.create.topics.enable=false").start();
     eprintln!("bench: warming up the brokers");
@@ -47,19 +57,34 @@ pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error
         let mut row = vec![incident.title().to_owned()];
         row.extend(outcomes.iter().map(cell));
         row.push(if is_met { "Met" } else { "Missed" }.to_owned());
+        row.push(measured.clone());
         rows.push(row);
     }
-    let table =
-        markdown::table(1, &["Incident", "Default producer", "Direct producer", "Polling relay", "Goal"], &rows);
-    if args.only.is_empty() {
-        report::publish("incidents", &format!("{table}\nThese figures are from commit {}.\n", binaries.revision()))?;
-    } else {
-        print!("{table}");
-    }
+    publish(rows)?;
     if misses > 0 {
-        return Err(format!("walpost has missed its goal in {misses} of the incidents above").into());
+        return Err(format!("walpost has missed its goal in {misses} of the measured incidents").into());
     }
     Ok(())
+}
+
+/// Returns the Cargo profile of the measured binary, which the binary itself does not report.
+fn build<'a>(binaries: &Binaries, args: &'a IncidentArgs) -> Result<&'a str, &'static str> {
+    let is_own = binaries.walpost == Path::new(env!("CARGO_BIN_EXE_walpost"));
+    match &args.build {
+        Some(profile) => Ok(profile),
+        None if !is_own => Err("pass --build with the Cargo profile of the binary that --walpost names"),
+        None if cfg!(debug_assertions) => Ok("dev"),
+        None => Ok("dist"),
+    }
+}
+
+/// Replaces the published rows of the measured incidents, and keeps the others.
+fn publish(mut rows: Vec<Vec<String>>) -> Result<(), Box<dyn Error>> {
+    let page = fs::read_to_string(repository().join(report::RESULTS_PAGE))?;
+    rows.extend(markdown::rows_of_block(&page, BLOCK).unwrap_or_default());
+    let latest = |incident: &Incident| rows.iter().find(|row| row[0] == incident.title()).cloned();
+    let rows = Vec::from_iter(Incident::value_variants().iter().filter_map(latest));
+    report::publish(BLOCK, &markdown::table(1, &HEADER, &rows))
 }
 
 fn measure(kafka: &Kafka, binaries: &Binaries, incident: Incident, peer: Peer) -> Outcome {
@@ -78,7 +103,7 @@ fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
         | Incident::Analyze
         | Incident::MissingTopic => (poller.tally.longest_delay_s + 2.0, 0),
         Incident::FrozenBroker => (own.election_s.expect("an election") + 10.0, 0),
-        Incident::RollingDeploy => (3.0, 0),
+        Incident::MistypedEvent | Incident::Replay | Incident::RollingDeploy => (3.0, 0),
         Incident::Failover => (poller.tally.longest_delay_s + 10.0, 5 * EVENTS_PER_SECOND),
     };
     own.tally.longest_delay_s <= delay_s && own.tally.duplicates <= duplicates

@@ -37,6 +37,14 @@ pub fn paragraph(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
+/// Returns the cells of each row of the table after the comment `<!-- bench: NAME -->`, without the header.
+pub fn rows_of_block(page: &str, name: &str) -> Option<Vec<Vec<String>>> {
+    let (_, rest) = page.split_once(&format!("<!-- bench: {name} -->\n"))?;
+    let (block, _) = rest.split_once("<!-- bench: end -->")?;
+    let lines = block.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));
+    Some(lines.skip(2).map(|line| line.split(" | ").map(str::to_owned).collect()).collect())
+}
+
 /// Replaces the text between the comments `<!-- bench: NAME -->` and `<!-- bench: end -->`.
 pub fn replace_block(page: &str, name: &str, content: &str) -> Option<String> {
     let marker = format!("<!-- bench: {name} -->\n");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kit::{Kafka, Sql, pace, seconds, wait_some};
 
 pub const EVENTS_PER_SECOND: u64 = 1_000;
-const EVENTS_PER_COMMIT: u64 = 10;
+const COMMITS_PER_SECOND_MAX: u64 = 100;
 
 /// Returns a statement that inserts `count` events, whose numbers begin at `first`. `key` is an SQL expression of `n`.
 pub fn insert(aggregate_type: &str, key: &str, first: u64, count: u64) -> String {
@@ -29,6 +29,11 @@ pub struct Writer {
 
 impl Writer {
     pub fn start(url: String, aggregate_type: String) -> Writer {
+        Writer::at_rate(url, aggregate_type, EVENTS_PER_SECOND)
+    }
+
+    pub fn at_rate(url: String, aggregate_type: String, events_per_second: u64) -> Writer {
+        let events_per_commit = events_per_second.div_ceil(COMMITS_PER_SECOND_MAX);
         let is_stopped = Arc::new(AtomicBool::new(false));
         let stop = is_stopped.clone();
         let thread = thread::spawn(move || {
@@ -36,11 +41,11 @@ impl Writer {
             let mut sql = Sql::connect(&url);
             let mut written = 0;
             while !stop.load(Ordering::Relaxed) {
-                pace(began + Duration::from_millis(written * 1_000 / EVENTS_PER_SECOND));
-                if sql.try_execute(&insert(&aggregate_type, "n % 997", written, EVENTS_PER_COMMIT)).is_err() {
+                pace(began + Duration::from_millis(written * 1_000 / events_per_second));
+                if sql.try_execute(&insert(&aggregate_type, "n % 997", written, events_per_commit)).is_err() {
                     sql = wait_some(seconds(60), "a primary", || Sql::try_connect(&url).ok());
                 }
-                written += EVENTS_PER_COMMIT;
+                written += events_per_commit;
             }
         });
         Writer { is_stopped, thread }
@@ -57,6 +62,14 @@ pub struct Tally {
     pub events: u64,
     pub duplicates: u64,
     pub longest_delay_s: f64,
+    pub repeated_keys: HashMap<Vec<u8>, RepeatedKey>,
+}
+
+#[derive(Default)]
+pub struct RepeatedKey {
+    pub duplicates: u64,
+    /// Whether the key's last record is not its newest event.
+    pub ends_with_old_event: bool,
 }
 
 /// Waits until every row of the table is in one of the topics, and panics if the events of a key are out of order. The
@@ -70,17 +83,25 @@ pub fn check(sql: &Sql, kafka: &Kafka, topics: &[&str], since_s: f64) -> Tally {
         let mut seen = HashSet::new();
         let mut last_numbers = HashMap::new();
         kafka.scan(topics, |record| {
-            if !seen.insert(record.header("id").expect("an id")) {
+            let is_new = seen.insert(record.header("id").expect("an id"));
+            let payload: serde_json::Value = serde_json::from_slice(&record.value.expect("a value")).expect("JSON");
+            let number = payload["n"].as_u64().expect("a number");
+            let key = record.key.expect("a key");
+            if !is_new {
                 tally.duplicates += 1;
+                let repeated = tally.repeated_keys.entry(key.clone()).or_default();
+                repeated.duplicates += 1;
+                repeated.ends_with_old_event = last_numbers.get(&(record.topic, key)) != Some(&number);
                 return;
             }
-            let payload: serde_json::Value = serde_json::from_slice(&record.value.expect("a value")).expect("JSON");
+            if let Some(repeated) = tally.repeated_keys.get_mut(&key) {
+                repeated.ends_with_old_event = false;
+            }
             let written_s = payload["at"].as_f64().expect("a time");
             if record.topic == topics[0] && written_s >= since_s {
                 tally.longest_delay_s = tally.longest_delay_s.max(record.timestamp as f64 / 1000.0 - written_s);
             }
-            let number = payload["n"].as_u64().expect("a number");
-            let previous = last_numbers.insert((record.topic, record.key), number);
+            let previous = last_numbers.insert((record.topic, key), number);
             assert!(previous < Some(number), "event {number} arrived after event {previous:?} of its key");
         });
         if owed.iter().all(|id| seen.contains(id)) { Some(tally) } else { None }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 
-use super::ledger::insert;
+use super::ledger::{EVENTS_PER_SECOND, insert};
 use super::stage::Stage;
 use kit::{Sql, pace, seconds, wait_for};
 
@@ -16,6 +16,8 @@ pub enum Incident {
     Midnight,
     Analyze,
     MissingTopic,
+    MistypedEvent,
+    Replay,
     RollingDeploy,
     Failover,
     FrozenBroker,
@@ -29,10 +31,21 @@ impl Incident {
             Incident::Midnight => "A large job at midnight",
             Incident::Analyze => "`ANALYZE` beside 40 writers",
             Incident::MissingTopic => "Another topic is missing for two minutes",
+            Incident::MistypedEvent => "One mistyped event and a deploy, at five events per second",
+            Incident::Replay => "A replay of one key",
             Incident::RollingDeploy => "A rolling deploy of two relays",
             Incident::Failover => "A failover beside a job of one minute",
             Incident::FrozenBroker => "A broker freezes",
         }
+    }
+
+    pub fn events_per_second(self) -> u64 {
+        if self == Incident::MistypedEvent { 5 } else { EVENTS_PER_SECOND }
+    }
+
+    /// Returns the value of `--partition-by`. Only daily partitions change at midnight.
+    pub fn partitioning(self) -> &'static str {
+        if self == Incident::Midnight { "day" } else { "ring" }
     }
 
     /// Returns the seconds that Kafka needed to elect new leaders, if it had to.
@@ -42,6 +55,8 @@ impl Incident {
             Incident::Midnight => midnight(stage),
             Incident::Analyze => analyze(stage),
             Incident::MissingTopic => missing_topic(stage),
+            Incident::MistypedEvent => mistyped_event(stage),
+            Incident::Replay => replay(stage),
             Incident::RollingDeploy => rolling_deploy(stage),
             Incident::Failover => failover(stage),
             Incident::FrozenBroker => return Some(freeze_broker(stage)),
@@ -102,6 +117,25 @@ fn missing_topic(stage: &mut Stage<'_>) {
     }
     stage.create_topic(&refund);
     pass(seconds(10));
+}
+
+/// The first relay stops before it would defer the event by itself. The topic is created in the end, so that the event can
+/// be accounted for.
+fn mistyped_event(stage: &mut Stage<'_>) {
+    let mistyped = format!("{}-typo", stage.aggregate_type);
+    stage.sql().execute(&insert(&mistyped, "'mistyped'", 0, 1));
+    rolling_deploy(stage);
+    stage.create_topic(&mistyped);
+}
+
+fn replay(stage: &mut Stage<'_>) {
+    let key = "7";
+    if stage.peer.polls() {
+        stage.sql().execute(&format!("update outbox_messages set published_at = null where aggregate_id = '{key}'"));
+    } else {
+        stage.walpost(&format!("replay --key {key} --yes")).succeeds(seconds(120));
+    }
+    stage.replayed_key = Some(key);
 }
 
 fn rolling_deploy(stage: &mut Stage<'_>) {

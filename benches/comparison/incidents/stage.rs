@@ -1,4 +1,4 @@
-//! A new Postgres with an outbox in daily partitions, a peer that relays it, and an application that keeps writing.
+//! A new Postgres with a partitioned outbox, a peer that relays it, and an application that keeps writing.
 
 use std::process::Command;
 use std::time::Instant;
@@ -43,6 +43,8 @@ pub struct Stage<'a> {
     pub aggregate_type: String,
     /// The first is the topic of the steady load.
     pub topics: Vec<String>,
+    /// The key whose duplicates are intended.
+    pub replayed_key: Option<&'static str>,
     writer: Option<Writer>,
     began_s: f64,
 }
@@ -69,13 +71,14 @@ impl<'a> Stage<'a> {
             url: url.clone(),
             aggregate_type: aggregate_type.clone(),
             topics: Vec::new(),
+            replayed_key: None,
             writer: None,
             began_s: 0.0,
         };
         stage.create_topic(&aggregate_type);
-        stage.create_table();
+        stage.create_table(incident.partitioning());
         stage.add_replica();
-        stage.writer = Some(Writer::start(url, aggregate_type));
+        stage.writer = Some(Writer::at_rate(url, aggregate_type, incident.events_per_second()));
         stage.warm_up();
         stage.began_s = now_s();
         stage
@@ -101,8 +104,8 @@ impl<'a> Stage<'a> {
         self.topics.push(topic);
     }
 
-    fn create_table(&self) {
-        self.walpost("setup --create-table --partition-by day").succeeds(seconds(60));
+    fn create_table(&self, partitioning: &str) {
+        self.walpost("setup --create-table --partition-by").arg(partitioning).succeeds(seconds(60));
         if self.peer.polls() {
             self.walpost("teardown --yes").succeeds(seconds(60));
             self.sql().execute(
@@ -143,7 +146,12 @@ impl<'a> Stage<'a> {
         pace(Instant::now() + seconds(AFTERMATH_S));
         self.writer.take().expect("a writer").stop();
         let topics: Vec<&str> = self.topics.iter().map(String::as_str).collect();
-        let tally = ledger::check(&self.sql(), self.kafka, &topics, self.began_s);
+        let mut tally = ledger::check(&self.sql(), self.kafka, &topics, self.began_s);
+        if let Some(key) = self.replayed_key {
+            let replayed = tally.repeated_keys.remove(key.as_bytes()).expect("replayed records");
+            assert!(!replayed.ends_with_old_event, "the replayed key ends with an old event");
+            tally.duplicates -= replayed.duplicates;
+        }
         for replica in self.replicas {
             replica.stop();
         }
