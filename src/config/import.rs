@@ -33,6 +33,10 @@ use output::ImportOutput;
 pub(crate) use file::FileError;
 pub(crate) use tables::{CatalogTable, TableNameSource};
 
+/// Debezium's connector, and the two abbreviations that Kafka Connect accepts for it.
+const CONNECTOR_CLASSES: [&str; 3] =
+    ["io.debezium.connector.postgresql.PostgresConnector", "PostgresConnector", "Postgres"];
+
 /// The configuration of a connector, and that of its worker if it is known.
 pub(crate) struct ConnectorAndWorkerOptions {
     connector: ConnectorOptions,
@@ -155,10 +159,21 @@ impl ConnectorTranslator<'_> {
     fn check_class(&mut self) {
         let key = "connector.class";
         match self.value(key) {
-            Some(class) if !class.contains("Postgres") => {
-                self.refuse(key, format!("{} is not Debezium's connector for Postgres", output::word(&class)));
+            Some(class) if !CONNECTOR_CLASSES.contains(&class.as_str()) => {
+                let why = format!(
+                    "{} is not Debezium's connector for Postgres, so walpost cannot tell which records it writes. If \
+                     it is based on Debezium, import a copy that has the class {} and the equivalent converters",
+                    output::word(&class),
+                    CONNECTOR_CLASSES[0]
+                );
+                self.refuse(key, why);
             }
             _ => self.not_needed(key, remaining::OF_THE_PLATFORM),
+        }
+        for (key, converter) in [("output.key.format", "key.converter"), ("output.data.format", "value.converter")] {
+            if self.options.has(key) {
+                self.refuse(key, format!("only a managed service reads this option; replace it with {converter}"));
+            }
         }
     }
 }

@@ -12,8 +12,23 @@ const UNUSED: &str = "the transformation or predicate does not apply to the rows
 pub(super) struct Transform {
     /// The prefix of its options, `transforms.NAME.`.
     prefix: String,
-    /// The name of its class, without the package.
+    /// The [`known_name`] of its class.
     class: String,
+}
+
+/// Removes the package from a class that Kafka Connect or Debezium's outbox support provides. Any other class keeps its
+/// package, because it may do something else under the same name, as Debezium's own `Filter` does.
+fn known_name(class: &str) -> &str {
+    const PACKAGES: [&str; 4] = [
+        "org.apache.kafka.connect.transforms",
+        "org.apache.kafka.connect.transforms.predicates",
+        "io.debezium.transforms.outbox",
+        "io.debezium.transforms.tracing",
+    ];
+    match class.rsplit_once('.') {
+        Some((package, name)) if PACKAGES.contains(&package) => name,
+        _ => class,
+    }
 }
 
 impl ConnectorTranslator<'_> {
@@ -28,7 +43,8 @@ impl ConnectorTranslator<'_> {
                     word(&class)
                 ));
             }
-            Transform { prefix, class: name.to_owned() }
+            let class = if name == "EventRouter" { name } else { known_name(&class) };
+            Transform { prefix, class: class.to_owned() }
         };
         let transforms: Vec<Transform> =
             self.list("transforms").into_iter().map(|name| transform(self, name)).collect();
@@ -106,9 +122,9 @@ impl ConnectorTranslator<'_> {
         let is_negated = self.flag(&format!("{prefix}negate"));
         let class = self.value(&format!("predicates.{name}.type")).unwrap_or_default();
         let pattern_key = format!("predicates.{name}.pattern");
-        let holds = match class.rsplit('.').next() {
-            Some("RecordIsTombstone") if routing.is_none() => Some(false),
-            Some("TopicNameMatches") => {
+        let holds = match known_name(&class) {
+            "RecordIsTombstone" if routing.is_none() => Some(false),
+            "TopicNameMatches" => {
                 let text = self.value(&pattern_key).unwrap_or_default();
                 let pattern = self.pattern(&pattern_key, &text, false)?;
                 match routing.map(|routing| &routing.topic) {

@@ -4,8 +4,8 @@ use super::ConnectorTranslator;
 use super::output::word;
 use crate::config::Converter;
 
-const NO_REGISTRY: &str = "which walpost does not support. If the application stores the encoded bytes in a bytea \
-    column, see columns.schema_id";
+const NO_REGISTRY: &str = "which walpost does not contact. If the application stores its serializer's output in a \
+    bytea column, import a copy with ByteArrayConverter; see docs/formats.md#schema-registries";
 
 /// The converters that the routing depends on.
 pub(super) struct ValueAndHeaderConverters {

@@ -196,7 +196,9 @@ impl ConnectorTranslator<'_> {
                     .step(format!("Give walpost the AWS credentials from {name}, as described in docs/guides/aws.md."));
             }
             "sasl.mechanism" if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&value.as_str()) => {
-                self.out.step(format!("Configure the Kafka login as described in docs/guides/tokens.md ({name})."));
+                self.out.step(format!(
+                    "Configure the Kafka login as described in docs/security.md#logging-in-with-tokens ({name})."
+                ));
             }
             _ if SHARED_PROPERTIES.contains(&property) && references::first(&value).is_some() => {
                 self.out.step(format!("Set {} for {name}.", kafka::variable(property)));

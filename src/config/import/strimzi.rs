@@ -58,7 +58,8 @@ impl ConnectorTranslator<'_> {
                  and the key in {login}."
             )),
             Some("oauth") => self.out.step(format!(
-                "Configure the OAuth login in {login}, with its security.protocol, as described in docs/guides/tokens.md."
+                "Configure the OAuth login in {login}, with its security.protocol, as described in \
+                 docs/security.md#logging-in-with-tokens."
             )),
             Some(_) => self.out.step(format!(
                 "Configure the login in {login}, with its security.protocol, as described in docs/security.md#kafka."

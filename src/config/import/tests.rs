@@ -180,14 +180,14 @@ fn additional_transformations_shape_the_topic_and_the_headers() {
         &import(&properties(
             "table.include.list=a.outbox,b\\\\.Outbox,a.noise\n\
              transforms=drop,o,rename,add\n\
-             transforms.drop.type=x.Filter\n\
+             transforms.drop.type=org.apache.kafka.connect.transforms.Filter\n\
              transforms.drop.predicate=noise\n\
-             predicates.noise.type=x.TopicNameMatches\n\
+             predicates.noise.type=org.apache.kafka.connect.transforms.predicates.TopicNameMatches\n\
              predicates.noise.pattern=shop.a.no.*\n\
-             transforms.rename.type=x.RegexRouter\n\
+             transforms.rename.type=org.apache.kafka.connect.transforms.RegexRouter\n\
              transforms.rename.regex=shop\\\\.(.*)\n\
              transforms.rename.replacement=${STAGE}-$1\n\
-             transforms.add.type=x.InsertHeader\n\
+             transforms.add.type=org.apache.kafka.connect.transforms.InsertHeader\n\
              transforms.add.header=origin\n\
              transforms.add.value.literal=cdc\n\
              transforms.o.table.fields.additional.placement=type:header:kind, at:envelope",
@@ -213,7 +213,7 @@ fn an_excluded_column_and_a_credential_in_a_header_are_not_carried_over() {
          column.exclude.list=public.outbox.hidden\n\
          transforms.o.table.field.additional.missing=ignore\n\
          transforms=o,add\n\
-         transforms.add.type=x.InsertHeader\n\
+         transforms.add.type=org.apache.kafka.connect.transforms.InsertHeader\n\
          transforms.add.header=Authorization\n\
          transforms.add.value.literal=Bearer hunter2",
     ))
@@ -228,6 +228,10 @@ fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
         ("value.converter=io.confluent.connect.avro.AvroConverter", "Avro through a schema registry"),
         ("key.converter=com.example.JsonConverter", "cannot reproduce the format"),
         ("connector.class=io.debezium.connector.mysql.MySqlConnector", "not Debezium's connector for Postgres"),
+        ("connector.class=PostgresCdcSourceV2", "not Debezium's connector for Postgres"),
+        ("output.data.format=AVRO", "replace it with value.converter"),
+        ("transforms.f.type=io.debezium.transforms.Filter\ntransforms=f,o", "io.debezium.transforms.Filter"),
+        ("transforms.h.type=com.example.InsertHeader\ntransforms=o,h", "com.example.InsertHeader"),
         ("transforms=unwrap", "no EventRouter"),
         ("transforms.m.type=x.MaskField$Value\ntransforms=o,m", "MaskField"),
         ("transforms.o.route.topic.regex=(?<routedByValue>[a-z]+)-.*", "whole columns"),
@@ -293,7 +297,7 @@ fn a_nested_strimzi_worker_keeps_its_tls_and_its_login() {
         ("authentication: {type: plain}", ["\"SASL_PLAINTEXT\"", "WALPOST_KAFKA_SASL_PASSWORD"]),
         ("tls: {trustedCertificates: [{secretName: hunter2}]}", ["\"SSL\"", "ssl.ca.location"]),
         ("tls: {}, authentication: {type: tls}", ["\"SSL\"", "ssl.key.location"]),
-        ("authentication: {type: oauth}", ["spec.authentication", "tokens.md"]),
+        ("authentication: {type: oauth}", ["spec.authentication", "security.md#logging-in-with-tokens"]),
         ("authentication: {type: custom}", ["spec.authentication", "security.md"]),
     ] {
         let worker = format!("- kind: KafkaConnect\n  spec: {{bootstrapServers: 'k:1', {spec}}}\n");
