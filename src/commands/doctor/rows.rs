@@ -26,6 +26,7 @@ use crate::table::polling_relay::{IneligibleRows, RetryColumns};
 use crate::units::counted;
 
 mod headers;
+mod schema_prefix;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ROWS: &str = "table.rows";
@@ -148,6 +149,7 @@ impl TableSample {
         let why = "walpost publishes a row when it commits, which would be too early";
         checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
         checks.extend(headers::check(self));
+        checks.extend(schema_prefix::check(self));
         checks.into_iter().map(|check| check.about(self.object())).collect()
     }
 

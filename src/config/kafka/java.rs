@@ -32,8 +32,7 @@ const INSTEAD: &[(&str, &str)] = &[
     ("basic.auth.user.info", "walpost does not contact a schema registry, so remove it"),
     (
         "schema.registry.url",
-        "walpost does not contact a schema registry; use columns.schema_id to name a column that contains the schema \
-         id",
+        "walpost does not contact a schema registry, so remove it; see docs/formats.md#schema-registries",
     ),
 ];
 

@@ -55,7 +55,8 @@ pub(super) const AVAILABLE_AT: Setting = column!(
 pub(super) const SCHEMA_ID: Setting = column!(
     schema_id,
     "The column that contains the id of the payload's schema in a schema registry. walpost prefixes the record's \
-     value with a zero byte and this id"
+     value with a zero byte and this id. Leave it unset if the payload is the output of a registry's serializer, which \
+     already has that prefix"
 )
 .unset("values have no prefix", "[\"schema_id\"]")
 .empty("values have no prefix");

@@ -290,3 +290,16 @@ fn columns_may_change_while_rows_are_in_flight() {
         assert!(kafka.read(&[&outbox.topic]).iter().all(|record| record.key.as_deref() == Some(b"k")));
     }
 }
+
+#[test]
+fn doctor_warns_only_about_a_payload_that_would_get_the_registry_prefix_twice() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "encoded bytea, schema_id int default 300");
+    outbox.set("COLUMNS_PAYLOAD", "encoded").set("COLUMNS_SCHEMA_ID", "schema_id");
+    let warns_after = |payload: &str| {
+        outbox.sql.execute(&format!(r"insert into outbox_messages (encoded) values ('\x{payload}')"));
+        outbox.walpost("doctor --json").output(seconds(60)).stdout.contains("table.schema_prefix")
+    };
+    assert!(!warns_after("0000000000ce49"));
+    assert!(warns_after("000000012cce49"));
+}
