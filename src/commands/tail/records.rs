@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::compare::GRACE_PERIOD;
 use super::view::RowPreview;
 use crate::config::Outbox;
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
@@ -65,6 +66,9 @@ pub(super) struct RecordReport {
     first_difference: Option<RecordDifference>,
     /// The message id and the topic of the first such row.
     first_without_record: Option<String>,
+    /// Both values for one key, from a topic none of whose records matches a row.
+    #[serde(skip)]
+    other_value: Option<Diagnosis>,
     first_unsendable: Option<String>,
     /// The headers that walpost writes and the old relay does not.
     additional_headers: BTreeSet<String>,
@@ -129,7 +133,11 @@ impl RecordComparer {
             })?;
             sample.records.retain(|record| !is_own(&self.outbox, record));
             let expected = Vec::from_iter(rows.iter().map(|(_, row)| *row));
-            for ((position, row), theirs) in rows.iter().zip(matching::pairs(&expected, &sample.records)) {
+            let pairs = matching::pairs(&expected, &sample.records);
+            if self.report.other_value.is_none() && pairs.iter().all(Option::is_none) {
+                self.report.other_value = matching::other_value(&expected, &sample.records);
+            }
+            for ((position, row), theirs) in rows.iter().zip(pairs) {
                 let names = row.record.headers.iter().map(|header| &*header.name);
                 let additional =
                     names.filter(|name| theirs.is_some_and(|it| it.headers.iter().all(|(other, _)| other != name)));
@@ -193,7 +201,9 @@ impl RecordReport {
             ));
         }
         lines.extend(self.first_difference.iter().map(ToString::to_string));
-        if let Some(first) = &self.first_without_record {
+        if let Some(other_value) = &self.other_value {
+            lines.push(format!("The records seem to differ, because {other_value}."));
+        } else if let Some(first) = &self.first_without_record {
             lines.push(format!(
                 "No record was found for message {first}. Check route.topic, and make sure that the old relay is \
                  running."

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! aggregate_id    payload->>'orderId'    payload.data.orderNo    "Content"->'Value'    resource_class|last|snake    *
+//! payload#>>'{}'
 //! ```
 
 use std::fmt;
@@ -37,9 +38,11 @@ pub(crate) enum PathStep {
     Like(&'static [&'static str]),
 }
 
-/// A transformation that follows a `|` in an expression.
+/// A transformation of the selected value. All but the first follow a `|` in an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filter {
+    /// Postgres's `#>>'{}'`, which returns a JSON string without its quotes, and any other JSON unchanged.
+    Unquote,
     Last,
     Lower,
     Snake,
@@ -77,16 +80,32 @@ pub enum ExpressionError {
     FromTheEnd,
     #[error("->> returns a string, which has no fields; only the last arrow may be ->>")]
     MemberOfText,
+    #[error(
+        "the only supported path operator is a final #>>'{{}}'; select a field with arrows, as in payload->'a'->>'b'"
+    )]
+    PathOperator,
 }
 
 impl Expression {
     pub(crate) fn parse(text: &str) -> Result<Expression, ExpressionError> {
         let (source, filters) = split_filters(text);
-        let filters = filters.map_or(Ok(Vec::new()), |filters| filters.split('|').map(Filter::parse).collect())?;
+        let mut filters = filters.map_or(Ok(Vec::new()), |filters| filters.split('|').map(Filter::parse).collect())?;
         let source = source.trim();
-        let source = if source == "*" { ValueSource::Row } else { column(source)? };
+        let source = if source == "*" {
+            ValueSource::Row
+        } else if let Some(document) = before_empty_path(source) {
+            filters.insert(0, Filter::Unquote);
+            column(document)?
+        } else {
+            column(source)?
+        };
         Ok(Expression { source, filters })
     }
+}
+
+/// Returns the text before a final `#>>'{}'`.
+fn before_empty_path(text: &str) -> Option<&str> {
+    Some(text.strip_suffix("'{}'")?.trim_end().strip_suffix("#>>")?.trim_end())
 }
 
 /// Splits an expression at the first `|` outside of quotes.
@@ -107,6 +126,11 @@ fn column(text: &str) -> Result<ValueSource, ExpressionError> {
     let (name, mut rest) = word(text)?;
     if name.is_empty() {
         return Err(ExpressionError::NoColumn);
+    }
+    let is_quoted_column = text.starts_with(['\'', '"']);
+    let has_path_operator = if is_quoted_column { rest.starts_with("#>") } else { name.contains("#>") };
+    if has_path_operator {
+        return Err(ExpressionError::PathOperator);
     }
     let mut path = Vec::new();
     let mut as_json = false;
@@ -227,6 +251,9 @@ mod tests {
             ("a.", ExpressionError::NoMember),
             ("a->>'b", ExpressionError::Unclosed),
             ("a->>'b'->>'c'", ExpressionError::MemberOfText),
+            ("a#>>'{b}'", ExpressionError::PathOperator),
+            ("\"A\" #> '{}'", ExpressionError::PathOperator),
+            ("#>>'{}'", ExpressionError::NoColumn),
             ("a->>-1", ExpressionError::FromTheEnd),
             ("a|upper", ExpressionError::UnknownFilter("upper".into())),
             ("a|", ExpressionError::UnknownFilter("".into())),

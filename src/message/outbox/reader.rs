@@ -205,15 +205,18 @@ impl FieldReader {
             };
             value = bytes.into();
         }
+        let invalid = |error| format!("column \"{column}\" cannot be read as JSON ({error}), which {name} requires");
         if !self.path.is_empty() {
-            let invalid =
-                |error| format!("column \"{column}\" cannot be read as JSON ({error}), which {name} requires");
             let Some(member) = member(&value, &self.path, self.as_json).map_err(invalid)? else { return Ok(None) };
             value = member;
         }
         for filter in &self.filters {
             let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8: {}", QuotedBytes(&value)));
             value = match filter {
+                Filter::Unquote => match member(&value, &[], false).map_err(invalid)? {
+                    Some(unquoted) => unquoted,
+                    None => return Ok(None),
+                },
                 Filter::Last => value.slice_ref(last_part(text()?).as_bytes()),
                 Filter::Lower => text()?.to_lowercase().into(),
                 Filter::Snake => text()?.to_snake_case().into(),
@@ -265,6 +268,17 @@ mod tests {
         }
         assert!(read("body->>'a'", "no JSON").unwrap_err().contains("cannot be read as JSON"));
         assert!(read("body->>'a'", r#"{"a": 1} x"#).is_err());
+    }
+
+    #[test]
+    fn the_empty_path_removes_the_quotes_of_a_string_as_in_postgres() {
+        for (json, wanted) in
+            [(r#""{\"a\":\"Zo\u00eb\"}""#, Some(r#"{"a":"Zoë"}"#)), ("[1, 2]", Some("[1, 2]")), ("null", None)]
+        {
+            assert_eq!(read("body#>>'{}'", json), Ok(wanted.map(str::to_owned)), "{json}");
+        }
+        assert_eq!(read("\"body\" #>> '{}' | lower", "\"A\""), Ok(Some("a".into())));
+        assert!(read("body#>>'{}'", "no JSON").unwrap_err().contains("cannot be read as JSON"));
     }
 
     #[test]

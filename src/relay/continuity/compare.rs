@@ -214,17 +214,69 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Mismat
     )
 }
 
+/// The form of a value, as far as its first bytes tell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ValueForm {
+    JsonWithSchema,
+    QuotedJson,
+    Object,
+    RegistryPrefix,
+    Other,
+}
+
+impl ValueForm {
+    fn of(value: &[u8]) -> ValueForm {
+        match value {
+            _ if value.starts_with(SCHEMA) => ValueForm::JsonWithSchema,
+            [b'"', b'{', ..] => ValueForm::QuotedJson,
+            [b'{', ..] => ValueForm::Object,
+            [0, 0, _, _, _, ..] => ValueForm::RegistryPrefix,
+            _ => ValueForm::Other,
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            ValueForm::JsonWithSchema => "JSON with a schema",
+            ValueForm::QuotedJson => "JSON inside a string",
+            ValueForm::Object => "JSON objects",
+            ValueForm::RegistryPrefix => "in the format of a schema registry",
+            ValueForm::Other => "of another form",
+        }
+    }
+
+    /// Says how walpost can write this form instead of `ours`.
+    fn remedy(self, ours: ValueForm) -> &'static str {
+        match (self, ours) {
+            (ValueForm::JsonWithSchema, _) => "set connect.value = \"json_with_schema\"",
+            (ValueForm::QuotedJson, _) => "set connect.value = \"json\" and connect.expand_json = false",
+            (ValueForm::Object, ValueForm::JsonWithSchema) => {
+                "set connect.value = \"string\", and check columns.payload"
+            }
+            (ValueForm::Object, ValueForm::QuotedJson) => {
+                "if the column holds a JSON string, set columns.payload = \"payload#>>'{}'\" with that column's name; \
+                 otherwise, change connect.value to \"string\""
+            }
+            (ValueForm::RegistryPrefix, _) => "choose one of the ways in docs/formats.md#schema-registries",
+            (_, ValueForm::RegistryPrefix) => "check columns.schema_id and columns.payload",
+            (ValueForm::Object | ValueForm::Other, _) => "check columns.payload and connect.value",
+        }
+    }
+}
+
 fn value_encoding(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option<TopicFinding> {
-    let form = |value: &[u8]| match value {
-        _ if value.starts_with(SCHEMA) => ("JSON with a schema", "set connect.value = \"json_with_schema\""),
-        [b'"', b'{', ..] => ("JSON inside a string", "set connect.value = \"json\" and connect.expand_json = false"),
-        [b'{', ..] => ("JSON objects", "set connect.value = \"string\", and check columns.payload"),
-        _ => ("of another form", "check columns.payload and connect.value"),
-    };
-    let ours = form(own.value.as_deref()?);
-    let mut forms = theirs.iter().filter_map(|record| record.value.as_deref().map(form));
-    let (name, remedy) = forms.next().filter(|first| *first != ours && forms.all(|other| other == *first))?;
-    let reason = format!("{topic}: the existing values are {name}, but walpost's values are {}", ours.0);
+    let ours = ValueForm::of(own.value.as_deref()?);
+    let mut forms = theirs.iter().filter_map(|record| record.value.as_deref().map(ValueForm::of));
+    let existing = forms.next()?;
+    if existing == ours || forms.any(|other| other != existing) {
+        return None;
+    }
+    let reason = format!(
+        "{topic}: the existing values are {}, but walpost's values are {}",
+        existing.description(),
+        ours.description()
+    );
+    let remedy = existing.remedy(ours);
     Some(TopicFinding {
         check: "kafka.value",
         topic: topic.to_owned(),

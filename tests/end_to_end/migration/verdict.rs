@@ -135,3 +135,42 @@ fn equal_json_is_the_same_event_and_a_scheduled_row_is_named_as_the_difference()
     let (code, report) = compare("insert into outbox_messages (payload) values ('y')", Some("null, 'y', 3"));
     assert!(code == 0 && report.contains("Only walpost writes a key for 1 message"), "{report}");
 }
+
+#[test]
+fn a_value_that_only_one_side_quotes_gets_a_setting_that_reproduces_it() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (stored, sent, setting) in [
+        ("to_jsonb(event)::text", "payload::jsonb #>> '{}'", "payload#>>'{}'"),
+        ("event", "to_jsonb(payload)::text", "value = \"json\""),
+    ] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+        let insert = |published_at: &str| {
+            format!(
+                r#"insert into outbox_messages (payload, published_at)
+                   select {stored}, {published_at} from (values ('{{"guest":"Zoë"}}')) as given (event)"#
+            )
+        };
+        outbox.sql.execute(&insert("now()"));
+        poll(&outbox, &format!("select current_database(), aggregate_id, {sent} from outbox_messages"), &[]);
+        let (_, _, remedy) = verdict(&outbox.walpost("doctor --json"));
+        let (_, settings) = remedy.split_once('\n').expect("settings");
+        assert!(settings.contains(setting), "{settings}");
+
+        outbox.configure(settings).run("setup");
+        outbox.sql.execute(&insert("null"));
+        outbox.run("backfill --where-unpublished --yes");
+        let records = outbox.records();
+        assert_eq!(records.len(), 2);
+        assert_eq!(records[0].value, records[1].value);
+    }
+}
+
+#[test]
+fn a_payload_that_the_polling_relay_wraps_is_shown_beside_the_record() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz default now()");
+    outbox.add("17");
+    poll(&outbox, "select current_database(), aggregate_id, '[' || payload || ']' from outbox_messages", &[]);
+    let (_, saw, _) = verdict(&outbox.walpost("doctor --json"));
+    assert!(saw.contains(r#"the value "17", and the old relay has written "[17]""#), "{saw}");
+}

@@ -8,10 +8,12 @@ use serde_json::{Value, json};
 use super::Findings;
 use super::old_records::{Pair, kind};
 use crate::commands::doctor::rows::TableSample;
+use crate::commands::tail::records::matching::STORE_WHOLE_VALUE;
 use crate::config::Partitioner;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, QuotedBytes, last_part};
 use crate::message::router::partition::hash;
+use crate::names::quote_ident;
 use crate::units::counted;
 
 const PARTITIONERS: [(Partitioner, &str); 3] =
@@ -39,6 +41,11 @@ struct Comparison<'a> {
 fn is_same_value(one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
     let json = |value: Option<&[u8]>| serde_json::from_slice::<Value>(value?).ok();
     one == other || json(one).is_some_and(|one| Some(one) == json(other))
+}
+
+/// Returns the content of a JSON string.
+fn unquoted(json: Option<&[u8]>) -> Option<Vec<u8>> {
+    serde_json::from_slice::<String>(json?).ok().map(String::into_bytes)
 }
 
 fn shown(bytes: Option<&[u8]>) -> String {
@@ -125,7 +132,7 @@ impl Comparison<'_> {
             Some((_, name)) => findings.propose("route.partitioner", name, difference),
             None => findings.open.push(Diagnosis::new(
                 difference + ", and none of its partitioners matches all records",
-                "see docs/guides/existing-topics.md",
+                "see docs/guides/kafka.md#writing-to-existing-topics",
             )),
         }
     }
@@ -135,11 +142,25 @@ impl Comparison<'_> {
         let Some(other) = self.pairs.iter().find(differs) else { return };
         let (ours, theirs) = (shown(other.ours.value.as_deref()), shown(other.theirs.value.as_deref()));
         let difference = format!("it would write the value {ours} instead of {theirs}");
-        match self.column(|pair, text| is_same_value(text, pair.theirs.value.as_deref())) {
-            Some(column) => findings.propose("columns.payload", column, difference),
-            None => {
-                findings.open.push(Diagnosis::new(difference, "make the application store the whole value in the row"))
-            }
+        let is_their_value = |pair: &Pair<'_>, value: Option<&[u8]>| is_same_value(value, pair.theirs.value.as_deref());
+        let is_quoted_in_row = |pair: &Pair<'_>, text: Option<&[u8]>| {
+            unquoted(text).is_some_and(|value| is_their_value(pair, Some(&value)))
+        };
+        let is_quoted_by_relay = |pair: &Pair<'_>| {
+            unquoted(pair.theirs.value.as_deref())
+                .is_some_and(|value| is_same_value(Some(&value), pair.ours.value.as_deref()))
+        };
+        // Another column would pass through the same converter, so the proposals below would not reproduce the records.
+        if self.sample.table.own.connect.value.is_some() {
+            findings.open.push(Diagnosis::new(difference, "check columns.payload and the section [connect]"));
+        } else if let Some(column) = self.column(is_their_value) {
+            findings.propose("columns.payload", column, difference);
+        } else if let Some(column) = self.column(is_quoted_in_row) {
+            findings.propose("columns.payload", format!("{}#>>'{{}}'", quote_ident(column)), difference);
+        } else if self.pairs.iter().all(is_quoted_by_relay) {
+            findings.propose("connect.value", "json", difference);
+        } else {
+            findings.open.push(Diagnosis::new(difference, STORE_WHOLE_VALUE));
         }
     }
 

@@ -1,5 +1,6 @@
 //! Finds the records that a polling relay has written for the marked rows. The settings may not name its topics yet, so
-//! other topics are sampled too, for a bounded time. Records that belong to no row are never shown.
+//! other topics are sampled too, for a bounded time. A record is shown only if it belongs to a row, or has a row's
+//! topic and key.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -62,6 +63,7 @@ pub(super) fn find(sample: &TableSample) -> Result<Vec<Pair<'_>>, Diagnosis> {
     let (sampler, until) = (TopicSampler::default(), Instant::now() + SEARCH_TIME);
     let mut pairs: Vec<Pair<'_>> = Vec::new();
     let mut failure = None;
+    let mut mismatch = None;
     for topic in topics {
         let is_configured = own_topics.contains(&topic);
         let kinds = BTreeSet::from_iter(pairs.iter().map(|pair| kind(pair.message)));
@@ -81,6 +83,9 @@ pub(super) fn find(sample: &TableSample) -> Result<Vec<Pair<'_>>, Diagnosis> {
         }
         let Some(read) = read(FULL) else { continue };
         let found = matches(&sought, &read.records);
+        if is_configured && mismatch.is_none() {
+            mismatch = describe_mismatch(&topic, &sought, &read.records);
+        }
         for (row, theirs) in std::mem::take(&mut sought).into_iter().zip(found) {
             match theirs.cloned() {
                 Some(theirs) => pairs.push(row.paired(theirs, read.partitions)),
@@ -88,14 +93,31 @@ pub(super) fn find(sample: &TableSample) -> Result<Vec<Pair<'_>>, Diagnosis> {
             }
         }
     }
-    match (pairs.is_empty(), failure) {
-        (false, _) => Ok(pairs),
-        (true, Some(failure)) => Err(unknown(format!("a topic cannot be read ({failure})"), "see the Kafka checks")),
-        (true, None) => Err(unknown(
+    if !pairs.is_empty() {
+        return Ok(pairs);
+    }
+    Err(match (mismatch, failure) {
+        (Some(mismatch), _) => mismatch,
+        (None, Some(failure)) => unknown(format!("a topic cannot be read ({failure})"), "see the Kafka checks"),
+        (None, None) => unknown(
             "none was found for the marked rows".to_owned(),
             "set route.topic to the polling relay's topics, and make sure that walpost may read them",
-        )),
+        ),
+    })
+}
+
+/// Describes the records of a topic that the rows go to, for the case that none of them matches a row.
+fn describe_mismatch(topic: &str, sought: &[Sought<'_>], records: &[ConsumedRecord]) -> Option<Diagnosis> {
+    if records.is_empty() {
+        return None;
     }
+    let rows = Vec::from_iter(sought.iter().map(|it| &it.expected));
+    let unrelated = Diagnosis::new(
+        format!("the topic {topic} has records, but none matches a marked row"),
+        "compare one of them with the output of `walpost tail`, and check columns.aggregate_id, columns.payload and \
+         route.topic",
+    );
+    Some(matching::other_value(&rows, records).unwrap_or(unrelated))
 }
 
 /// Rows of different kinds may go to different topics.

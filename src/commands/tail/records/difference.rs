@@ -12,6 +12,8 @@ use crate::relay::continuity::compare::is_of_debezium;
 
 /// The number of bytes that are shown before the first differing byte.
 const CONTEXT_BYTES: usize = 20;
+const OTHER_VALUE: &str = "Check columns.payload, connect.value and connect.expand_json. If the column holds a JSON \
+    string, an expression such as payload#>>'{}' removes its quotes.";
 const SAME_JSON: &str = "The values are the same JSON, and differ only in whitespace, escapes or the order of fields. \
     A consumer that parses them sees no difference.";
 
@@ -72,8 +74,7 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
         || json(theirs.value.as_deref()).is_some_and(|theirs| Some(theirs) == json(ours.value.as_deref()));
     // A difference in formatting comes last, so that it does not hide a significant one.
     let (value, spelling) = if value.is_some() && is_same_json() { (None, value) } else { (value, None) };
-    let value =
-        value.map(|it| ("value".to_owned(), it, "Check columns.payload, connect.value and connect.expand_json."));
+    let value = value.map(|it| ("value".to_owned(), it, OTHER_VALUE));
     let spelling = spelling.map(|it| ("value".to_owned(), it, SAME_JSON));
     let header = theirs.headers.iter().filter(|(name, _)| !is_of_debezium(name)).find_map(|(name, value)| {
         let mut same_name = ours.headers.iter().filter(|header| *header.name == **name);

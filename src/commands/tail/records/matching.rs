@@ -6,13 +6,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::ExpectedRecord;
+use crate::diagnosis::Diagnosis;
 use crate::kafka::reading::consumer::ConsumedRecord;
+use crate::message::outbox::QuotedBytes;
 use crate::message::router::plain_key;
 
 /// An id of at least this length identifies a message wherever it appears. A shorter id could be any number.
 pub(crate) const UNIQUE_ID_BYTES: usize = 16;
 /// The maximum time by which the old relay's clock may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(10);
+pub(crate) const STORE_WHOLE_VALUE: &str = "if the old relay wraps or changes the payload, make the application store \
+    the whole value in a column, and name that column in columns.payload";
 
 /// A property by which a row is matched with its record. The variants go from the most to the least reliable.
 #[derive(PartialEq, Eq, Hash)]
@@ -58,16 +62,48 @@ pub(crate) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
     };
     if found.iter().all(Option::is_none) && !records.iter().flat_map(|it| &it.headers).any(|(name, _)| is_id(name)) {
         // Equal content is weak evidence, so the record must also be recent, unless its timestamp comes from a column.
-        let since = rows
-            .first()
-            .filter(|row| row.record.timestamp.is_none())
-            .and_then(|row| Some(row.seen_at?.elapsed() + CLOCK_SKEW));
-        let since = since.and_then(|age| UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok());
+        let since = rows.first().and_then(|row| earliest_timestamp(row));
         matcher.is_taken = Vec::from_iter(records.iter().map(|record| record.timestamp < since));
         matcher.take_last(&mut found, |row| MatchKey::KeyAndValue(keys[row].clone(), values[row].clone()));
         matcher.take_last(&mut found, |row| MatchKey::Value(values[row].clone()));
     }
     found
+}
+
+/// Returns the earliest timestamp that the row's record can have, if that is known.
+fn earliest_timestamp(row: &ExpectedRecord) -> Option<i64> {
+    if row.record.timestamp.is_some() {
+        return None;
+    }
+    let age = row.seen_at?.elapsed() + CLOCK_SKEW;
+    UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok()
+}
+
+/// Explains why no record of a topic matches its rows, if one of the records has a row's key but another value.
+pub(crate) fn other_value(rows: &[&ExpectedRecord], records: &[ConsumedRecord]) -> Option<Diagnosis> {
+    let keyed = records.iter().filter(|record| record.key.is_some());
+    let newest_by_key: HashMap<Vec<u8>, &ConsumedRecord> =
+        keyed.map(|record| (plain(record.key.as_deref()), record)).collect();
+    let value_of = |value: Option<&[u8]>| canonical(value, &mut Vec::new());
+    rows.iter().find_map(|row| {
+        let ours = &row.record;
+        let key = ours.key.as_deref()?;
+        let theirs = newest_by_key.get(&plain(Some(key)))?;
+        let is_of_earlier_event = theirs.timestamp < earliest_timestamp(row);
+        let is_same = value_of(theirs.value.as_deref()) == value_of(ours.value.as_deref());
+        if *ours.topic != theirs.topic || is_of_earlier_event || is_same {
+            return None;
+        }
+        let reason = format!(
+            "the topic {} has records, but none matches a row. For the key {}, walpost would write the value {}, and \
+             the old relay has written {}",
+            theirs.topic,
+            QuotedBytes(key),
+            QuotedBytes(ours.value.as_deref().unwrap_or_default()),
+            QuotedBytes(theirs.value.as_deref().unwrap_or_default())
+        );
+        Some(Diagnosis::new(reason, STORE_WHOLE_VALUE))
+    })
 }
 
 /// Tracks which records have already been matched with a row.
@@ -177,5 +213,14 @@ mod tests {
         assert!(is_found(record(None, r#"{"schema":{},"payload":{"a":1.5}}"#, 0)));
         assert!(!is_found(record(Some("8"), r#"{"a":1.5}"#, 0)));
         assert!(!is_found(record(None, r#"{"a":1.5}"#, 600)));
+    }
+
+    #[test]
+    fn only_a_recent_record_of_the_same_key_is_shown_as_a_wrapped_value() {
+        let is_shown = |record| other_value(&[&row("7", "{}")], &[record]).is_some();
+        let wrapped = r#"{"payload":{}}"#;
+        assert!(is_shown(record(None, wrapped, 0)));
+        assert!(!is_shown(record(None, wrapped, 600)));
+        assert!(!is_shown(ConsumedRecord { key: Some("other".into()), ..record(None, wrapped, 0) }));
     }
 }
