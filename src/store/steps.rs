@@ -161,6 +161,11 @@ fn remedy(kind: SetupObjectKind, sqlstate: Option<&str>) -> &'static str {
         (SetupObjectKind::Publication, Some("55006")) => {
             ": a relay that is unaware of this change has started reading the slot; stop it, and run this command again"
         }
+        (SetupObjectKind::Publication, Some("0A000")) => {
+            ": route.row_filter can use only built-in types and immutable functions, so it cannot read an enum or a \
+             domain, even with a cast; filter by another column, such as a text column that a trigger fills, and cast \
+             a varchar to text before IN"
+        }
         (_, Some("55P03")) => {
             ": the table could not be locked in time, and setup does not wait longer because writers queue behind it; \
              end long transactions on the table, or try again"

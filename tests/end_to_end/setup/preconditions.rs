@@ -130,6 +130,29 @@ fn a_row_filter_that_differs_from_the_setting_is_refused_by_every_command() {
 }
 
 #[test]
+fn a_row_filter_on_an_enum_is_refused_with_a_remedy_that_works() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "target text");
+    outbox.sql.execute(
+        "create type destination as enum ('kafka', 'mail');
+         alter table outbox_messages add destination destination",
+    );
+    let refusal = outbox.set("ROUTE_ROW_FILTER", "destination::text = 'kafka'").refuses("setup", 78);
+    assert!(refusal.contains("a text column that a trigger fills"), "{refusal}");
+
+    outbox.sql.execute(
+        "create function copy() returns trigger language plpgsql as 'begin new.target = new.destination; return new; end';
+         create trigger copy before insert on outbox_messages for each row execute function copy()",
+    );
+    outbox.set("ROUTE_ROW_FILTER", "target = 'kafka'").run("setup");
+    outbox
+        .sql
+        .execute("insert into outbox_messages (payload, destination) values ('letter', 'mail'), ('event', 'kafka')");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "event");
+}
+
+#[test]
 fn the_row_filter_of_a_shard_is_compared_without_the_term_that_selects_the_shard() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
