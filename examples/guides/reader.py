@@ -115,7 +115,7 @@ class Reader:
         if "postgres://relay:" in commands:
             psql(self.server, f"CREATE ROLE {relay} LOGIN REPLICATION")
             self.cleanup.callback(psql, self.server, f"DROP ROLE {relay}")
-            commands = commands.replace("--grants relay", f"--grants {relay}")
+        commands = commands.replace("--grants relay", f"--grants {relay}")
         if "postgres://" in commands:
             url = self.create_database()
             commands = re.sub(r"postgres://(relay:)?\S+", lambda found: f"'{as_role(url, relay) if found[1] else url}'", commands)

@@ -42,6 +42,24 @@ fn the_migration_tools_create_the_outbox_and_keep_it() {
     follow(&["alembic", "drizzle", "flyway", "typeorm"]);
 }
 
+#[test]
+#[ignore = "installs a Kafka client; run with `make examples`"]
+fn the_consumer_in_the_manual_discards_duplicates() {
+    follow(&["consumer"]);
+}
+
+#[test]
+#[ignore = "builds a Spring application; run with `make examples`"]
+fn spring_cloud_stream_sees_the_message_id_only_in_a_renamed_header() {
+    follow(&["spring"]);
+}
+
+#[test]
+#[ignore = "starts a schema registry; run with `make examples`"]
+fn the_clients_of_a_schema_registry_decode_each_documented_format() {
+    follow(&["registry"]);
+}
+
 fn follow(scenarios: &[&str]) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let binary = binary();
