@@ -51,14 +51,32 @@ SELECT coalesce(pg_sequence_last_value($1::oid), 0) & 7
 -- name: turn
 -- Sets the position, unless another process has changed it, or the next partition has left the ring. $1 the sequence's
 -- oid, $2 the expected and $3 the new position, $4 the oid of the next partition.
--- A migration tool may have raised the sequence's minimum to 1.
-SELECT setval($1::oid, $3::int8 + (SELECT CASE WHEN $3::int8 < seqmin THEN 8 ELSE 0 END FROM pg_sequence WHERE seqrelid = $1::oid)) & 7
+-- A migration tool may have changed the sequence's minimum, so this sets the lowest value that has the position.
+SELECT setval($1::oid, (SELECT greatest(seqmin, 0) + (($3::int8 - greatest(seqmin, 0)) & 7) FROM pg_sequence WHERE seqrelid = $1::oid)) & 7
 WHERE coalesce(pg_sequence_last_value($1::oid), 0) & 7 = $2::int8 AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = $4::oid)
 
+-- name: newest_file
+-- Returns the file that a last row of the ring outbox_oid would be stored with.
+SELECT max(pg_relation_filenode(inhrelid)::int8) FROM pg_inherits WHERE inhparent = outbox_oid
+
 -- name: follow_file
--- Keeps the last rows valid when walpost has truncated the partition partition_oid, whose file was old_file.
-UPDATE walpost.last_rows SET last_row = jsonb_set(last_row, '{file}', to_jsonb(pg_relation_filenode(partition_oid)::int8))
+-- Keeps the last rows valid when walpost has truncated a partition. old_file was the newest_file before that, so a last
+-- row does not follow if another program has truncated a partition since it was stored.
+UPDATE walpost.last_rows SET last_row = jsonb_set(last_row, '{file}', to_jsonb((newest_file)))
 WHERE table_oid = outbox_oid AND last_row -> 'file' = to_jsonb(old_file)
+
+-- name: truncated_partition
+-- Returns a partition that another program has truncated or rewritten by itself, since a last row was stored with the file
+-- $2. That row may be in another partition. A change from before the horizon of slot $3 has removed only published rows.
+-- $1 the ring's oid.
+WITH parts AS (
+    SELECT c.oid, c.xmin AS changed_by, pg_relation_filenode(c.oid) AS file
+    FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE inhparent = $1::oid
+)
+SELECT oid::regclass::text FROM parts
+WHERE file > $2::oid AND file <> oid AND EXISTS (SELECT FROM parts WHERE file <= $2::oid)
+  AND (age(changed_by) > (SELECT age(horizon::text::xid8::xid) FROM walpost.checkpoint WHERE slot_name = $3::text)) IS NOT TRUE
+ORDER BY 1 LIMIT 1
 
 -- name: is_permitted
 -- Returns whether a role may turn and empty a ring. $1 the role (null: the session's), $2 the sequence's oid, $3 those

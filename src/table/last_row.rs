@@ -230,6 +230,15 @@ impl LastRowWatch {
             let has_deletions = self.has_deletions(client).await?;
             return Ok(has_deletions.then(|| format!("rows were deleted from {name}, and may have been unpublished")));
         };
+        if self.table.is_ring {
+            let params: Params<'_> = &[&self.table.oid, &row.file, &horizon_of];
+            if let Some(partition) = table.first::<String>(statement!(ring, truncated_partition), params).await? {
+                return Ok(Some(format!(
+                    "another program has truncated or rewritten the partition {partition} of {name}, so unpublished rows \
+                     may be gone"
+                )));
+            }
+        }
         let statement = self.sql(statement!(notes, is_accounted_for), &row);
         let key_is_unique_forever = self.identity.columns.iter().any(|column| column.type_oid == UUID);
         let params: Params<'_> = &[&self.table.oid, &row.file, &row.due_at, &key_is_unique_forever, &horizon_of];

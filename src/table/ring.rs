@@ -268,10 +268,12 @@ impl Ring {
         // The locks must not last until a standby has confirmed the commit.
         let mut statements = format!("SET LOCAL synchronous_commit = local; TRUNCATE {name}");
         if has_last_rows {
-            let old_file: i64 = query.one("SELECT pg_relation_filenode($1::oid)::int8", &[&oid]).await?;
+            let outbox_oid = format!("{}::oid", table.oid);
+            let newest_file = fill(statement!(ring, newest_file), &[("outbox_oid", &outbox_oid)]);
+            let old_file: i64 = query.one(&newest_file, &[]).await?;
             let words = [
-                ("outbox_oid", &*format!("{}::oid", table.oid)),
-                ("partition_oid", &format!("{oid}::oid")),
+                ("outbox_oid", &*outbox_oid),
+                ("newest_file", &newest_file),
                 ("old_file", &format!("{old_file}::int8")),
             ];
             statements += &format!("; {}", fill(statement!(ring, follow_file), &words));

@@ -9,6 +9,6 @@ mod identity;
 mod interval;
 mod locks;
 mod privileges;
-mod ring;
+pub(crate) mod ring;
 mod stored_settings;
 mod unpublished_rows;

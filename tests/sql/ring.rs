@@ -55,6 +55,27 @@ async fn the_ring_turns_to_the_next_empty_partition_when_its_first_row_is_a_sixt
 }
 
 #[tokio::test]
+async fn a_full_ring_names_the_cause_and_turns_again_with_any_minimum_of_its_sequence() {
+    let outbox = TestOutbox::new(
+        "ring_full",
+        &format!("{RING} ALTER SEQUENCE outbox_messages_ring MINVALUE 100 START 100 RESTART"),
+    )
+    .await;
+    for position in 0..8 {
+        turn_to(&outbox, 104 + position).await;
+        add(&outbox, &format!("r{position}"), 30).await;
+    }
+    assert!(complaint(&outbox).await.ends_with("no other partition is empty or old enough"));
+    outbox.update("r2", "created_at = now() - interval '90 min'").await;
+    assert!(complaint(&outbox).await.ends_with("has stopped emptying: outbox_messages_r2 is overdue"));
+    outbox.confirm().await;
+    assert_eq!(prune(&outbox).await["turned_to"], "outbox_messages_r2");
+    add(&outbox, "next", 0).await;
+    assert_eq!(outbox.value("next", "tableoid::regclass").await, "outbox_messages_r2");
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
 async fn a_partition_is_emptied_only_if_it_is_not_current_and_all_rows_are_old_and_have_evidence() {
     let outbox = TestOutbox::new("ring_empties", RING).await;
     let partitions =
@@ -112,19 +133,19 @@ async fn rows_are_deleted_at_twice_the_age_if_no_partition_can_be_emptied() {
 }
 
 #[tokio::test]
-async fn the_last_rows_of_all_slots_follow_the_file_of_an_emptied_partition() {
+async fn the_last_rows_of_all_slots_follow_an_emptied_partition_unless_their_file_is_outdated() {
     let outbox = TestOutbox::new("ring_files", RING).await;
     add(&outbox, "old", 70).await;
     turn_to(&outbox, 1).await;
     outbox.confirm().await;
     let last_rows = "INSERT INTO walpost.last_rows \
          SELECT slot, 'outbox_messages'::regclass, jsonb_build_object('file', pg_relation_filenode(part::regclass)::int8) \
-         FROM (VALUES ('a', 'outbox_messages_r0'), ('b', 'outbox_messages_r0'), ('c', 'outbox_messages_r7')) rows (slot, part)";
+         FROM (VALUES ('a', 'outbox_messages_r7'), ('b', 'outbox_messages_r7'), ('c', 'outbox_messages_r6')) rows (slot, part)";
     outbox.sql(last_rows).await;
     assert_eq!(prune(&outbox).await["emptied"], json!(["outbox_messages_r0"]));
     let partitions =
         "SELECT pg_filenode_relation(0, (last_row ->> 'file')::oid) FROM walpost.last_rows ORDER BY slot_name";
-    assert_eq!(outbox.list(partitions, &[]).await, "outbox_messages_r0 outbox_messages_r0 outbox_messages_r7");
+    assert_eq!(outbox.list(partitions, &[]).await, "outbox_messages_r0 outbox_messages_r0 outbox_messages_r6");
     outbox.clean_up().await;
 }
 

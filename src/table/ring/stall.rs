@@ -11,6 +11,8 @@ use crate::table::partitions::{KeptPartition, Obstacle};
 const GRACE_MIN: Duration = Duration::from_secs(120);
 const SEE_REASONS: &str = "`walpost prune --dry-run` shows which rows must stay";
 const RUN_A_RELAY: &str = "keep a relay with prune.older_than running, or run `walpost prune --yes`";
+const AWAIT_AGE: &str = "if you have raised prune.older_than, wait until a partition has reached that age. Otherwise, let the \
+    application leave the partition key and the creation time to their defaults";
 
 impl Ring {
     /// Describes a position without a usable partition. Inserts fail if it is the current one.
@@ -36,18 +38,18 @@ impl Ring {
     /// Says why the ring does not keep up with `age`. `kept` is the result of the last attempt to empty it, if it is known.
     pub(crate) fn stall(&self, age: Duration, kept: &[KeptPartition]) -> Option<Diagnosis> {
         let grace = period(age).max(GRACE_MIN);
-        self.stopped_turning(age, grace).or_else(|| self.stopped_emptying(age, grace, kept))
-    }
-
-    fn stopped_turning(&self, age: Duration, grace: Duration) -> Option<Diagnosis> {
-        let current = self.current()?;
-        if !current.began_before(period(age).saturating_add(grace)) {
-            return None;
-        }
+        let not_emptied = self.stopped_emptying(age, grace, kept);
+        let late = period(age).saturating_add(grace);
+        let Some(current) = self.current().filter(|current| current.began_before(late)) else { return not_emptied };
         let stopped = format!("the ring {} has stopped turning, so {} keeps growing", self.table, current.name);
-        Some(match self.next_empty() {
-            Some(_) => Diagnosis::new(stopped, RUN_A_RELAY),
-            None => Diagnosis::new(format!("{stopped}: no other partition is empty"), SEE_REASONS),
+        if self.next_empty().is_some() {
+            return Some(Diagnosis::new(stopped, RUN_A_RELAY));
+        }
+        let is_full = format!("{stopped}: no other partition is empty");
+        Some(match not_emptied {
+            Some(Diagnosis { reason, remedy }) => Diagnosis::new(format!("{is_full}, and {reason}"), remedy),
+            None if self.old(age).is_empty() => Diagnosis::new(format!("{is_full} or old enough"), AWAIT_AGE),
+            None => Diagnosis::new(is_full, SEE_REASONS),
         })
     }
 

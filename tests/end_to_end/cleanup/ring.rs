@@ -1,12 +1,14 @@
 //! A relay that owns nothing turns and empties a ring, without making an insert wait or removing an unpublished row.
 
+mod incidents;
+
 use kit::*;
 
-const POSITION: &str = "select coalesce(pg_sequence_last_value('outbox_messages_ring'), 0) & 7";
+pub(crate) const POSITION: &str = "select coalesce(pg_sequence_last_value('outbox_messages_ring'), 0) & 7";
 const PRINT: &str = "setup --print --without-slot --create-table --partition-by ring --grants relay";
 
 /// Lets an owner run the printed migration twice. Later commands run as the role `relay`, and prune at six days.
-fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
+pub(crate) fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
     let mut outbox = ShortPayloadOutbox::with(postgres, "create role owner login; create role relay login replication");
     let (owner, relay) = (postgres.url_as("owner", &outbox.name), postgres.url_as("relay", &outbox.name));
     outbox.sql.execute(&format!("alter database {} owner to owner", outbox.name));
@@ -24,21 +26,34 @@ fn insertion(table: &str, number: u32, age: &str) -> String {
     )
 }
 
-fn add(outbox: &ShortPayloadOutbox, number: u32, age: &str) {
+pub(crate) fn add(outbox: &ShortPayloadOutbox, number: u32, age: &str) {
     outbox.sql.execute(&insertion("outbox_messages", number, age));
 }
 
-fn rows(outbox: &ShortPayloadOutbox) -> String {
+pub(crate) fn rows(outbox: &ShortPayloadOutbox) -> String {
     outbox.sql.value("select coalesce(string_agg(payload::text, ' ' order by id), '') from outbox_messages")
 }
 
-/// Publishes the old row 1 in the current partition, and turns the ring. The relay has stopped afterwards.
-fn close_a_partition(outbox: &ShortPayloadOutbox) {
-    add(outbox, 1, "7 days");
+/// Runs a relay until the horizon has passed every row.
+pub(crate) fn publish_without_pruning(outbox: &ShortPayloadOutbox) {
     let relay = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "100d").spawn();
     outbox.wait_horizon();
     relay.stop();
+}
+
+/// Publishes the old row 1 in the current partition, and turns the ring. The relay has stopped afterwards.
+pub(crate) fn close_a_partition(outbox: &ShortPayloadOutbox) {
+    add(outbox, 1, "7 days");
+    publish_without_pruning(outbox);
     assert!(outbox.run("prune --yes --json").json()["turned_to"].is_string());
+}
+
+/// Runs `prune`, which must delete no single row, and returns the partitions that it has emptied.
+pub(crate) fn emptied(outbox: &ShortPayloadOutbox) -> String {
+    let report = outbox.run("prune --yes --json").json();
+    assert_eq!(report["deleted"], 0, "{report}");
+    let names = report["emptied"].as_array().expect("a list").iter().filter_map(|name| name.as_str());
+    Vec::from_iter(names).join(" ").replace("outbox_messages_", "")
 }
 
 #[test]
@@ -136,25 +151,4 @@ fn a_policy_that_appears_after_the_inspection_hides_no_unpublished_row_from_the_
     );
     assert_eq!(prune.wait_exit(seconds(30)), 0);
     assert_eq!(rows(&outbox), "1 2");
-}
-
-#[test]
-fn a_relay_recovers_by_itself_after_walpost_has_emptied_the_last_published_row() {
-    let postgres = Postgres::start_major(MAJOR);
-    let outbox = installed(&postgres);
-    // The last row is stored with the newest file, which is that of the last partition.
-    outbox.sql.execute("select setval('outbox_messages_ring', 7)");
-    close_a_partition(&outbox);
-    assert_eq!(outbox.run("prune --yes --json").json()["emptied"][0], "outbox_messages_r7");
-    add(&outbox, 2, "0 s");
-    outbox.sql.execute("alter system set max_slot_wal_keep_size = 0");
-    wait_for(seconds(60), "the slot to be invalidated", || {
-        outbox.sql.execute("select pg_reload_conf(), pg_logical_emit_message(false, 'tests', ''), pg_switch_wal()");
-        outbox.sql.execute("checkpoint");
-        outbox.sql.is_true("select wal_status = 'lost' from pg_replication_slots")
-    });
-    outbox.sql.execute("alter system reset max_slot_wal_keep_size");
-    outbox.sql.execute("select pg_reload_conf()");
-    let _relay = outbox.walpost("run").spawn();
-    outbox.wait_published("1 2");
 }

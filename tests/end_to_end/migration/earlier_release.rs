@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use kit::*;
 
+use crate::cleanup::ring;
 use crate::parking::deferral;
 use crate::scheduled;
 
@@ -251,4 +252,28 @@ fn after_a_rollback_scheduled_events_wait_for_the_documented_call() {
     scheduled::make_due(&outbox, "after");
     outbox.catch_up();
     assert_eq!(outbox.published(), "before ordinary called after");
+}
+
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn after_a_rollback_a_ring_is_streamed_and_pruned_without_turning() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ring::installed(&postgres);
+    ring::close_a_partition(&outbox);
+    assert_eq!(ring::emptied(&outbox), "r0");
+    ring::add(&outbox, 2, "7 days");
+
+    outbox.use_program(Some(release("4ca5465")));
+    ring::publish_without_pruning(&outbox);
+    ring::add(&outbox, 3, "7 days");
+    assert_eq!(outbox.run("prune --yes --json").json()["deleted"], 1);
+    assert_eq!((&*ring::rows(&outbox), outbox.sql.number(ring::POSITION)), ("3", 1));
+    assert_eq!(outbox.sql.number("select count(*) from walpost.receipts"), 0);
+    ring::publish_without_pruning(&outbox);
+
+    outbox.use_program(None);
+    assert_eq!([ring::emptied(&outbox), ring::emptied(&outbox)], ["", "r1"]);
+    ring::add(&outbox, 4, "0 s");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1 2 3 4");
 }

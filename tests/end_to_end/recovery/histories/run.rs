@@ -240,7 +240,8 @@ impl Run<'_> {
         if self.history.is_ring {
             statement = statement.replace("concurrently ", "");
         }
-        if !(statement.starts_with("vacuum full") && matches!(self.history.cleanup.1, "delete" | "20d")) {
+        let resembles_truncation = self.history.is_ring || self.history.cleanup.1 == "delete";
+        if !(statement.starts_with("vacuum full") && resembles_truncation) {
             return self.outbox.sql.execute(&statement);
         }
         // Until a relay has passed it, this looks like TRUNCATE, as the manual says.
