@@ -28,7 +28,7 @@ LIMIT 1
 
 -- name: among
 -- $1 the oids of some tables.
-SELECT attrelid FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attname = 'release_retry_at'
+SELECT oid FROM pg_class scheduled WHERE oid = ANY ($1::oid[]) AND is_scheduled
 
 -- name: is_name_taken
 -- Returns whether a name belongs to anything but a scheduled table. $1 the qualified name.

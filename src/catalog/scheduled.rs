@@ -134,7 +134,7 @@ pub(crate) async fn is_name_taken(client: &Client, name: &TableName) -> Result<b
 
 /// Returns those of some tables that hold scheduled events.
 pub(super) async fn among(client: &Client, oids: &[u32]) -> Result<Vec<u32>, QueryError> {
-    query::read(client, WHAT).all(statement!(scheduled, among), &[&oids]).await
+    query::read(client, WHAT).all(&recognizing(statement!(scheduled, among)), &[&oids]).await
 }
 
 /// Returns whether a streamed relation holds scheduled events, which must not be published from there.

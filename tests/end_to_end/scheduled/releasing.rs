@@ -79,7 +79,8 @@ fn no_setting_makes_the_table_an_outbox() {
     let mut outbox = installed(&postgres);
     schedule(&outbox, "1 day", "never");
     schedule(&outbox, "0", "due");
-    outbox.configure(&format!("[tables.\"public.outbox_messages_*\"]\nroute.topic = \"{}\"", outbox.name));
+    let pattern = format!("[tables.\"public.outbox_messages_*\"]\nroute.topic = \"{}\"", outbox.name);
+    outbox.configure(&pattern);
     assert!(outbox.refuses("setup --install scheduled", 78).contains("pattern"));
     outbox.run("setup");
     schedule(&outbox, "1 day", "neither");
@@ -88,4 +89,9 @@ fn no_setting_makes_the_table_an_outbox() {
     assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 1);
     let refusal = outbox.configure("").set("TABLE", TABLE).refuses("setup --slot other --publication other", 78);
     assert!(refusal.contains("holds scheduled events"), "{refusal}");
+
+    // An ORM drops the columns that it does not map.
+    outbox.sql.execute(&format!("alter table {TABLE} drop release_order, drop release_error, drop release_retry_at"));
+    outbox.set("TABLE", "outbox_messages").configure(&pattern).run("setup");
+    assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 1);
 }
