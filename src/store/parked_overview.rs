@@ -14,15 +14,18 @@ pub(crate) struct AwaitedTopic {
     /// The age of the oldest message.
     pub age_seconds: f64,
     pub error: String,
+    /// Whether the relay publishes some of the messages only on request, as with `on_route_error = "park"`.
+    pub needs_retry: bool,
 }
 
 pub(crate) async fn awaited_topics(client: &Client, slots: &[String]) -> Result<Vec<AwaitedTopic>, QueryError> {
     let topics = query::read(client, WHAT).all(statement!(parked_overview, awaited_topics), &[&slots, &ROUTE]).await?;
-    let topic = |(name, messages, age_seconds, error): (_, i64, _, _)| AwaitedTopic {
+    let topic = |(name, messages, age_seconds, error, needs_retry): (_, i64, _, _, _)| AwaitedTopic {
         name,
         messages: messages.unsigned_abs(),
         age_seconds,
         error,
+        needs_retry,
     };
     Ok(topics.into_iter().map(topic).collect())
 }

@@ -90,10 +90,15 @@ fn has_wrong_value(message: &ParkedMessageSummary) -> bool {
     message.state == "parked" && reasons.iter().any(|reason| reason.as_str() == message.reason)
 }
 
-fn print_topic(AwaitedTopic { name, messages, age_seconds, error }: &AwaitedTopic, out: &mut dyn Write) -> Fallible {
+fn print_topic(topic: &AwaitedTopic, out: &mut dyn Write) -> Fallible {
+    let AwaitedTopic { name, messages, age_seconds, error, needs_retry } = topic;
     let (messages, age) = (counted(*messages, "message"), human_seconds(*age_seconds));
     writeln!(out, "the topic {name} does not accept records: {messages} waiting for it, the oldest for {age}")?;
-    Ok(writeln!(out, "{INDENT}{}", EscapedText(error))?)
+    writeln!(out, "{INDENT}{}", EscapedText(error))?;
+    if *needs_retry {
+        writeln!(out, "{INDENT}once the topic accepts records, run `walpost parked retry --all`")?;
+    }
+    Ok(())
 }
 
 fn print_message(message: &ParkedMessageSummary, commands: &AdminCommands, out: &mut dyn Write) -> Fallible {

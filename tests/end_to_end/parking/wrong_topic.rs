@@ -22,6 +22,8 @@ fn a_retry_uses_the_corrected_topic_and_later_rows_wait_for_it() {
     outbox.set("TOPIC", "{aggregate_type}").add("fourth");
     outbox.catch_up();
     assert_eq!(outbox.published(), "");
+    let list = outbox.run("parked list").stdout;
+    assert_eq!(quoted_commands(&list)[0], "parked retry --all");
     outbox.run("parked retry --all");
     outbox.catch_up();
     assert_eq!(outbox.published(), "first second third fourth");
