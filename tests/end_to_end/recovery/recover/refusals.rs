@@ -235,7 +235,7 @@ fn a_large_recovery_stays_within_the_memory_bound_slow() {
 }
 
 #[test]
-fn the_manual_shows_the_preview_and_the_result() {
+fn the_manual_shows_the_preview() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
