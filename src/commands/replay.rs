@@ -97,6 +97,9 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     if needs_preview && !preview(args, &chosen, out)? {
         return chosen.failures.finish();
     }
+    if chosen.count() == 0 {
+        warn("the table has no row to replay for this selection; `walpost find` shows what is in Kafka");
+    }
     let sender = RowSender::connect(&connector, &session, outbox, args.to.as_deref()).await?;
     let outcome = Replay::new(&session, &chosen, sender, relays.as_ref(), args.rate).run(shutdown).await?;
     print_result(args, chosen.left_out(), &outcome, out)?;

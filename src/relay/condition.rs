@@ -175,6 +175,7 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         && facts.unread != Some(UnreadCause::Decoding)
     {
         let mut diagnosis = topic.diagnosis();
+        diagnosis.remedy += "; if the topic's name is wrong, walpost parked list shows how to correct it";
         if facts.unread == Some(UnreadCause::ParkedRetries) {
             diagnosis.reason += "; no more of its events can be parked, so all other topics are waiting too";
         }

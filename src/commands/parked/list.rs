@@ -19,6 +19,8 @@ use crate::units::{counted, human_bytes, human_seconds};
 /// The steps that correct a row are printed for this many messages.
 const CORRECTIONS_MAX: usize = 10;
 const INDENT: &str = "        ";
+const WRONG_NAME: &str = "if the name is wrong, correct route.topic and restart the relay; if a row is the cause, correct it \
+    with UPDATE, discard its message (`walpost parked discard ID`), and replay it (`walpost replay --id ROW_ID`)";
 
 pub(super) async fn print_json(
     session: &SqlSession,
@@ -98,6 +100,7 @@ fn print_topic(topic: &AwaitedTopic, out: &mut dyn Write) -> Fallible {
     if *needs_retry {
         writeln!(out, "{INDENT}once the topic accepts records, run `walpost parked retry --all`")?;
     }
+    writeln!(out, "{INDENT}{WRONG_NAME}")?;
     Ok(())
 }
 

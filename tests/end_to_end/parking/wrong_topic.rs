@@ -131,7 +131,8 @@ fn every_command_names_the_missing_topic_once() {
     let is_deferred = "select count(*) = 120 from walpost.parked_messages";
     wait_for(seconds(60), "the deferral", || outbox.sql.is_true(is_deferred));
     let list = outbox.run("parked list").stdout;
-    assert!(list.contains(&late) && list.contains("120 messages") && list.lines().count() == 3, "{list}");
+    assert!(list.contains(&late) && list.contains("120 messages") && list.lines().count() == 4, "{list}");
+    assert!(list.contains("if a row is the cause, correct it with UPDATE"), "{list}");
     let id = outbox.sql.value("select min(id) from outbox_messages where topic is null");
     let found = outbox.run(&format!("find --id {id}")).stdout;
     assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
