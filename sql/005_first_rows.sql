@@ -6,4 +6,4 @@ CREATE TABLE IF NOT EXISTS walpost.first_rows (
     row_id    bigint NOT NULL, -- 0 means all rows
     PRIMARY KEY (outbox, table_oid)
 );
-GRANT SELECT ON TABLE walpost.first_rows TO PUBLIC;
+GRANT SELECT ON TABLE walpost.first_rows TO PUBLIC; -- only for roles with USAGE on the schema

@@ -5,4 +5,4 @@ CREATE TABLE IF NOT EXISTS walpost.backlogs (
     snapshot  pg_snapshot NOT NULL,
     PRIMARY KEY (slot_name, table_oid)
 );
-GRANT SELECT ON TABLE walpost.backlogs TO PUBLIC;
+GRANT SELECT ON TABLE walpost.backlogs TO PUBLIC; -- only for roles with USAGE on the schema

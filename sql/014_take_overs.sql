@@ -3,4 +3,4 @@ CREATE TABLE IF NOT EXISTS walpost.take_overs (
     outbox   text PRIMARY KEY, -- the setting postgres.slot
     progress jsonb NOT NULL
 );
-GRANT SELECT ON TABLE walpost.take_overs TO PUBLIC;
+GRANT SELECT ON TABLE walpost.take_overs TO PUBLIC; -- only for roles with USAGE on the schema

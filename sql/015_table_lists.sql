@@ -6,7 +6,7 @@ CREATE TABLE IF NOT EXISTS walpost.table_lists (
     members     jsonb,                       -- the entries that the publication had with that fingerprint
     undecided   oid[] NOT NULL DEFAULT '{}'  -- the tables that have joined without all of their rows
 );
-GRANT SELECT ON TABLE walpost.table_lists TO PUBLIC;
+GRANT SELECT ON TABLE walpost.table_lists TO PUBLIC; -- only for roles with USAGE on the schema
 
 -- Carries the existing rows of a table into the WAL while the table joins the publication. It is empty at other times.
 CREATE TABLE IF NOT EXISTS walpost.joining_rows (

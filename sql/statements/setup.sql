@@ -26,7 +26,7 @@ BEGIN
               SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (d.refobjid, d.refobjsubid)
                 AND strpos(pg_get_expr(adbin, adrelid), 'pg_sequence_last_value(') > 0)
     LOOP
-        EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO PUBLIC';
+        EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO PUBLIC'; -- every insert needs the next id
     END LOOP;
 END
 
