@@ -2,6 +2,16 @@
 
 use kit::*;
 
+/// Ends the transaction that has locked the checkpoint. The sessions of the killed relay are ended first, because its
+/// waiting statement would otherwise still record the rows.
+fn release_checkpoint(holder: &Sql) {
+    holder.execute(
+        "select pg_terminate_backend(pid, 60000) from pg_stat_activity
+         where datname = current_database() and application_name ~ '^walpost($| )'",
+    );
+    holder.execute("rollback");
+}
+
 /// Kills a relay after Kafka has acknowledged rows and before they are confirmed to Postgres. A lock on the checkpoint
 /// prevents the confirmation.
 fn killed_before_it_could_confirm(
@@ -21,7 +31,7 @@ fn killed_before_it_could_confirm(
     let more = workload.run();
     relay.wait_published(before + more.len() as u64, seconds(40));
     relay.kill9();
-    holder.execute("rollback");
+    release_checkpoint(&holder);
     expected.extend(more);
     let relay = run().spawn();
     expected.extend(workload.run());
@@ -102,7 +112,7 @@ fn partitions_added_after_a_kill_lose_no_row() {
     expected.extend(workload.run());
     relay.wait_published(before + 1_000, seconds(40));
     relay.kill9();
-    holder.execute("rollback");
+    release_checkpoint(&holder);
     for topic in workload.topics() {
         kafka.add_partitions(&topic, 7);
     }
@@ -146,7 +156,7 @@ fn a_route_changed_after_a_kill_loses_no_row() {
     insert(51);
     relay.wait_published(100, seconds(40));
     relay.kill9();
-    holder.execute("rollback");
+    release_checkpoint(&holder);
     insert(101);
     let relay = run(&after);
     wait_for(seconds(40), "the last row under its new name", || numbers(&after).last() == Some(&150));
