@@ -20,6 +20,13 @@ pub(super) fn poll(outbox: &ShortPayloadOutbox, select: &str, header_names: &[&s
     producer.flush(seconds(60)).expect("acknowledgements");
 }
 
+/// Creates an outbox whose key no other test uses, because `doctor` searches all topics of the shared broker.
+fn outbox_with_unique_key(postgres: &Postgres, columns: &str) -> ShortPayloadOutbox {
+    let outbox = ShortPayloadOutbox::new(postgres, columns);
+    outbox.sql.execute("alter table outbox_messages alter aggregate_id set default current_database()");
+    outbox
+}
+
 pub(super) fn verdict(command: &WalpostCommand) -> (String, String, String) {
     let report = command.output(seconds(90)).json();
     let check = report["checks"].as_array().and_then(|all| all.iter().find(|check| check["name"] == "switch"));
@@ -143,7 +150,7 @@ fn a_value_that_only_one_side_quotes_gets_a_setting_that_reproduces_it() {
         ("to_jsonb(event)::text", "payload::jsonb #>> '{}'", "payload#>>'{}'"),
         ("event", "to_jsonb(payload)::text", "value = \"json\""),
     ] {
-        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+        let mut outbox = outbox_with_unique_key(&postgres, "published_at timestamptz");
         let insert = |published_at: &str| {
             format!(
                 r#"insert into outbox_messages (payload, published_at)
@@ -168,9 +175,9 @@ fn a_value_that_only_one_side_quotes_gets_a_setting_that_reproduces_it() {
 #[test]
 fn a_payload_that_the_polling_relay_wraps_is_shown_beside_the_record() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz default now()");
-    outbox.add("17");
+    let outbox = outbox_with_unique_key(&postgres, "published_at timestamptz default now()");
+    outbox.add("4117");
     poll(&outbox, "select current_database(), aggregate_id, '[' || payload || ']' from outbox_messages", &[]);
     let (_, saw, _) = verdict(&outbox.walpost("doctor --json"));
-    assert!(saw.contains(r#"the value "17", and the old relay has written "[17]""#), "{saw}");
+    assert!(saw.contains(r#"the value "4117", and the old relay has written "[4117]""#), "{saw}");
 }
