@@ -20,7 +20,8 @@ use crate::units::{counted, human_bytes, human_seconds};
 const CORRECTIONS_MAX: usize = 10;
 const INDENT: &str = "        ";
 const WRONG_NAME: &str = "if the name is wrong, correct route.topic and restart the relay; if a row is the cause, correct it \
-    with UPDATE, discard its message (`walpost parked discard ID`), and replay it (`walpost replay --id ROW_ID`)";
+    with UPDATE, discard its message (`walpost parked discard ID`), and replay it (`walpost replay --id ROW_ID`); \
+    with after_publish = \"delete\", and for a logical message, write the event again before you discard the message";
 
 pub(super) async fn print_json(
     session: &SqlSession,
