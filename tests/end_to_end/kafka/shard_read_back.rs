@@ -23,7 +23,8 @@ fn a_shard_finds_its_unacknowledged_records_behind_the_older_rows_of_another_sha
     // The broker stores the next records, but its acknowledgement never arrives.
     proxies().for_each(|proxy| proxy.delay(seconds(5)));
     insert(401..=500);
-    wait_for(seconds(60), "the unacknowledged records", || kafka.count(&[&outbox.topic]) > older);
+    // The first batch can consist of a single record, which the lower limit would still admit.
+    wait_for(seconds(60), "a large unacknowledged batch", || kafka.count(&[&outbox.topic]) >= older + 30);
     proxies().for_each(Proxy::freeze);
     // The broker will reject the repeated batch before it can recognize it as a duplicate, so the producer fails.
     kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "700")]);
