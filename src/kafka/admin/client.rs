@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
@@ -29,15 +28,12 @@ use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
 
 /// The timeout of a request to the cluster. It is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new topic may take to get its leaders before it counts as missing.
-const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The relay's timeout for reading the settings of topics. It is short, because rows wait for it, and not every
 /// compatible broker reports the settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
-const RETRY_EVERY: Duration = Duration::from_millis(50);
 /// The maximum number of brokers whose advertised addresses are checked.
 const BROKERS_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,8 +201,7 @@ impl AdminClient {
         described.iter().any(|settings| setting(settings, UNCLEAN_ELECTION) == Some(true))
     }
 
-    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or
-    /// reports its error.
+    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then reports the errors.
     pub(super) fn start_creation(&self, names: &[Arc<str>]) {
         match self.settings.topics.create {
             TopicsCreate::Never => {}
@@ -216,30 +211,32 @@ impl AdminClient {
         }
     }
 
-    /// Describes a topic, after creating it if it is missing and `topics.create` says so.
+    /// Describes a topic, and requests its creation if it is missing and `topics.create` says so. A new topic is still
+    /// reported as missing.
     pub(super) fn ensure_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let create = self.settings.topics.create;
-        let may_appear = |code| code == Code::LeaderNotAvailable || is_missing(code) && create != TopicsCreate::Never;
-        let describe = || self.info(name, &self.metadata(Some(name))?);
-        let mut info = describe();
-        if matches!(create, TopicsCreate::Create { .. })
-            && info.as_ref().is_err_and(|problem| may_appear(problem.code))
-            && let Err(TopicProblem { code, text, .. }) = self.create(&[name.into()], create, false)
-        {
+        let info = self.describe_topic(name);
+        let must_create = matches!(create, TopicsCreate::Create { .. }) && self.may_appear(&info);
+        if must_create && let Err(TopicProblem { code, text, .. }) = self.create(&[name.into()], create, false) {
             let text = format!("it is missing and could not be created as topics.create specifies: {text}");
-            return Err(self.explain(name, TopicProblem::new(code, text)));
+            return Err(TopicProblem::new(code, text));
         }
-        // The time is counted from the first response, because the broker had no reason to create the topic before.
-        let until = Instant::now() + CREATION_TIMEOUT;
-        while info.as_ref().is_err_and(|problem| may_appear(problem.code)) && Instant::now() < until {
-            thread::sleep(RETRY_EVERY);
-            info = describe();
-        }
-        info.map_err(|problem| self.explain(name, problem))
+        info
+    }
+
+    pub(super) fn describe_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
+        self.info(name, &self.metadata(Some(name))?)
+    }
+
+    /// Returns whether the topic that gave this result may be about to be created, or to get its leaders.
+    pub(super) fn may_appear(&self, info: &Result<TopicInfo, TopicProblem>) -> bool {
+        let Err(problem) = info else { return false };
+        let may_be_created = self.settings.topics.create != TopicsCreate::Never;
+        problem.code == Code::LeaderNotAvailable || (may_be_created && is_missing(problem.code))
     }
 
     /// Adds the [`CreationObstacle`], if there is one.
-    fn explain(&self, name: &str, mut problem: TopicProblem) -> TopicProblem {
+    pub(super) fn explain(&self, name: &str, mut problem: TopicProblem) -> TopicProblem {
         let collides = |other: &&str| *other != name && other.replace('.', "_") == name.replace('.', "_");
         if problem.code == Code::TopicAuthorizationFailed && self.access(name) == TopicAccess::Missing {
             problem.text = format!("it does not exist, and walpost's principal may not create it ({})", problem.code);

@@ -15,6 +15,10 @@ use crate::kafka::refusal::{TopicProblem, is_denied, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
+/// How long a new topic may take to get its leaders before it counts as missing.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which such a topic is described again.
+const RETRY_EVERY: Duration = Duration::from_millis(50);
 /// The number of topics that are created together. It is small enough that a busy broker creates all of them before the
 /// first one counts as missing.
 const CREATED_AT_ONCE: usize = 20;
@@ -24,6 +28,9 @@ const EXPLAINED_MAX: usize = 50;
 /// The state of the thread that responds to metadata requests.
 struct MetadataWorker {
     admin: AdminClient,
+    requests: RequestReceiver<Request>,
+    /// The topics that were requested while the worker awaited another one, and that were not available.
+    postponed: Vec<Arc<str>>,
     /// Whether the client was replaced for the current batch of requests.
     is_reconnected: bool,
     mailbox: Arc<Mailbox>,
@@ -38,59 +45,74 @@ pub(crate) fn start(
 ) -> KafkaResult<WorkerHandle<Request>> {
     let creates_topics = settings.topics.create != TopicsCreate::Never;
     let admin = AdminClient::open(settings, cluster)?;
-    let worker = MetadataWorker { admin, is_reconnected: false, mailbox, known: BTreeMap::new(), creates_topics };
-    WorkerHandle::spawn("kafka-metadata", move |requests| worker.serve(requests))
+    WorkerHandle::spawn("kafka-metadata", move |requests| {
+        let (postponed, known) = (Vec::new(), BTreeMap::new());
+        MetadataWorker { admin, requests, postponed, is_reconnected: false, mailbox, known, creates_topics }.serve();
+    })
 }
 
 impl MetadataWorker {
-    fn serve(mut self, mut requests: RequestReceiver<Request>) {
+    fn serve(mut self) {
         let mut refresh_at = Instant::now() + REFRESH_EVERY;
-        let fits =
-            |batch: &[Request], next: &Request| matches!((&batch[0], next), (Request::Topic(_), Request::Topic(_)));
-        while let Some(batch) = requests.next_batch(refresh_at - Instant::now(), fits) {
+        loop {
+            let timeout = if self.postponed.is_empty() { refresh_at - Instant::now() } else { Duration::ZERO };
+            let Some(batch) = self.next_batch(timeout) else { return };
             self.admin.reconnect_if_outdated();
             self.is_reconnected = false;
-            if batch.is_empty() {
+            if batch.is_empty() && Instant::now() >= refresh_at {
                 refresh_at = Instant::now() + REFRESH_EVERY;
                 self.refresh_partition_counts();
             }
-            let mut topics = Vec::new();
-            for request in batch {
-                match request {
-                    Request::Topic(name) => topics.push(name),
-                    Request::Probe(probe) => self.respond(Response::Probe(self.admin.probe(&probe))),
-                    Request::Cluster => {
-                        let identity = self.admin.cluster().inspect_err(|_| self.admin.reconnect());
-                        self.respond(Response::Cluster(identity));
-                    }
-                }
-            }
+            let mut topics = std::mem::take(&mut self.postponed);
+            topics.extend(self.answer_all_but_topics(batch));
             self.load_topics(topics);
         }
     }
 
-    fn load_topics(&mut self, mut names: Vec<Arc<str>>) {
-        let mut reachable = false;
-        if names.len() > 1
-            && let Ok(mut found) = self.available_topics(&names, EXPLAINED_MAX)
-        {
-            self.admin.add_settings(&mut found);
-            names.retain(|name| !found.contains_key(name));
-            found.into_iter().for_each(|(name, info)| self.respond_topic(name, Ok(info)));
-            reachable = true;
-            // Asking why each one is missing would delay the metadata of healthy topics for minutes.
-            if names.len() > EXPLAINED_MAX && !self.creates_topics {
-                let missing = || Err(TopicProblem::from(Code::UnknownTopicOrPartition));
-                names.drain(EXPLAINED_MAX..).for_each(|name| self.respond_topic(name, missing()));
+    fn next_batch(&mut self, timeout: Duration) -> Option<Vec<Request>> {
+        let fits =
+            |batch: &[Request], next: &Request| matches!((&batch[0], next), (Request::Topic(_), Request::Topic(_)));
+        self.requests.next_batch(timeout, fits)
+    }
+
+    /// Returns the names of the requested topics.
+    fn answer_all_but_topics(&mut self, batch: Vec<Request>) -> Vec<Arc<str>> {
+        let mut topics = Vec::new();
+        for request in batch {
+            match request {
+                Request::Topic(name) => topics.push(name),
+                Request::Probe(probe) => self.respond(Response::Probe(self.admin.probe(&probe))),
+                Request::Cluster => {
+                    let identity = self.admin.cluster().inspect_err(|_| self.admin.reconnect());
+                    self.respond(Response::Cluster(identity));
+                }
             }
+        }
+        topics
+    }
+
+    /// Responds for the topics that are available, and removes them from `names`. Returns whether the cluster answered.
+    fn answer_available(&mut self, names: &mut Vec<Arc<str>>) -> bool {
+        let Ok(mut found) = self.available_topics(names, EXPLAINED_MAX) else { return false };
+        self.admin.add_settings(&mut found);
+        names.retain(|name| !found.contains_key(name));
+        found.into_iter().for_each(|(name, info)| self.respond_topic(name, Ok(info)));
+        true
+    }
+
+    fn load_topics(&mut self, mut names: Vec<Arc<str>>) {
+        let mut reachable = names.len() > 1 && self.answer_available(&mut names);
+        // Asking why each one is missing would delay the metadata of healthy topics for minutes.
+        if reachable && names.len() > EXPLAINED_MAX && !self.creates_topics {
+            let missing = || Err(TopicProblem::from(Code::UnknownTopicOrPartition));
+            names.drain(EXPLAINED_MAX..).for_each(|name| self.respond_topic(name, missing()));
         }
         for group in names.chunks(CREATED_AT_ONCE) {
             if reachable && group.len() > 1 {
                 self.admin.start_creation(group);
             }
             for name in group {
-                let is_refused = |problem: &TopicProblem| is_denied(problem.code);
-                let info = self.ask(|admin| admin.ensure_topic(name), |info| info.as_ref().is_err_and(is_refused));
+                let info = self.await_topic(name);
                 reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
                 self.respond_topic(name.clone(), info);
                 if !reachable {
@@ -98,6 +120,26 @@ impl MetadataWorker {
                 }
             }
         }
+    }
+
+    /// Describes a topic, and waits for it if it may be being created. A mistyped topic never appears, so the worker answers
+    /// other requests meanwhile.
+    fn await_topic(&mut self, name: &str) -> Result<TopicInfo, TopicProblem> {
+        let is_refused =
+            |info: &Result<TopicInfo, TopicProblem>| info.as_ref().is_err_and(|problem| is_denied(problem.code));
+        let mut info = self.ask(|admin| admin.ensure_topic(name), is_refused);
+        // The time is counted from the first response, because the broker had no reason to create the topic before.
+        let until = Instant::now() + CREATION_TIMEOUT;
+        while self.admin.may_appear(&info) && Instant::now() < until {
+            let Some(batch) = self.next_batch(RETRY_EVERY) else { break };
+            let mut others = self.answer_all_but_topics(batch);
+            if !others.is_empty() {
+                self.answer_available(&mut others);
+                self.postponed.append(&mut others);
+            }
+            info = self.ask(|admin| admin.describe_topic(name), is_refused);
+        }
+        info.map_err(|problem| self.admin.explain(name, problem))
     }
 
     fn refresh_partition_counts(&mut self) {

@@ -25,6 +25,36 @@ fn missing_topics_are_created_together_as_configured_slow() {
     assert_eq!(kafka.count(&Vec::from_iter(topics.iter().map(String::as_str))), 500);
 }
 
+/// By default, walpost waits a few seconds for the broker to create each missing topic.
+#[test]
+fn an_existing_topic_is_opened_while_missing_ones_are_awaited() {
+    const MISSING: usize = 20;
+    let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
+    let prefix = format!("awaited{}-", unique());
+    let insert = |first: usize, last: usize| {
+        fixture.sql().execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+             select '{prefix}' || n, 'k', 'e', to_jsonb(n) from generate_series({first}, {last}) n"
+        ));
+    };
+    let existing = format!("outbox.event.{prefix}0");
+    kafka.create_topic(&existing, 1, &[]);
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    insert(1, MISSING);
+    relay.wait_log("does not accept records", seconds(60));
+
+    insert(0, 0);
+    relay.wait_published(1, seconds(120));
+    let log = relay.log();
+    let is_given_up = |line: &&str| line.contains("does not accept records") && line.contains("kafka::sink::topics");
+    let given_up = log.lines().filter(is_given_up).count();
+    assert!((1..MISSING).contains(&given_up), "the existing topic has waited for {given_up} missing ones");
+    assert_eq!(kafka.count(&[&existing]), 1);
+    relay.kill9();
+}
+
 #[test]
 #[ignore = "slow: creates hundreds of topics"]
 fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_a_backlog() {
