@@ -12,7 +12,9 @@ fn a_shard_finds_its_unacknowledged_records_behind_the_older_rows_of_another_sha
         outbox.sql.execute(&format!("begin; {rows} commit"));
     };
     let proxies = || kafka.brokers().iter().map(|broker| broker.proxy.as_ref().expect("a proxy"));
-    let failing = outbox.fixture.walpost("run --shard 0").env("WALPOST_BROKERS", kafka.proxied_bootstrap()).spawn();
+    let run = outbox.fixture.walpost("run --shard 0").env("WALPOST_BROKERS", kafka.proxied_bootstrap());
+    // A transaction must form one batch, because the lower limit below would still admit a batch of its first records.
+    let failing = run.env("WALPOST_KAFKA_LINGER_MS", "2000").spawn();
     failing.wait_streaming();
     insert(1..=400);
     let end = outbox.end_of_wal();
@@ -23,8 +25,7 @@ fn a_shard_finds_its_unacknowledged_records_behind_the_older_rows_of_another_sha
     // The broker stores the next records, but its acknowledgement never arrives.
     proxies().for_each(|proxy| proxy.delay(seconds(5)));
     insert(401..=500);
-    // The first batch can consist of a single record, which the lower limit would still admit.
-    wait_for(seconds(60), "a large unacknowledged batch", || kafka.count(&[&outbox.topic]) >= older + 30);
+    wait_for(seconds(60), "the unacknowledged records", || kafka.count(&[&outbox.topic]) > older);
     proxies().for_each(Proxy::freeze);
     // The broker will reject the repeated batch before it can recognize it as a duplicate, so the producer fails.
     kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "700")]);
