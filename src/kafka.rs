@@ -94,6 +94,8 @@ pub struct BlockedTopic {
     /// The time since which the cluster has rejected the topic's records. This is `None` if the brokers are unreachable
     /// or its partitions have no leader.
     pub refused_since: Option<Instant>,
+    /// Whether the last attempt ended in such a rejection. Unlike `refused_since`, this stays set during the next one.
+    pub was_refused: bool,
 }
 
 impl BlockedTopic {

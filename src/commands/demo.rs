@@ -133,7 +133,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     scenario.relay.check()?;
     scenario.relay.signal(libc::SIGTERM);
     scenario.relay.wait_success().await?;
-    screen.note("the relay received SIGTERM, delivered its remaining rows, and exited with code 0")?;
+    screen.note("after SIGTERM, the relay delivered its last rows and exited with code 0")?;
     conclude(screen, &scenario.ledger.verdict(), broker.is_kafka())
 }
 
@@ -267,7 +267,7 @@ impl DemoRunner<'_> {
         self.relay.kill();
         let now = Instant::now();
         self.screen
-            .important_note(&format!("-- kill -9 of the relay (pid {killed}); the application keeps writing orders"))?;
+            .important_note(&format!("-- kill -9 of the relay (pid {killed}); the application keeps writing"))?;
         self.relay = self.launch.start()?;
         let pid = self.relay.id();
         self.screen.important_note(&format!(
@@ -356,6 +356,9 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Fallib
     line("committed", committed, &format!("arrived {arrived}, lost {lost}, out of order within a key {out_of_order}"))?;
     line("rolled back", rolled_back, &format!("{of_those} of them arrived"))?;
     line("duplicates", repeated, "a crash can cause them; consumers compare the header \"id\"")?;
+    if let Some(wait) = verdict.first {
+        line("first", &1, &format!("took {}, including the creation of its topic", milliseconds(wait)))?;
+    }
     if let Some(latency) = &verdict.latency {
         let (median, p99) = (milliseconds(latency.median), milliseconds(latency.p99));
         line("undelayed", &latency.messages, &format!("median {median}, p99 {p99}, from COMMIT to a consumer"))?;

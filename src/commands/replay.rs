@@ -90,11 +90,12 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     if chosen.tables.is_empty() {
         return chosen.failures.finish();
     }
-    if let Some(relays) = &relays {
-        check_own_topics(args, relays, &chosen).await?;
-    }
+    let would_refuse = match &relays {
+        Some(relays) => check_own_topics(args, relays, &chosen).await?,
+        None => false,
+    };
     let needs_preview = args.dry_run || !args.yes;
-    if needs_preview && !preview(args, &chosen, out)? {
+    if needs_preview && !preview(args, &chosen, would_refuse, out)? {
         return chosen.failures.finish();
     }
     if chosen.count() == 0 {
@@ -110,8 +111,9 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     Err(failure)
 }
 
-/// Reports the obstacles to a replay to the rows' own topics, before the user is asked. A dry run only warns.
-async fn check_own_topics(args: &ReplayArgs, relays: &Relays<'_>, chosen: &ChosenRows) -> Fallible {
+/// Reports the obstacles to a replay to the rows' own topics, before the user is asked. A dry run only warns, and
+/// the result is then true.
+async fn check_own_topics(args: &ReplayArgs, relays: &Relays<'_>, chosen: &ChosenRows) -> Fallible<bool> {
     if chosen.tables.iter().any(|part| part.table.own.after_publish == AfterPublish::Delete) {
         warn(
             "with after_publish = \"delete\", the table lacks the later events of a key, so the key may end with an old \
@@ -124,16 +126,16 @@ async fn check_own_topics(args: &ReplayArgs, relays: &Relays<'_>, chosen: &Chose
             obstacle = relays.parked(part, &part.rows).await?;
         }
     }
-    match obstacle {
-        Some(obstacle) if args.dry_run => warn(&obstacle.to_string()),
-        Some(obstacle) => return Err(obstacle),
-        None => {}
+    let Some(obstacle) = obstacle else { return Ok(false) };
+    if !args.dry_run {
+        return Err(obstacle);
     }
-    Ok(())
+    warn(&format!("without --dry-run, this command would refuse to run, because {obstacle}"));
+    Ok(true)
 }
 
 /// Prints the numbers of rows, and returns whether the user has agreed to publish them.
-fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fallible<bool> {
+fn preview(args: &ReplayArgs, chosen: &ChosenRows, would_refuse: bool, out: &mut Console<'_>) -> Fallible<bool> {
     let is_done = args.dry_run || chosen.count() == 0;
     if is_done && args.json {
         let report = json!({ "published": 0, "would_publish": chosen.count(), "left_out": chosen.left_out() });
@@ -147,7 +149,12 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, out: &mut Console<'_>) -> Fal
                 writeln!(out, "{} of {}{with}", counted(rows.count(), "row"), printable::line(&outbox.table.sql()))?;
             }
         }
-        print_left_out(chosen.left_out(), &RowCounts::default(), 0, out)?;
+        // A replay that is refused skips no rows.
+        if would_refuse {
+            writeln!(out, "  a real run would refuse, and publish no row at all; the warning says why")?;
+        } else {
+            print_left_out(chosen.left_out(), &RowCounts::default(), 0, out)?;
+        }
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;
     if is_done {

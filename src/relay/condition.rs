@@ -28,6 +28,8 @@ pub(crate) struct SessionFacts<'a> {
     pub rows_wait: bool,
     /// Whether all of those rows wait to be written to `walpost.parked_messages`, and none waits for Kafka.
     pub only_parking_waits: bool,
+    /// Whether the relay reads no more rows, because it has no space for them.
+    pub is_reading_blocked: bool,
     pub since_delivery: Duration,
     /// The record that has waited longest for the broker.
     pub oldest: Option<OldestRecord>,
@@ -139,7 +141,7 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         && facts.rows_wait
         && blocked.since.elapsed() >= TOPIC_PATIENCE
     {
-        return (State::WaitingForTopic, blocked.diagnosis());
+        return (State::WaitingForTopic, waiting_for(blocked, facts));
     }
     // If only one partition is blocked, the others continue until the window is full.
     let stuck = facts.rows_wait && facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
@@ -174,8 +176,7 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if let Some(topic) = &facts.awaited_topic
         && facts.unread != Some(UnreadCause::Decoding)
     {
-        let mut diagnosis = topic.diagnosis();
-        diagnosis.remedy += "; if the topic's name is wrong, walpost parked list shows how to correct it";
+        let mut diagnosis = waiting_for(topic, facts);
         if facts.unread == Some(UnreadCause::ParkedRetries) {
             diagnosis.reason += "; no more of its events can be parked, so all other topics are waiting too";
         }
@@ -203,6 +204,25 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         return (State::Streaming, Diagnosis::new("Kafka is unreachable, but no row is waiting for it yet", ""));
     }
     (State::Streaming, Diagnosis::new("", ""))
+}
+
+/// Describes the wait for a topic, in the same words whether its events are in the window or parked.
+fn waiting_for(topic: &BlockedTopic, facts: &SessionFacts<'_>) -> Diagnosis {
+    let mut diagnosis = topic.diagnosis();
+    if !topic.was_refused {
+        return diagnosis;
+    }
+    let is_stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
+    let is_late = facts.server.is_some() || facts.unreadable.is_some() || facts.unread.is_some();
+    if facts.kafka_connected && !(facts.is_reading_blocked || facts.quiet || is_stuck || is_late) {
+        diagnosis.reason += "; other topics continue";
+    }
+    diagnosis.remedy = format!(
+        "if the topic's name is wrong, correct route.topic, or correct or discard the events once `walpost parked \
+         list` shows them; if the name is right, {}",
+        diagnosis.remedy
+    );
+    diagnosis
 }
 
 /// Describes a stall in which Kafka acknowledges nothing, or nothing for one partition. The reason begins with the
@@ -295,6 +315,7 @@ mod tests {
             awaited_topic: None,
             rows_wait: false,
             only_parking_waits: false,
+            is_reading_blocked: false,
             since_delivery: Duration::from_secs(3600),
             oldest: None,
             under_min_isr: None,
@@ -384,6 +405,7 @@ mod tests {
             retry_suffices: true,
             since,
             refused_since: Some(since),
+            was_refused: true,
         })
     }
 
@@ -398,6 +420,23 @@ mod tests {
         assert_eq!(of(&facts(Duration::from_secs(5))).0, State::WaitingForTopic);
         assert!(of(&facts(Duration::from_secs(5))).1.reason.contains("orders"));
         assert_eq!(of(&facts(Duration::ZERO)).0, State::Streaming);
+    }
+
+    #[test]
+    fn a_missing_topic_may_be_mistyped_and_other_topics_continue_unless_they_are_blocked() {
+        let parked = || SessionFacts { awaited_topic: missing_topic(TOPIC_PATIENCE), kafka_connected: true, ..calm() };
+        let (_, Diagnosis { reason, remedy }) = of(&parked());
+        assert!(reason.ends_with("unknown topic; other topics continue"), "{reason}");
+        assert!(remedy.starts_with("if the topic's name is wrong") && remedy.contains("is right, create it"));
+        let waiting = missing_topic(TOPIC_PATIENCE).map(SinkWaitReason::Topic);
+        assert_eq!(of(&SessionFacts { waiting, rows_wait: true, ..parked() }), of(&parked()));
+        for blocked in [
+            SessionFacts { is_reading_blocked: true, ..parked() },
+            SessionFacts { kafka_connected: false, ..parked() },
+            SessionFacts { unread: Some(UnreadCause::ParkedRetries), ..parked() },
+        ] {
+            assert!(!of(&blocked).1.reason.contains("continue"), "{}", of(&blocked).1);
+        }
     }
 
     #[test]

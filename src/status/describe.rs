@@ -128,9 +128,16 @@ fn in_flight(status: &Status) -> Option<String> {
 
 fn parked(status: &Status) -> Option<String> {
     let count = status.parked.messages?;
-    let keys = status.parked.keys.map(|keys| format!(", blocking {}", counted(keys, "key")));
-    let text = counted(count, "message") + &keys.unwrap_or_default();
+    let text = counted(count, "message") + &held_back(status);
     Some(if count == 0 { "none".to_owned() } else { text + "; see `walpost parked list`" })
+}
+
+/// Returns a clause about the events that must wait behind parked messages, or an empty string.
+pub(super) fn held_back(status: &Status) -> String {
+    match status.parked.keys {
+        None | Some(0) => String::new(),
+        Some(keys) => format!(", holding back later events of {}", counted(keys, "key")),
+    }
 }
 
 fn connection(status: &ConnectionStatus) -> Option<String> {
@@ -184,9 +191,13 @@ mod tests {
     fn parked_messages_come_with_the_command_that_lists_them() {
         let mut status = Status::of(State::Streaming);
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
-        assert_eq!(fact(&status, "parked"), "2 messages, blocking 1 key; see `walpost parked list`");
+        assert_eq!(
+            fact(&status, "parked"),
+            "2 messages, holding back later events of 1 key; see `walpost parked list`"
+        );
         assert!(status.reason().starts_with("parked messages are blocked, and so are some keys"));
         status.parked.keys = Some(0);
+        assert_eq!(fact(&status, "parked"), "2 messages; see `walpost parked list`");
         assert!(status.reason().contains("later events overtake them"));
     }
 

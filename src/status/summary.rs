@@ -1,8 +1,8 @@
 //! Summarizes a status in a few key figures for the status page and `walpost top`. This module does no I/O.
 
-use super::describe::{latency_bound, or_unknown};
+use super::describe::{held_back, latency_bound, or_unknown};
 use super::health::{State, Status, WalStatus};
-use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
+use crate::units::{human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
 /// The WAL headroom is highlighted if the slot will be invalidated within this time.
 const HEADROOM_SECONDS_MIN: f64 = 3600.0;
@@ -136,11 +136,7 @@ fn parked(status: &Status) -> KeyFigure {
         return normal("Parked", or_unknown(status.parked.messages.map(|_| "none".to_owned())), String::new());
     }
     let messages = if count == 1 { "message" } else { "messages" };
-    let keys = match status.parked.keys {
-        Some(keys) => format!(", {} blocked", counted(keys, "key")),
-        None => String::new(),
-    };
-    let detail = format!("{messages}{keys}: `walpost parked list`");
+    let detail = format!("{messages}{}: `walpost parked list`", held_back(status));
     KeyFigure { label: "Parked", value: human_count(count), detail, alarming: true }
 }
 
@@ -281,7 +277,7 @@ mod tests {
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
         assert_eq!(
             answer(&status, "Parked"),
-            ("3".into(), "messages, 1 key blocked: `walpost parked list`".into(), true)
+            ("3".into(), "messages, holding back later events of 1 key: `walpost parked list`".into(), true)
         );
     }
 

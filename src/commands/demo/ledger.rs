@@ -38,7 +38,7 @@ pub(crate) enum LatencyClass {
     Normal,
     /// The restart of the relay delayed the message.
     Delayed,
-    /// The first message is not counted, because it waits for its topic to be created.
+    /// The first message is counted separately, because it waits for its topic to be created.
     First,
 }
 
@@ -54,6 +54,7 @@ pub(crate) struct DeliveryLedger {
     /// For each key, the index of the latest message that has arrived.
     newest: HashMap<String, usize>,
     arrivals: Vec<ArrivalKind>,
+    first: Option<Duration>,
     normal: Vec<Duration>,
     delayed: Vec<Duration>,
 }
@@ -71,7 +72,9 @@ pub(crate) struct DeliveryReport {
     pub wrong_key: usize,
     /// The number of duplicates. They violate no guarantee, and are not included in the counts above.
     pub repeated: usize,
-    /// The latency of the messages that the restart did not delay.
+    /// The latency of the first message.
+    pub first: Option<Duration>,
+    /// The latency of the other messages that the restart did not delay.
     pub latency: Option<Latency>,
     /// The number of messages that the restart delayed.
     pub delayed: usize,
@@ -112,7 +115,8 @@ impl DeliveryLedger {
             match at.checked_sub(wait).map(pace) {
                 Some(LatencyClass::Normal) => self.normal.push(wait),
                 Some(LatencyClass::Delayed) => self.delayed.push(wait),
-                Some(LatencyClass::First) | None => {}
+                Some(LatencyClass::First) => self.first = Some(wait),
+                None => {}
             }
         }
         seen
@@ -165,6 +169,7 @@ impl DeliveryLedger {
             unknown: count(ArrivalKind::Unknown),
             wrong_key: count(ArrivalKind::WrongKey),
             repeated: count(ArrivalKind::Duplicate),
+            first: self.first,
             latency: latency.map(|(median, p99)| Latency { messages: normal.len(), median, p99 }),
             delayed: self.delayed.len(),
             delay_max: self.delayed.iter().max().copied().unwrap_or_default(),
@@ -284,6 +289,14 @@ mod tests {
         let verdict = books.ledger.verdict();
         assert_eq!(verdict.latency.map(|latency| (latency.messages, latency.median.as_millis())), Some((1, 4)));
         assert_eq!((verdict.delayed, verdict.delay_max), (1, Duration::from_secs(6)));
+    }
+
+    #[test]
+    fn the_first_message_is_counted_separately() {
+        let mut books = LedgerFixture::of(&[("1", "a")]);
+        books.ledger.arrived(Some("1"), Some(b"a"), books.start + Duration::from_secs(2), |_| LatencyClass::First);
+        let verdict = books.ledger.verdict();
+        assert_eq!((verdict.first, verdict.latency, verdict.delayed), (Some(Duration::from_secs(2)), None, 0));
     }
 
     #[test]

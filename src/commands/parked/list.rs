@@ -22,6 +22,8 @@ const INDENT: &str = "        ";
 const WRONG_NAME: &str = "if the name is wrong, correct route.topic and restart the relay; if a row is the cause, correct it \
     with UPDATE, discard its message (`walpost parked discard ID`), and replay it (`walpost replay --id ROW_ID`); \
     with after_publish = \"delete\", and for a logical message, write the event again before you discard the message";
+const WHERE_IDS_ARE: &str = "`walpost parked list --all` lists each waiting message with its ID and key, and `walpost \
+    find --key KEY` shows the ROW_ID of its row";
 
 pub(super) async fn print_json(
     session: &SqlSession,
@@ -56,6 +58,9 @@ pub(super) async fn print_text(
     for topic in topics.iter().take(limit as usize) {
         print_topic(topic, out)?;
     }
+    if !topics.is_empty() {
+        writeln!(out, "{WHERE_IDS_ARE}")?;
+    }
     let (commands, mut corrections) = (AdminCommands::new(settings), 0);
     for message in &found {
         print_message(message, &commands, out)?;
@@ -70,14 +75,33 @@ pub(super) async fn print_text(
         }
     }
     if found.is_empty() {
-        return Ok(writeln!(out, "`walpost parked list --all` lists each message")?);
+        return Ok(());
     }
+    print_legend(&found, out)?;
     let queue = if found.iter().any(|message| message.behind > 0) { " and those queued behind it" } else { "" };
     writeln!(
         out,
         "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it{queue}, and `walpost parked \
          discard ID` deletes it"
     )?;
+    Ok(())
+}
+
+/// Names the columns, and explains those words in them that do not explain themselves.
+fn print_legend(messages: &[ParkedMessageSummary], out: &mut dyn Write) -> Fallible {
+    writeln!(out, "each entry shows a message's ID, state, age, topic, key, reason and size")?;
+    for (state, meaning) in [
+        ("retry", "the relay will publish the message as soon as it can, without a further command"),
+        ("waiting", "the message waits behind an earlier one"),
+        ("discard", "the relay has been asked to delete the message"),
+    ] {
+        if messages.iter().any(|message| message.state == state) {
+            writeln!(out, "the state \"{state}\" means that {meaning}")?;
+        }
+    }
+    if messages.iter().any(|message| message.reason == ROUTE) {
+        writeln!(out, "the reason \"{ROUTE}\" means that the message's topic is missing or rejects every record")?;
+    }
     Ok(())
 }
 
@@ -137,8 +161,8 @@ fn print_message(message: &ParkedMessageSummary, commands: &AdminCommands, out: 
 mod tests {
     use super::*;
 
-    fn listed(count: u64) -> String {
-        let entry = ParkedMessageSummary {
+    fn entry(count: u64) -> ParkedMessageSummary {
+        ParkedMessageSummary {
             id: 7,
             state: "parked".into(),
             topic: Some("orders".into()),
@@ -151,10 +175,25 @@ mod tests {
             parked_at: String::new(),
             age_seconds: 0.0,
             behind: count,
-        };
+        }
+    }
+
+    fn listed(count: u64) -> String {
         let mut out = Vec::new();
-        print_message(&entry, &AdminCommands::new(&Settings::default()), &mut out).unwrap();
+        print_message(&entry(count), &AdminCommands::new(&Settings::default()), &mut out).unwrap();
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn the_legend_explains_only_the_words_that_are_listed() {
+        let legend = |message: ParkedMessageSummary| {
+            let mut out = Vec::new();
+            print_legend(&[message], &mut out).unwrap();
+            String::from_utf8(out).unwrap()
+        };
+        assert_eq!(legend(entry(0)).lines().count(), 1);
+        let text = legend(ParkedMessageSummary { state: "retry".into(), reason: ROUTE.into(), ..entry(0) });
+        assert!(text.contains("the state \"retry\" means") && text.contains("the reason \"route\" means"), "{text}");
     }
 
     #[test]

@@ -43,7 +43,7 @@ const CHART_WIDTH: usize = 60;
 /// Returns as many lines as fit, with the most important first. `latest` is `None` until the first request has
 /// finished.
 pub(crate) fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
-    let mut page = ScreenBuilder { terminal, lines: Vec::new() };
+    let mut page = ScreenBuilder { terminal, lines: Vec::new(), continued: Vec::new() };
     match latest {
         None => page.add(LineStyle::Heading, "walpost: connecting to the relay"),
         Some(Ok(answer)) => page.relay(&answer.status, &answer.from),
@@ -54,7 +54,7 @@ pub(crate) fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<Style
             page.wrapped("walpost retries every second. `walpost status` shows the state of the slot in Postgres.");
         }
     }
-    page.lines.truncate(terminal.height.saturating_sub(1));
+    page.keep(terminal.height.saturating_sub(1));
     page.add(LineStyle::Plain, "Press q to quit");
     page.lines.truncate(terminal.height.max(1));
     page.lines
@@ -64,6 +64,17 @@ pub(crate) fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<Style
 struct ScreenBuilder {
     terminal: Terminal,
     lines: Vec<StyledLine>,
+    /// The indices of the lines whose text continues on the next line.
+    continued: Vec<usize>,
+}
+
+impl Terminal {
+    /// Ends a text with an ellipsis, and shortens it as far as the width requires.
+    fn with_ellipsis(self, text: &str) -> String {
+        let ellipsis = if self.is_unicode { "…" } else { "..." };
+        let kept = text.chars().take(self.width.saturating_sub(ellipsis.chars().count()));
+        kept.chain(ellipsis.chars()).take(self.width).collect()
+    }
 }
 
 impl ScreenBuilder {
@@ -75,7 +86,21 @@ impl ScreenBuilder {
             character if !is_unicode && !character.is_ascii() => '?',
             character => character,
         };
-        self.lines.push(StyledLine { text: text.chars().take(self.terminal.width).map(shown).collect(), style });
+        let mut text: String = text.chars().map(shown).collect();
+        if text.chars().count() > self.terminal.width {
+            text = self.terminal.with_ellipsis(&text);
+        }
+        self.lines.push(StyledLine { text, style });
+    }
+
+    /// Keeps the first `count` lines. An ellipsis marks a text that loses its remaining lines.
+    fn keep(&mut self, count: usize) {
+        self.lines.truncate(count);
+        if let Some(last) = self.lines.last_mut()
+            && self.continued.contains(&(count - 1))
+        {
+            last.text = self.terminal.with_ellipsis(&last.text);
+        }
     }
 
     fn heading(&mut self, text: &str) {
@@ -99,6 +124,7 @@ impl ScreenBuilder {
             // Only a word that is longer than a whole line is split.
             for piece in word.chars().collect::<Vec<_>>().chunks(width - indent) {
                 if line.len() + usize::from(separator.is_some()) + piece.len() > width {
+                    self.continued.push(self.lines.len());
                     self.add(style, &String::from_iter(std::mem::replace(&mut line, vec![' '; indent])));
                     separator = None;
                 }
@@ -271,6 +297,19 @@ mod tests {
         let lines = shown(Some(&latest), 80, 50, true);
         let words: Vec<&str> = lines.iter().flat_map(|line| line.split_whitespace()).collect();
         assert!(words.join(" ").contains(&error), "{lines:#?}");
+    }
+
+    #[test]
+    fn only_a_text_that_is_cut_ends_with_an_ellipsis() {
+        let mut latest = answer();
+        latest.as_mut().unwrap().status.recent.as_mut().unwrap().events[0].text = "word ".repeat(40);
+        for (is_unicode, ellipsis) in [(true, "…"), (false, "...")] {
+            let height = shown(Some(&latest), 80, 100, is_unicode).len();
+            let last_text = |height: usize| shown(Some(&latest), 80, height, is_unicode).swap_remove(height - 2);
+            assert!(last_text(height).ends_with("word"), "{}", last_text(height));
+            assert!(last_text(height - 1).ends_with(ellipsis), "{}", last_text(height - 1));
+        }
+        assert_eq!(shown(None, 12, 5, true)[0], "walpost: co…");
     }
 
     #[test]

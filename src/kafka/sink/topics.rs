@@ -264,6 +264,7 @@ impl Topics {
             retry_suffices: failure.problem.retry_suffices(),
             since: failure.since,
             refused_since: topic.refused_since(),
+            was_refused: failure.refused_since.is_some(),
         })
     }
 }

@@ -9,7 +9,7 @@ use super::pause::ReadPause;
 use crate::catalog::slot::SlotFacts;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
-use crate::relay::condition::{self, OldestRecord, STALLED_AFTER, SessionFacts, UnreadCause};
+use crate::relay::condition::{self, OldestRecord, STALLED_AFTER, SessionFacts, TOPIC_PATIENCE, UnreadCause};
 use crate::relay::read_state::ReadState;
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::unread_events::UnreadEvents;
@@ -86,6 +86,9 @@ impl StateReporter {
         let unread_since = self.unread.overdue_since(read_state.read_to, now);
         let awaited_topic = publisher.awaited_topic();
         let deferred_since = awaited_topic.as_ref().map(|topic| topic.since);
+        let since_delivery = now - publisher.last_delivery();
+        // Under load, the window is often full for a moment.
+        let is_full = matches!(reading.pause, Some(ReadPause::WindowFull | ReadPause::RecordPending));
         let own = condition::of(&SessionFacts {
             stopped: if publisher.waits_for_deferred() { None } else { publisher.stopped() },
             awaited_topic,
@@ -93,7 +96,8 @@ impl StateReporter {
             waiting: sink.waiting(),
             rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
             only_parking_waits: tracker.in_flight().0 == publisher.parking().uncommitted(),
-            since_delivery: now - publisher.last_delivery(),
+            is_reading_blocked: publisher.stopped().is_some() || (is_full && since_delivery >= TOPIC_PATIENCE),
+            since_delivery,
             oldest,
             under_min_isr: sink.under_min_isr().cloned(),
             kafka_error: error.clone(),

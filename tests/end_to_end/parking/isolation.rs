@@ -15,6 +15,9 @@ fn a_missing_topic_does_not_stop_other_topics_slow() {
     outbox.add("a b");
     outbox.wait_published("a b");
     assert_eq!(relay.state(), "waiting_for_topic");
+    relay.wait_status(seconds(30), "the report that other topics continue", |status| {
+        status["reason"].as_str()?.ends_with("; other topics continue").then_some(())
+    });
     Kafka::shared().create_topic(&missing, 1, &[]);
     relay.wait_published(4, seconds(40));
     let values: Vec<_> = Kafka::shared().read(&[&missing]).into_iter().filter_map(|record| record.value).collect();

@@ -214,8 +214,11 @@ fn only_the_parked_messages_of_the_selected_keys_block_a_replay() {
     // No relay has seen this row, which belongs behind the parked message.
     add_to_large();
     for selection in ["--key large", "--id 3", "--id 4"] {
-        let warning = outbox.run(&format!("replay --dry-run {selection}")).stderr;
-        assert!(warning.contains("warning: ") && warning.contains("1 parked message"), "{warning}");
+        let dry_run = outbox.run(&format!("replay --dry-run {selection}"));
+        for part in ["warning: without --dry-run, this command would refuse", "1 parked message"] {
+            assert!(dry_run.stderr.contains(part), "{dry_run:?}");
+        }
+        assert!(dry_run.stdout.contains("would refuse") && !dry_run.stdout.contains("skipped"), "{dry_run:?}");
         outbox.refuses(&format!("replay --yes {selection}"), 100);
     }
     assert!(!outbox.run("replay --key k --dry-run").stderr.contains("parked"));

@@ -162,8 +162,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it_slow() {
     let waits_for = |relay: &Walpost, operation: &str| {
         relay.wait_status(seconds(40), &format!("a remedy that grants {operation}"), |status| {
             let remedy = status["remedy"].as_str().filter(|_| status["state"] == "waiting_for_topic")?;
-            // This advice is added as soon as the event is parked.
-            let remedy = remedy.split("; if the topic's name is wrong").next()?;
+            let remedy = remedy.rsplit("if the name is right, ").next()?;
             remedy.contains(&format!("--operation {operation} ")).then(|| remedy.to_owned())
         })
     };
