@@ -13,6 +13,7 @@ use walpost::config::{Secret, SecretSource, Settings};
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
+use walpost::postgres::replication::stream::Listening;
 use walpost::relay::read_coalescer::{LastFrame, ReadCoalescer};
 use walpost::units::Lsn;
 
@@ -29,7 +30,7 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
     let mut stream = connection.start_replication(slot, &postgres.publication, Lsn::INVALID).await?;
     let mut coalescer = ReadCoalescer::new(stream.socket_kind(), Instant::now().into());
     while stream.received() < end {
-        stream.listen(true);
+        stream.listen(Listening::ForEverything);
         coalescer.on_read(stream.readable().await?);
         let mut last_sent = None;
         while let Some(Frame::XLogData { sent, .. } | Frame::PrimaryKeepalive { sent, .. }) = stream.next()? {
@@ -38,7 +39,7 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
         let Some(age) = last_sent.and_then(|sent| sent.elapsed().ok()) else { continue };
         coalescer.on_decoded(LastFrame { lag: Duration::MAX, age, ends_transaction: true }, Instant::now().into());
         if let Some(until) = coalescer.paused_until {
-            stream.listen(false);
+            stream.listen(Listening::Off);
             pace(until.into());
         }
     }

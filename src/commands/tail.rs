@@ -21,7 +21,7 @@ use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
-use crate::postgres::replication::stream::Stream;
+use crate::postgres::replication::stream::{Listening, Stream};
 use crate::postgres::{Connector, SqlSession};
 use crate::relay::session::{KnownTables, RowKind};
 use crate::relay::shutdown::Shutdown;
@@ -249,7 +249,7 @@ impl TailSession {
             if self.waiting.is_none() && args.messages.is_some_and(|messages| self.shown >= messages) {
                 return Ok(StopReason::MessageLimit);
             }
-            self.stream.listen(drained);
+            self.stream.listen(if drained { Listening::ForEverything } else { Listening::Off });
             tokio::select! {
                 biased;
                 () = shutdown.asked() => return Ok(StopReason::Signal),
@@ -388,7 +388,7 @@ impl TailSession {
                 return Err(Failure::new(FailureKind::Temporary, reason, ""));
             }
             if self.process(args)? {
-                self.stream.listen(true);
+                self.stream.listen(Listening::ForEverything);
                 tokio::select! {
                     _ = feedback.tick() => self.give_feedback(control).await?,
                     read = self.stream.readable() => { read?; }

@@ -156,6 +156,11 @@ impl Decoder {
         self.block.is_some()
     }
 
+    /// Returns whether the server has begun to stream a transaction that has not ended yet.
+    pub fn holds_transactions(&self) -> bool {
+        self.held.as_ref().is_some_and(|held| !held.is_empty())
+    }
+
     /// Returns the last [`Decoded::question`], until it has been answered.
     #[inline]
     pub fn open_question(&self) -> Option<&StreamingQuestion> {

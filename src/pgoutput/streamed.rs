@@ -48,6 +48,10 @@ impl HeldTransactions {
         HeldTransactions { by_xid: HashMap::new(), bytes: 0, budget }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_xid.is_empty()
+    }
+
     /// Begins a block of the transaction `xid`.
     pub(super) fn start_block(&mut self, xid: u32, is_first: bool) -> Result<(), StreamingFallbackReason> {
         if is_first {

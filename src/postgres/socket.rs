@@ -70,19 +70,25 @@ impl Socket {
         Ok(Socket { kind, stream: Box::new(stream), tcp, is_tls: true, server_end_point })
     }
 
-    /// Makes any available byte wake the reader, including those that arrived during the pause.
+    /// Undoes the effect of [`Socket::pause_reading`] on the receive buffer.
     pub(super) fn resume_reading(&self) {
         let Some(socket) = self.tcp else { return };
         if self.kind == SocketKind::Loopback {
             set_option(socket, libc::SO_RCVBUF, LOOPBACK_RECEIVE_BUFFER);
         }
-        set_option(socket, libc::SO_RCVLOWAT, 1);
     }
 
-    /// Keeps the reader asleep until `bytes` are available. This has no effect on a Unix socket.
-    pub(super) fn pause_reading(&self, bytes: usize) {
+    /// Wakes the reader whenever `bytes` are available, including those that have already arrived. On a Unix socket, every
+    /// byte wakes the reader.
+    pub(super) fn wake_at(&self, bytes: usize) {
         let Some(socket) = self.tcp else { return };
         set_option(socket, libc::SO_RCVLOWAT, bytes);
+    }
+
+    /// Like [`Socket::wake_at`], but also prepares the receive buffer for a long pause.
+    pub(super) fn pause_reading(&self, bytes: usize) {
+        let Some(socket) = self.tcp else { return };
+        self.wake_at(bytes);
         if self.kind == SocketKind::Loopback {
             // A buffer of fixed size may drop a segment that its window had allowed, and the connection then breaks
             // during a long pause. This comes second, because the low-water mark would enlarge an unlocked buffer.

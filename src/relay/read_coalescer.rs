@@ -1,5 +1,5 @@
 //! Pauses between reads of the socket, so that each read returns more rows. A wake-up costs both sides more than a row
-//! does. This module performs no I/O.
+//! does. For the same reason, frequent keepalives are read together. This module performs no I/O.
 
 use std::time::Duration;
 
@@ -28,6 +28,9 @@ const LOOPBACK_BYTES_MAX: f64 = 1.5e6;
 const RATE_PERIOD: Duration = Duration::from_millis(400);
 /// The longest time for which delivery reports are deferred in the expectation that the next row will wake the loop.
 const REPORTS_WITHIN: Duration = Duration::from_millis(10);
+/// The longest time for which a keepalive stays unread. The server sends one after each transaction, even if it has no
+/// event. Keepalives that are further apart than this are read at once, because the timer would only add a wake-up.
+const KEEPALIVES_WITHIN: Duration = Duration::from_millis(50);
 
 /// The last data frame that was decoded.
 #[derive(Clone, Copy)]
@@ -50,11 +53,23 @@ pub struct ReadCoalescer {
     pub paused_until: Option<Instant>,
     /// The time until which a loop that is only waiting for rows need not wake up for delivery reports.
     pub reports_wait_until: Option<Instant>,
+    keepalive_read_at: Option<Instant>,
+    /// The time until which a loop that is between transactions need not wake up for a keepalive.
+    pub keepalives_wait_until: Option<Instant>,
 }
 
 impl ReadCoalescer {
     pub fn new(socket: SocketKind, now: Instant) -> ReadCoalescer {
-        ReadCoalescer { socket, last_read: 0, bytes: 0, rate: (now, 0), paused_until: None, reports_wait_until: None }
+        ReadCoalescer {
+            socket,
+            last_read: 0,
+            bytes: 0,
+            rate: (now, 0),
+            paused_until: None,
+            reports_wait_until: None,
+            keepalive_read_at: None,
+            keepalives_wait_until: None,
+        }
     }
 
     pub fn on_read(&mut self, bytes: usize) {
@@ -66,6 +81,15 @@ impl ReadCoalescer {
     pub fn expire(&mut self, now: Instant) {
         self.paused_until.take_if(|until| now >= *until);
         self.reports_wait_until.take_if(|until| now >= *until);
+        self.keepalives_wait_until.take_if(|until| now >= *until);
+    }
+
+    /// Decides whether the next keepalives may wait. A server that requests a reply may be shutting down.
+    pub fn on_keepalive(&mut self, reply_requested: bool, now: Instant) {
+        let previous = self.keepalive_read_at.replace(now);
+        let are_frequent = previous.is_some_and(|previous| now - previous < KEEPALIVES_WITHIN);
+        let may_wait = are_frequent && !reply_requested && self.socket != SocketKind::Unix;
+        self.keepalives_wait_until = may_wait.then(|| now + KEEPALIVES_WITHIN);
     }
 
     /// Decides on a pause after all buffered frames were decoded.
@@ -148,6 +172,21 @@ mod tests {
         }
         coalescer.expire(at(1_000));
         assert_eq!(coalescer.reports_wait_until, None);
+    }
+
+    #[test]
+    fn only_frequent_keepalives_wait_and_not_after_a_request_for_a_reply() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut coalescer = ReadCoalescer::new(SocketKind::Tcp, start);
+        for (millis, reply_requested, until) in
+            [(0, false, None), (50, false, None), (51, false, Some(101)), (52, true, None), (60, false, Some(110))]
+        {
+            coalescer.on_keepalive(reply_requested, at(millis));
+            assert_eq!(coalescer.keepalives_wait_until, until.map(at), "at {millis} ms");
+        }
+        coalescer.expire(at(110));
+        assert_eq!(coalescer.keepalives_wait_until, None);
     }
 
     #[test]

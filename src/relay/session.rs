@@ -19,7 +19,7 @@ use crate::catalog::history::HistoryCheck;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
-use crate::postgres::replication::stream::{Stream, Transport};
+use crate::postgres::replication::stream::{Listening, Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpoint_tracker::CheckpointTracker;
 use crate::relay::control::{
@@ -205,11 +205,16 @@ impl<'a, S: Transport> Session<'a, S> {
             // Delivery reports may be deferred only if no record is waiting for one.
             let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
             let reports_at = if only_waits_for_rows { self.coalescer.reports_wait_until } else { None };
-            let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.read_state.next_deadline()];
+            let timers = [
+                next_iteration,
+                reports_at,
+                self.coalescer.paused_until,
+                self.coalescer.keepalives_wait_until,
+                self.read_state.next_deadline(),
+            ];
             let wake_at = timers.into_iter().flatten().min();
-            // Rows that will not be read must not wake the loop either.
-            let reads = activity == Activity::WaitingForPostgres && self.read_pause().is_none();
-            self.stream.listen(reads);
+            let listening = self.listening(activity);
+            self.stream.listen(listening);
             let waits_from = Instant::now();
             self.telemetry.metrics.spent(Activity::Work, waits_from - now);
             // In order of priority: a busy branch can delay only those below it.
@@ -224,7 +229,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
                 () = std::future::ready(()), if activity == Activity::Work => {}
-                read = self.stream.readable(), if reads => {
+                read = self.stream.readable(), if listening != Listening::Off => {
                     self.coalescer.on_read(read?);
                     self.server.on_read();
                 }

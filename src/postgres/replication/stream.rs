@@ -27,6 +27,10 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// A new buffer is used when less than this much space is left in the current one, so that reads never become tiny.
 const ROOM_BYTES_MIN: usize = 16 * 1024;
 
+/// No transaction with a row is shorter than this. Its `Begin` has 51 bytes, an `Insert` at least 38, and its `Commit` 56.
+/// A keepalive has 23 bytes, and about 45 with TLS.
+const TRANSACTION_BYTES_MIN: usize = 145;
+
 /// The timeout for a status update. A server that does not accept its 39 bytes in this time is unreachable or hung.
 const WRITE_WITHIN: Duration = Duration::from_secs(5);
 
@@ -36,10 +40,19 @@ const FINISH_WITHIN: Duration = Duration::from_secs(5);
 /// The time to wait for an error message from a server that has closed the connection.
 const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
+/// The data whose arrival wakes the thread that reads a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listening {
+    Off,
+    /// A transaction with a row wakes the thread. Shorter messages do so only when several have accumulated.
+    ForTransactions,
+    ForEverything,
+}
+
 /// The connection over which a stream runs.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Implements [`Stream::listen`]. It affects only wake-ups, not the data that is read.
-    fn listen(&self, _listening: bool) {}
+    fn listen(&self, _before: Listening, _after: Listening) {}
 
     fn kind(&self) -> SocketKind {
         SocketKind::Tcp
@@ -47,8 +60,15 @@ pub trait Transport: AsyncRead + AsyncWrite + Unpin {
 }
 
 impl Transport for Socket {
-    fn listen(&self, listening: bool) {
-        if listening { self.resume_reading() } else { self.pause_reading(CHUNK_BYTES) }
+    fn listen(&self, before: Listening, after: Listening) {
+        if before == Listening::Off {
+            self.resume_reading();
+        }
+        match after {
+            Listening::Off => self.pause_reading(CHUNK_BYTES),
+            Listening::ForTransactions => self.wake_at(TRANSACTION_BYTES_MIN),
+            Listening::ForEverything => self.wake_at(1),
+        }
     }
 
     fn kind(&self) -> SocketKind {
@@ -69,8 +89,7 @@ pub struct Stream<S = Socket> {
     buffer: BytesMut,
     received: Lsn,
     out: BytesMut,
-    /// Whether arriving data wakes this thread.
-    listening: bool,
+    listening: Listening,
     write_within: Duration,
     finish_within: Duration,
 }
@@ -78,13 +97,13 @@ pub struct Stream<S = Socket> {
 impl<S: Transport> Stream<S> {
     /// Creates a stream. `buffer` holds the bytes that were read after the response to START_REPLICATION.
     pub fn new(socket: S, buffer: BytesMut) -> Self {
-        socket.listen(true);
+        socket.listen(Listening::Off, Listening::ForEverything);
         let mut stream = Stream {
             socket,
             buffer,
             received: Lsn::INVALID,
             out: BytesMut::new(),
-            listening: true,
+            listening: Listening::ForEverything,
             write_within: WRITE_WITHIN,
             finish_within: FINISH_WITHIN,
         };
@@ -96,12 +115,16 @@ impl<S: Transport> Stream<S> {
         self.socket.kind()
     }
 
-    /// Sets whether arriving data wakes this thread. The server sends each row separately, and at a high rate the
-    /// wake-ups are most of the cost on both sides. This must be enabled before [`Stream::readable`] is awaited.
-    pub fn listen(&mut self, listening: bool) {
+    /// Sets which data wakes this thread. The server sends each message separately, and at a high rate the wake-ups are
+    /// most of the cost on both sides. It must not be `Off` while [`Stream::readable`] is awaited.
+    pub fn listen(&mut self, mut listening: Listening) {
+        let awaits_rest_of_frame = !self.buffer.is_empty();
+        if listening == Listening::ForTransactions && awaits_rest_of_frame {
+            listening = Listening::ForEverything;
+        }
         if self.listening != listening {
+            self.socket.listen(self.listening, listening);
             self.listening = listening;
-            self.socket.listen(listening);
         }
     }
 
@@ -180,7 +203,7 @@ impl<S: Transport> Stream<S> {
     /// still arrive are dropped without being confirmed.
     pub async fn finish(mut self) -> Result<(), StreamError> {
         let within = self.finish_within;
-        self.listen(true);
+        self.listen(Listening::ForEverything);
         let ending = async {
             self.out.clear();
             frontend::copy_done(&mut self.out);
@@ -210,7 +233,7 @@ impl<S: Transport> Stream<S> {
     /// Looks for the error that a server sends before it closes the connection. If a write fails first, that error is
     /// still unread behind the rows.
     async fn final_error(&mut self) -> Option<StreamError> {
-        self.listen(true);
+        self.listen(Listening::ForEverything);
         let reading = async {
             loop {
                 match take_message(&mut self.buffer, MESSAGE_BYTES_MAX) {

@@ -13,7 +13,7 @@ use crate::names::TableName;
 use crate::pgoutput::decoder::{DecodeError, Decoded, StreamedTransactionEnd, StreamingQuestion};
 use crate::pgoutput::{IgnoredChange, Row, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
-use crate::postgres::replication::stream::Transport;
+use crate::postgres::replication::stream::{Listening, Transport};
 use crate::postgres::{ServerError, StreamError};
 use crate::relay::control::{ControlConnectionRequest, TransactionQuestion};
 use crate::relay::ending::Ending;
@@ -56,6 +56,7 @@ impl<S: Transport> Session<'_, S> {
                     // it, so the server sends them again, from their beginning, to the next connection.
                     self.read_state.advance(wal_end);
                     self.server.on_keepalive(sent, reply_requested, now);
+                    self.coalescer.on_keepalive(reply_requested, now);
                     self.publisher.keepalive(wal_end);
                 }
                 Err(StreamError::Server(error)) => self.on_server_error(error, now)?,
@@ -63,6 +64,19 @@ impl<S: Transport> Session<'_, S> {
             }
         }
         Ok(Activity::Work)
+    }
+
+    /// Returns which data must wake the loop.
+    pub(super) fn listening(&self, activity: Activity) -> Listening {
+        if activity != Activity::WaitingForPostgres || self.read_pause().is_some() {
+            return Listening::Off;
+        }
+        // The end of an open or a streamed transaction can be as short as a few keepalives.
+        let awaits_commit = !self.read_state.is_between_transactions() || self.decoder.holds_transactions();
+        if awaits_commit || self.coalescer.keepalives_wait_until.is_none() {
+            return Listening::ForEverything;
+        }
+        Listening::ForTransactions
     }
 
     /// Returns an event that was decoded before a pause, and so precedes the next frame.

@@ -231,20 +231,58 @@ async fn a_write_that_fails_reports_why_the_server_left() {
     }
 }
 
-#[tokio::test]
-async fn what_came_while_nobody_listened_is_there_when_somebody_does() {
+async fn tcp_stream() -> (Stream, tokio::net::TcpStream) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let ours = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (mut server, _) = listener.accept().await.unwrap();
-    let mut stream = Stream::new(Socket::tcp(ours), BytesMut::new());
+    let (server, _) = listener.accept().await.unwrap();
+    server.set_nodelay(true).unwrap();
+    (Stream::new(Socket::tcp(ours), BytesMut::new()), server)
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_smallest_transaction_and_the_rest_of_a_frame_wake_the_reader_but_a_keepalive_does_not() {
+    const WITHIN: Duration = Duration::from_secs(20);
+    let (mut stream, mut server) = tcp_stream().await;
+    let keepalive = message(b'd', &[&b"k"[..], &[0; 17]].concat());
+    // These are the sizes of pgoutput's Begin, of an Insert without columns, and of a Commit.
+    let transaction = [row(1, &[0; 21]), row(2, &[0; 8]), row(3, &[0; 26])].concat();
+    // Each call returns 0 if the reader is not woken.
+    let read = async |stream: &mut Stream, within| {
+        stream.listen(Listening::ForTransactions);
+        let read = tokio::time::timeout(within, stream.readable()).await;
+        while stream.next().unwrap().is_some() {}
+        read.map_or(0, Result::unwrap)
+    };
+    assert_eq!(read(&mut stream, Duration::ZERO).await, 0);
+
+    server.write_all(&transaction).await.unwrap();
+    assert_eq!(read(&mut stream, WITHIN).await, transaction.len());
+    server.write_all(&keepalive).await.unwrap();
+    assert_eq!(read(&mut stream, Duration::from_millis(50)).await, 0);
+    let (most, last_byte) = transaction.split_at(transaction.len() - 1);
+    server.write_all(most).await.unwrap();
+    assert_eq!(read(&mut stream, WITHIN).await, keepalive.len() + most.len());
+    server.write_all(last_byte).await.unwrap();
+    assert_eq!(read(&mut stream, WITHIN).await, 1);
+
+    assert_eq!(read(&mut stream, Duration::ZERO).await, 0);
+    server.write_all(&keepalive).await.unwrap();
+    stream.listen(Listening::ForEverything);
+    assert_eq!(tokio::time::timeout(WITHIN, stream.readable()).await.expect("an event").unwrap(), keepalive.len());
+}
+
+#[tokio::test]
+async fn what_came_while_nobody_listened_is_there_when_somebody_does() {
+    let (mut stream, mut server) = tcp_stream().await;
     for count in 1..=100 {
         // This read finds the socket empty, so the next read depends on a readiness event.
         assert!(tokio::time::timeout(Duration::ZERO, stream.readable()).await.is_err());
-        stream.listen(false);
+        stream.listen(Listening::Off);
         server.write_all(&row(count, b"a row")).await.unwrap();
         // The main loop also waits for other events between two reads.
         tokio::task::yield_now().await;
-        stream.listen(true);
+        stream.listen(Listening::ForEverything);
         let read = tokio::time::timeout(Duration::from_secs(20), stream.readable()).await;
         assert_eq!(read.expect("an event").unwrap(), row(count, b"a row").len());
         assert!(stream.next().unwrap().is_some());
