@@ -201,13 +201,11 @@ impl AdminClient {
         described.iter().any(|settings| setting(settings, UNCLEAN_ELECTION) == Some(true))
     }
 
-    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then reports the errors.
+    /// Creates several topics in one request, if `topics.create` says so. [`AdminClient::ensure_topic`] then reports the
+    /// errors.
     pub(super) fn start_creation(&self, names: &[Arc<str>]) {
-        match self.settings.topics.create {
-            TopicsCreate::Never => {}
-            // librdkafka requests metadata for one topic or for all, and only the former creates it.
-            TopicsCreate::Broker => _ = names.iter().try_for_each(|name| self.metadata(Some(name)).map(drop)),
-            shape @ TopicsCreate::Create { .. } => _ = self.create(names, shape, false),
+        if let shape @ TopicsCreate::Create { .. } = self.settings.topics.create {
+            _ = self.create(names, shape, false);
         }
     }
 

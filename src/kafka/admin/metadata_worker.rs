@@ -15,12 +15,12 @@ use crate::kafka::refusal::{TopicProblem, is_denied, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// How long a new topic may take to get its leaders before it counts as missing.
+/// The topics of a group count as missing once none of them has got its leaders for this long.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which such a topic is described again.
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// The number of topics that are created together. It is small enough that a busy broker creates all of them before the
-/// first one counts as missing.
+/// The number of topics that are created and awaited together. It is small enough that a busy broker creates all of them
+/// before the first one counts as missing.
 const CREATED_AT_ONCE: usize = 20;
 /// This many missing topics of a batch are requested individually, which reveals the exact reason.
 const EXPLAINED_MAX: usize = 50;
@@ -49,6 +49,10 @@ pub(crate) fn start(
         let (postponed, known) = (Vec::new(), BTreeMap::new());
         MetadataWorker { admin, requests, postponed, is_reconnected: false, mailbox, known, creates_topics }.serve();
     })
+}
+
+fn is_refused(info: &Result<TopicInfo, TopicProblem>) -> bool {
+    info.as_ref().is_err_and(|problem| is_denied(problem.code))
 }
 
 impl MetadataWorker {
@@ -111,35 +115,60 @@ impl MetadataWorker {
             if reachable && group.len() > 1 {
                 self.admin.start_creation(group);
             }
-            for name in group {
-                let info = self.await_topic(name);
-                reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
-                self.respond_topic(name.clone(), info);
-                if !reachable {
-                    self.admin.reconnect();
-                }
-            }
+            reachable = self.open_group(group);
         }
     }
 
-    /// Describes a topic, and waits for it if it may be being created. A mistyped topic never appears, so the worker answers
-    /// other requests meanwhile.
-    fn await_topic(&mut self, name: &str) -> Result<TopicInfo, TopicProblem> {
-        let is_refused =
-            |info: &Result<TopicInfo, TopicProblem>| info.as_ref().is_err_and(|problem| is_denied(problem.code));
-        let mut info = self.ask(|admin| admin.ensure_topic(name), is_refused);
-        // The time is counted from the first response, because the broker had no reason to create the topic before.
-        let until = Instant::now() + CREATION_TIMEOUT;
-        while self.admin.may_appear(&info) && Instant::now() < until {
-            let Some(batch) = self.next_batch(RETRY_EVERY) else { break };
+    /// Responds for each topic of a group, after one shared wait for those that may be being created. Returns whether the
+    /// cluster is reachable.
+    fn open_group(&mut self, group: &[Arc<str>]) -> bool {
+        let mut reachable = true;
+        let mut awaited = Vec::new();
+        for name in group {
+            let info = self.ask(|admin| admin.ensure_topic(name), is_refused);
+            if self.admin.may_appear(&info) {
+                awaited.push(name);
+            } else {
+                reachable = self.conclude(name, info);
+            }
+        }
+        // The time is counted from the first responses, because the broker had no reason to create the topics before.
+        let mut until = Instant::now() + CREATION_TIMEOUT;
+        for name in awaited {
+            let info = self.await_topic(name, until);
+            if info.is_ok() {
+                until = Instant::now() + CREATION_TIMEOUT;
+            }
+            reachable = self.conclude(name, info);
+        }
+        reachable
+    }
+
+    /// Describes a topic until it appears. A mistyped topic never does, so the worker answers other requests meanwhile.
+    fn await_topic(&mut self, name: &str, until: Instant) -> Result<TopicInfo, TopicProblem> {
+        loop {
+            let info = self.ask(|admin| admin.describe_topic(name), is_refused);
+            if !self.admin.may_appear(&info) || Instant::now() >= until {
+                return info;
+            }
+            let Some(batch) = self.next_batch(RETRY_EVERY) else { return info };
             let mut others = self.answer_all_but_topics(batch);
             if !others.is_empty() {
                 self.answer_available(&mut others);
                 self.postponed.append(&mut others);
             }
-            info = self.ask(|admin| admin.describe_topic(name), is_refused);
         }
-        info.map_err(|problem| self.admin.explain(name, problem))
+    }
+
+    /// Responds with the final result for a topic. Returns whether the cluster is reachable.
+    fn conclude(&mut self, name: &Arc<str>, info: Result<TopicInfo, TopicProblem>) -> bool {
+        let info = info.map_err(|problem| self.admin.explain(name, problem));
+        let reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
+        self.respond_topic(name.clone(), info);
+        if !reachable {
+            self.admin.reconnect();
+        }
+        reachable
     }
 
     fn refresh_partition_counts(&mut self) {

@@ -25,10 +25,10 @@ fn missing_topics_are_created_together_as_configured_slow() {
     assert_eq!(kafka.count(&Vec::from_iter(topics.iter().map(String::as_str))), 500);
 }
 
-/// By default, walpost waits a few seconds for the broker to create each missing topic.
+/// By default, walpost waits a few seconds for the broker to create each group of missing topics.
 #[test]
 fn an_existing_topic_is_opened_while_missing_ones_are_awaited() {
-    const MISSING: usize = 20;
+    const MISSING: usize = 300;
     let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let prefix = format!("awaited{}-", unique());
@@ -43,14 +43,13 @@ fn an_existing_topic_is_opened_while_missing_ones_are_awaited() {
     let relay = fixture.walpost("run").spawn();
     relay.wait_streaming();
     insert(1, MISSING);
-    relay.wait_log("does not accept records", seconds(60));
+    let is_given_up = |line: &&str| line.contains("does not accept records") && line.contains("kafka::sink::topics");
+    let given_up = || relay.log().lines().filter(is_given_up).count();
+    wait_for(seconds(55), "20 topics to count as missing after a shared wait", || given_up() >= 20);
 
     insert(0, 0);
     relay.wait_published(1, seconds(120));
-    let log = relay.log();
-    let is_given_up = |line: &&str| line.contains("does not accept records") && line.contains("kafka::sink::topics");
-    let given_up = log.lines().filter(is_given_up).count();
-    assert!((1..MISSING).contains(&given_up), "the existing topic has waited for {given_up} missing ones");
+    assert!(given_up() < MISSING, "the existing topic has waited for all missing ones");
     assert_eq!(kafka.count(&[&existing]), 1);
     relay.kill9();
 }
