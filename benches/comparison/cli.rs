@@ -19,6 +19,9 @@ pub struct Cli {
     /// The binary to measure [default: the one that was built with this program]
     #[arg(long, global = true)]
     pub walpost: Option<PathBuf>,
+    /// The Cargo profile of the binary that --walpost names, for the tables that state it
+    #[arg(long, global = true, value_name = "PROFILE")]
+    pub build: Option<String>,
     /// Another binary of walpost, which becomes the peer `baseline`
     #[arg(long, global = true)]
     pub baseline: Option<PathBuf>,
@@ -192,6 +195,16 @@ pub enum Measurement {
         #[arg(long)]
         old_snapshot: bool,
     },
+    /// Measure what a relay costs a database that also does business work
+    Business {
+        #[command(flatten)]
+        peers: Peers,
+        /// One of this many transactions writes an event
+        #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
+        event_in_every: u64,
+        #[arg(long, default_value_t = 60)]
+        seconds: u64,
+    },
     /// Measure the delay of events beside a large transaction on another table
     Transaction {
         #[command(flatten)]
@@ -236,6 +249,9 @@ impl Measurement {
             Measurement::Steady { peers, kafka, rate, per_commit, prune_after, seconds, warm_up, old_snapshot } => {
                 let steady = Spec::steady(Peer::Walpost, rate, seconds, warm_up);
                 (peers, kafka.apply(Spec { per_commit: per_commit.unwrap_or(0), prune_after, old_snapshot, ..steady }))
+            }
+            Measurement::Business { peers, event_in_every, seconds } => {
+                (peers, plan::business_load(event_in_every, seconds))
             }
             Measurement::Transaction { peers, rows } => (peers, Spec::transaction(Peer::Walpost, rows)),
             Measurement::Idle { peers, seconds } => (peers, Spec { seconds, warm_up: 5, ..new(Workload::Idle) }),

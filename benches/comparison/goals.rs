@@ -71,7 +71,7 @@ impl Goals {
 /// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
 pub fn table(results: &Results) -> String {
     let mut goals = Goals::default();
-    for add in [latency, volume, backlog, transaction, link, visibility, application, baseline, memory] {
+    for add in [latency, volume, backlog, transaction, link, visibility, business, application, baseline, memory] {
         add(results, &mut goals);
     }
     if goals.0.is_empty() {
@@ -133,17 +133,23 @@ fn visibility(results: &Results, goals: &mut Goals) {
     goals.add(&load, "added p50 / round trip", added, round_trip, Bound::AtMost(2.0));
 }
 
-fn application(results: &Results, goals: &mut Goals) {
-    let [steady, highest] = plan::APPLICATION_RATES;
-    let load = format!("{steady} commits/s, one broker");
-    for (load, rate, name, figure, bound) in [
-        (&*load, steady, "p50", "p50_ms", Bound::AtMost(1.0)),
-        (&*load, steady, "p99", "p99_ms", Bound::AtMost(1.0)),
-        ("Unthrottled writers", highest, "commits", "rate_reached", Bound::AtLeast(1.5)),
-    ] {
-        let of = |peer| results.latest(&Spec::steady(peer, rate, 0, 0), figure);
-        goals.add(load, &format!("{name} / poller with `NOTIFY`"), of(Peer::Walpost), of(Peer::PollingNotify), bound);
+fn business(results: &Results, goals: &mut Goals) {
+    let [every, some] = plan::EVENT_IN_EVERY.map(|every| plan::business_load(every, 0));
+    for figure in ["p50_ms", "p99_ms"] {
+        goals.against_poller(results, &every, figure, Bound::AtMost(1.0));
     }
+    let cpu_of = |peer| results.latest(&some.with(peer), "relay_cpu_us");
+    for (peer, producer) in [(Peer::Walpost, "default"), (Peer::WalpostDirect, "direct")] {
+        let ratio = format!("`relay_cpu_us`: {producer} / `pg_recvlogical`");
+        goals.add(&load_label(&some), &ratio, cpu_of(peer), cpu_of(Peer::PgRecvlogical), Bound::AtMost(1.0));
+    }
+}
+
+fn application(results: &Results, goals: &mut Goals) {
+    let load = plan::unthrottled(0);
+    let [ours, poller] =
+        [Peer::Walpost, Peer::PollingNotify].map(|peer| results.latest(&load.with(peer), "rate_reached"));
+    goals.add(&load_label(&load), "commits / poller with `NOTIFY`", ours, poller, Bound::AtLeast(1.5));
 }
 
 fn baseline(results: &Results, goals: &mut Goals) {

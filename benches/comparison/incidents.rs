@@ -6,7 +6,6 @@ mod stage;
 
 use std::error::Error;
 use std::fs;
-use std::path::Path;
 
 use clap::{Args, ValueEnum};
 
@@ -28,9 +27,6 @@ pub struct IncidentArgs {
     /// Run only these incidents, and keep the other rows of the published table
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Incident>,
-    /// The Cargo profile of the binary that --walpost names, for the published table
-    #[arg(long, value_name = "PROFILE")]
-    build: Option<String>,
 }
 
 struct Outcome {
@@ -40,7 +36,7 @@ struct Outcome {
 }
 
 pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error>> {
-    let measured = format!("{}, {}", binaries.revision(), build(binaries, args)?);
+    let measured = format!("{}, {}", binaries.revision(), binaries.profile()?);
     let builder = Kafka::builder().brokers(3).heap("1g").jvm(JvmProfile::Lasting);
     let kafka = builder.property("auto.create.topics.enable=false").start();
     eprintln!("bench: warming up the brokers");
@@ -65,17 +61,6 @@ pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error
         return Err(format!("walpost has missed its goal in {misses} of the measured incidents").into());
     }
     Ok(())
-}
-
-/// Returns the Cargo profile of the measured binary, which the binary itself does not report.
-fn build<'a>(binaries: &Binaries, args: &'a IncidentArgs) -> Result<&'a str, &'static str> {
-    let is_own = binaries.walpost == Path::new(env!("CARGO_BIN_EXE_walpost"));
-    match &args.build {
-        Some(profile) => Ok(profile),
-        None if !is_own => Err("pass --build with the Cargo profile of the binary that --walpost names"),
-        None if cfg!(debug_assertions) => Ok("dev"),
-        None => Ok("dist"),
-    }
 }
 
 /// Replaces the published rows of the measured incidents, and keeps the others.

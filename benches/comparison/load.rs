@@ -12,6 +12,10 @@ use kit::{Process, new_dir, seconds};
 /// The number of concurrent pgbench clients.
 const CLIENTS: u64 = 16;
 
+/// The table that receives a row in each business transaction.
+pub const HISTORY: &str = "history";
+const ACCOUNTS: u64 = 200_000;
+
 /// Returns the SQL expression for a payload. `n` is the SQL expression for the row's number.
 fn payload(bytes: u64, n: &str) -> String {
     let at = "'at', (extract(epoch from clock_timestamp()) * 1000000)::bigint";
@@ -64,6 +68,31 @@ pub fn one_row(servers: &Servers, spec: &Spec) {
     servers.sql.execute(&insert(spec, "1", ""));
 }
 
+/// Recreates the tables of the business transactions. Their pages are new, so that changes write no full-page images until
+/// the next checkpoint.
+pub fn fresh_business_tables(servers: &Servers) {
+    servers.sql.execute(&format!(
+        "set client_min_messages = warning; drop table if exists accounts, {HISTORY}; \
+         create table accounts (id int primary key, balance int, filler char(84)) \
+         with (fillfactor = 90, autovacuum_enabled = off); \
+         create table {HISTORY} (id bigint generated always as identity, account int, delta int, at timestamptz) \
+         with (autovacuum_enabled = off); \
+         insert into accounts select n, 0, '' from generate_series(1, {ACCOUNTS}) n"
+    ));
+    servers.sql.execute("vacuum analyze accounts");
+}
+
+/// Returns pgbench's TPC-B transaction without its contended rows. One of `event_in_every` also runs `event`.
+fn business_transaction(event: &str, event_in_every: u64) -> String {
+    format!(
+        "\\set account random(1, {ACCOUNTS})\n\\set delta random(-5000, 5000)\nbegin;\n\
+         update accounts set balance = balance + :delta where id = :account;\n\
+         select balance from accounts where id = :account;\n\
+         insert into {HISTORY} (account, delta, at) values (:account, :delta, now());\n\
+         \\if random(1, {event_in_every}) = 1\n{event};\n\\endif\ncommit"
+    )
+}
+
 /// A running pgbench.
 pub struct Writers {
     pub process: Process,
@@ -101,6 +130,9 @@ pub fn steady(servers: &Servers, spec: &Spec, duration_s: u64) -> Writers {
     };
     if spec.workload == Workload::Transaction {
         event = format!("begin;\nsavepoint orm;\n{event};\nrelease orm;\ncommit");
+    }
+    if spec.workload == Workload::Business {
+        event = business_transaction(&event, spec.event_in_every);
     }
     let text = format!("\\set n random(1, 1000000000)\n{event};\n");
     fs::write(&script, text).expect("a script for pgbench");

@@ -3,8 +3,10 @@
 //! requirements.
 //!
 //! A `Spec` describes one measurement, and `plan` lists them. `runner` starts the servers and passes each measurement
-//! to `drain`, `steady`, `transaction` or `events`. `results` stores the figures, which `goals` and `report` present.
+//! to `drain`, `steady`, `business`, `transaction` or `events`. `results` stores the figures, which `goals` and `report`
+//! present.
 
+mod business;
 mod chart;
 mod cli;
 mod cluster;
@@ -63,7 +65,8 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
     let path = cli.results.unwrap_or_else(|| folder().join("results.jsonl"));
     let cluster_file = path.with_file_name("cluster.json");
-    let mut runner = Runner { binaries: Binaries::new(cli.walpost, cli.baseline)?, cluster_file, warms_up: !cli.cold };
+    let mut runner =
+        Runner { binaries: Binaries::new(cli.walpost, cli.baseline, cli.build)?, cluster_file, warms_up: !cli.cold };
     let has_baseline = runner.binaries.baseline.is_some();
     let create_folder = || fs::create_dir_all(path.parent().expect("a file in a folder"));
     let (comparisons, path) = match cli.command {

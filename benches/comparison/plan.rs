@@ -13,8 +13,18 @@ pub const RATES: [u64; 2] = [500, 2000];
 /// The rows per commit of the backlogs across the link.
 pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
-/// The commits per second of the group `Application`. With 0, the writers are not throttled.
-pub const APPLICATION_RATES: [u64; 2] = [500, 0];
+/// The transactions per event in the two loads of the group `Business`.
+pub const EVENT_IN_EVERY: [u64; 2] = [1, 20];
+pub const BUSINESS_PEERS: [Peer; 7] = [
+    Peer::None,
+    Peer::Walpost,
+    Peer::WalpostDirect,
+    Peer::Polling,
+    Peer::PollingNotify,
+    Peer::DebeziumTuned,
+    Peer::PgRecvlogical,
+];
+
 pub const APPLICATION_PEERS: [Peer; 5] =
     [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::Polling, Peer::None];
 
@@ -49,7 +59,9 @@ pub enum Group {
     Visibility,
     /// Events beside a large unrelated transaction
     Transaction,
-    /// The latency and the application's costs, beside walpost, both kinds of poller, and no relay
+    /// The costs of every relay to a database that also does business work
+    Business,
+    /// The highest commit rate beside walpost, both kinds of poller, and no relay
     Application,
     /// All other loads, with one broker on loopback
     SingleBroker,
@@ -63,7 +75,8 @@ impl Group {
             _ if spec.replicated => Group::Latency,
             _ if spec.link && spec.variables.iter().any(|(name, _)| name == WAIT_UNTIL_VISIBLE) => Group::Visibility,
             _ if spec.link => Group::Link,
-            Workload::Steady if APPLICATION_RATES.contains(&spec.rate) => Group::Application,
+            Workload::Business => Group::Business,
+            Workload::Steady if spec.rate == 0 => Group::Application,
             Workload::Transaction => Group::Transaction,
             _ => Group::SingleBroker,
         }
@@ -80,7 +93,8 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         replicated(form),
         across_link(form),
         visibility(form),
-        application(form),
+        EVENT_IN_EVERY.map(|every| for_each(&BUSINESS_PEERS, &business_load(every, 60))).into(),
+        vec![for_each(&APPLICATION_PEERS, &unthrottled(if form <= Form::Short { 10 } else { 30 }))],
         vec![beside_transaction(form)],
         single_broker,
     ]
@@ -184,9 +198,12 @@ fn with_and_without_wait(spec: &Spec) -> [Spec; 2] {
     ["true", "false"].map(|value| Spec { variables: vec![(WAIT_UNTIL_VISIBLE.into(), value.into())], ..spec.clone() })
 }
 
-fn application(form: Form) -> Vec<Vec<Spec>> {
-    let seconds = if form <= Form::Short { 10 } else { 30 };
-    APPLICATION_RATES.map(|rate| for_each(&APPLICATION_PEERS, &Spec::steady(Peer::Walpost, rate, seconds, 3))).into()
+pub fn business_load(event_in_every: u64, seconds: u64) -> Spec {
+    Spec { event_in_every, rate: 1000, seconds, warm_up: 3, ..Spec::new(Workload::Business, Peer::Walpost) }
+}
+
+pub fn unthrottled(seconds: u64) -> Spec {
+    Spec::steady(Peer::Walpost, 0, seconds, 3)
 }
 
 /// The loads for which a team leaves polling. Dead rows accumulate over minutes, whatever the number of partitions is.

@@ -23,17 +23,29 @@ use kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, wa
 pub struct Binaries {
     pub walpost: PathBuf,
     pub baseline: Option<PathBuf>,
+    /// The Cargo profile of the measured binary, which the binary itself does not report.
+    profile: Option<String>,
 }
 
 impl Binaries {
-    pub fn new(walpost: Option<PathBuf>, baseline: Option<PathBuf>) -> Result<Binaries, Box<dyn Error>> {
+    pub fn new(
+        walpost: Option<PathBuf>,
+        baseline: Option<PathBuf>,
+        profile: Option<String>,
+    ) -> Result<Binaries, Box<dyn Error>> {
         let absolute = |path: PathBuf| {
             fs::canonicalize(&path).map_err(|error| format!("could not find the binary {}: {error}", path.display()))
         };
+        let own_profile = if cfg!(debug_assertions) { "dev" } else { "dist" };
         Ok(Binaries {
+            profile: if walpost.is_some() { profile } else { Some(own_profile.to_owned()) },
             walpost: walpost.map(absolute).transpose()?.unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into()),
             baseline: baseline.map(absolute).transpose()?,
         })
+    }
+
+    pub fn profile(&self) -> Result<&str, &'static str> {
+        self.profile.as_deref().ok_or("the figures name the build that they belong to; pass --build with --walpost")
     }
 
     /// Returns the commit from which the measured binary was built.

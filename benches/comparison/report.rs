@@ -1,4 +1,4 @@
-//! Publishes the results in the repository: all figures, the goals, the chart, and the tables of the manual and the README.
+//! Publishes the results in the repository: all figures, the goals, the chart, and the tables of the manual.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -30,7 +30,7 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
         };
         update_block(page, name, &content)?;
     }
-    if let Some(chart) = chart::application(results) {
+    if let Some(chart) = chart::business(results) {
         fs::write(repository().join("docs/comparison.svg"), chart)?;
     }
     eprintln!("bench: {} results were written to {}", results.all.len(), folder.display());

@@ -7,7 +7,6 @@ mod volume;
 mod writer;
 
 use std::error::Error;
-use std::path::Path;
 
 use clap::{Args, ValueEnum, value_parser};
 
@@ -34,9 +33,6 @@ pub struct RingArgs {
     /// How often the ring goes around
     #[arg(long, default_value_t = 2.0)]
     laps: f64,
-    /// The Cargo profile with which the binary of --walpost was built
-    #[arg(long, value_name = "PROFILE")]
-    build: Option<String>,
     /// Leave the manual unchanged
     #[arg(long)]
     print_only: bool,
@@ -70,7 +66,7 @@ pub fn run(binaries: &Binaries, args: &RingArgs) -> Result<(), Box<dyn Error>> {
     let origin = format!(
         "These figures are from one run of commit {}, built with the profile `{}`, on {}.",
         binaries.revision(),
-        profile(binaries, args)?,
+        binaries.profile()?,
         processor()
     );
     let mut has_missed = false;
@@ -92,17 +88,6 @@ pub fn run(binaries: &Binaries, args: &RingArgs) -> Result<(), Box<dyn Error>> {
         return Err("walpost has missed a goal in the tables above".into());
     }
     Ok(())
-}
-
-fn profile<'a>(binaries: &Binaries, args: &'a RingArgs) -> Result<&'a str, &'static str> {
-    match &args.build {
-        Some(profile) => Ok(profile),
-        None if binaries.walpost != Path::new(env!("CARGO_BIN_EXE_walpost")) => {
-            Err("the figures name the build that they belong to; pass --build with --walpost")
-        }
-        None if cfg!(debug_assertions) => Ok("dev"),
-        None => Ok("dist"),
-    }
 }
 
 fn start_kafka() -> Kafka {

@@ -12,7 +12,7 @@ use super::relay::{Binaries, poller};
 use super::results::{Outcome, Results};
 use super::servers::Servers;
 use super::spec::{Spec, Workload};
-use super::{debezium, events, steady, transaction, warm_up};
+use super::{business, debezium, events, steady, transaction, warm_up};
 use kit::{MAJOR, kafka_classpath, postgres_bindir};
 
 /// One measurement, and how often it runs.
@@ -141,6 +141,7 @@ fn measure(servers: &mut Servers, spec: &Spec, backlog: &mut Option<Backlog>) ->
     match spec.workload {
         Workload::Drain => drain::run(servers, spec, backlog),
         Workload::Steady => steady::run(servers, spec),
+        Workload::Business => business::run(servers, spec),
         Workload::Idle => steady::idle(servers, spec),
         Workload::Transaction => transaction::run(servers, spec),
         Workload::Start => events::start(servers, spec),

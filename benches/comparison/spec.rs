@@ -83,6 +83,8 @@ pub enum Workload {
     Drain,
     /// Commits at a steady rate, of one row unless `per_commit` is set.
     Steady,
+    /// Business transactions at a steady rate, some of which write an event.
+    Business,
     /// One-row commits at a steady rate, concurrent with one large transaction on another table.
     Transaction,
     /// An empty outbox.
@@ -121,6 +123,9 @@ pub struct Spec {
     pub window: u64,
     /// The requested number of rows per second. In a steady load, 0 means as many as the writers can commit.
     pub rate: u64,
+    /// In a business load, one of this many transactions writes an event, and `rate` counts the transactions.
+    #[serde(default = "one")]
+    pub event_in_every: u64,
     pub seconds: u64,
     pub warm_up: u64,
     /// Another session keeps a snapshot open throughout the load.
@@ -159,6 +164,7 @@ impl Spec {
             shards: 1,
             window: 1,
             rate: 0,
+            event_in_every: 1,
             seconds: 0,
             warm_up: 0,
             old_snapshot: false,
@@ -233,18 +239,18 @@ impl Spec {
         } else {
             format!("{:?}", self.workload).to_lowercase()
         };
-        for (value, form) in
-            [(self.rows, " of N rows"), (self.per_commit, " in commits of N"), (self.rate, " at N rows/s")]
-        {
+        let rate = if self.workload == Workload::Business { " at N transactions/s" } else { " at N rows/s" };
+        for (value, form) in [(self.rows, " of N rows"), (self.per_commit, " in commits of N"), (self.rate, rate)] {
             if value > 0 {
                 title += &form.replace('N', &value.to_string());
             }
         }
-        if self.workload == Workload::Steady {
+        if matches!(self.workload, Workload::Steady | Workload::Business) {
             title += &format!(" for {} s", self.seconds);
         }
         for (value, usual, unit) in [
             (self.payload, USUAL_PAYLOAD, "bytes per payload"),
+            (self.event_in_every, 1, "transactions per event"),
             (self.topics, 1, "topics"),
             (self.keys, 10_000, "keys"),
             (self.shards, 1, "shards"),

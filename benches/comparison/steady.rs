@@ -171,7 +171,7 @@ impl Trial {
 }
 
 /// Returns the number of rows that were inserted so far, without scanning the table.
-fn inserted(servers: &Servers, table: &str) -> f64 {
+pub fn inserted(servers: &Servers, table: &str) -> f64 {
     let last = format!("select coalesce(pg_sequence_last_value(pg_get_serial_sequence('{table}', 'id')), 0)");
     servers.sql.number(&last) as f64
 }

@@ -1,8 +1,11 @@
-//! The tables of the manual and the README. Each function returns `None` if the results lack a figure that its table
+//! The tables of the manual. Each function returns `None` if the results lack a figure that its table
 //! requires, so that a partial run leaves the published table as it is.
 
 use super::markdown::{integer, number, paragraph, table};
-use super::plan::{self, APPLICATION_PEERS, BACKLOG_PARTITIONS, LINK_COMMITS, PARTITIONS, RATES, RELAYS};
+use super::plan::{
+    self, APPLICATION_PEERS, BACKLOG_PARTITIONS, BUSINESS_PEERS, EVENT_IN_EVERY, LINK_COMMITS, PARTITIONS, RATES,
+    RELAYS,
+};
 use super::report::RESULTS_PAGE;
 use super::results::Results;
 use super::spec::{Peer, Spec, Workload};
@@ -12,7 +15,7 @@ type Render = fn(&Results) -> Option<String>;
 
 /// The page, the name of the block in that page, and the function that renders the block.
 pub const BLOCKS: [(&str, &str, Render); 8] = [
-    ("README.md", "comparison", comparison),
+    ("docs/performance.md", "business", business),
     ("docs/performance.md", "latency", latency),
     ("docs/performance.md", "volume", volume),
     ("docs/performance.md", "backlog", backlog),
@@ -61,6 +64,8 @@ pub fn load_label(spec: &Spec) -> String {
         Workload::Drain if spec.replicated => "Backlog".to_owned(),
         Workload::Drain => format!("Backlog in commits of {}", integer(spec.per_commit)),
         Workload::Transaction => format!("A transaction of {} rows", integer(spec.rows)),
+        Workload::Business if spec.event_in_every == 1 => "An event in every transaction".to_owned(),
+        Workload::Business => format!("An event in one of {}", spec.event_in_every),
         _ if spec.rate == 0 => "Unthrottled writers".to_owned(),
         _ if spec.per_commit > 1 => format!("{} events/s", integer(spec.rate)),
         _ => format!("{} commits/s", integer(spec.rate)),
@@ -135,10 +140,6 @@ fn replicated_backlogs() -> [Spec; 2] {
     BACKLOG_PARTITIONS.map(|count| plan::replicated_backlog(u64::MAX, count))
 }
 
-pub fn application_loads() -> [Spec; 2] {
-    plan::APPLICATION_RATES.map(|rate| Spec::steady(Peer::Walpost, rate, 0, 0))
-}
-
 fn latency(results: &Results) -> Option<String> {
     let loads = replicated_rates(results);
     let table = by_peer(results, &RELAYS, loads.iter().map(|&load| (load, &[P50, P99][..])))?;
@@ -194,26 +195,46 @@ fn transaction(results: &Results) -> Option<String> {
 }
 
 fn application(results: &Results) -> Option<String> {
-    let [steady, highest] = measured(results, application_loads())?[..] else { return None };
-    let loads: [(&Spec, &[Figure]); 2] =
-        [(steady, &[P50, P99, POSTGRES_CPU, WAL]), (highest, &[("rate_reached", "Commits per second")])];
-    let conditions = format!("Each run lasts {} seconds, with 16 writers and one broker on loopback.", steady.seconds);
-    Some(with_caption(&by_peer(results, &APPLICATION_PEERS, loads)?, &conditions))
+    let load = results.latest_spec(&plan::unthrottled(0))?;
+    let table = by_peer(results, &APPLICATION_PEERS, [(load, &[("rate_reached", "Commits per second")][..])])?;
+    Some(with_caption(
+        &table,
+        &format!("Each run lasts {} seconds, with 16 writers and one broker on loopback.", load.seconds),
+    ))
 }
 
-fn comparison(results: &Results) -> Option<String> {
-    let [few, beside_query, many] = plan::volumes();
-    let [backlog, _] = replicated_backlogs();
-    let row = |label: &str, load: &Spec, figure: &str| {
-        Some([vec![label.to_owned()], cells(load, &RELAYS, |spec| median(results, spec, figure))?].concat())
-    };
-    let rows = [
-        row("WAL per event, bytes", &few, "wal_bytes")?,
-        row("Catching up, rows per second", &backlog, "rate")?,
-        row("p99 latency, ms", &few, "p99_ms")?,
-        row("p99 latency beside a long-running query, ms", &beside_query, "p99_ms")?,
-        row(&format!("p99 latency with {} partitions, ms", many.all_partitions()), &many, "p99_ms")?,
-        row("Memory, MB", &few, "peak_rss_mb")?,
+/// Returns a table for each business load, with a row for each peer.
+fn business(results: &Results) -> Option<String> {
+    const FIGURES: [Figure; 6] = [
+        ("background_cpu_us", "Outside the writers, µs"),
+        ("relay_cpu_us", "Relay, µs"),
+        ("kafka_cpu_us", "Broker, µs"),
+        ("wal_bytes", "WAL, bytes"),
+        P50,
+        P99,
     ];
-    Some(table(1, &[&[""][..], &RELAYS.map(heading)].concat(), &rows))
+    let loads = measured(results, EVENT_IN_EVERY.map(|every| plan::business_load(every, 0)))?;
+    let mut tables = Vec::new();
+    for &load in &loads {
+        let mut rows = Vec::new();
+        for peer in BUSINESS_PEERS {
+            let spec = load.with(peer);
+            let mut row = vec![heading(peer).to_owned(), median_with_range(results, &spec, "postgres_cpu_us")?];
+            for (figure, _) in FIGURES {
+                let needs_relay = matches!(figure, "relay_cpu_us" | "p50_ms" | "p99_ms");
+                let is_void = (needs_relay && peer == Peer::None) || (figure == "kafka_cpu_us" && !peer.writes_kafka());
+                row.push(if is_void { String::new() } else { number(results.latest(&spec, figure)?) });
+            }
+            rows.push(row);
+        }
+        let label = load_label(load);
+        let header = Vec::from_iter([&*label, "Postgres, µs"].into_iter().chain(FIGURES.map(|(_, label)| label)));
+        tables.push(table(1, &header, &rows));
+    }
+    let conditions = format!(
+        "Each run lasts {} seconds at {} transactions per second, with one broker on loopback.",
+        loads[0].seconds,
+        integer(loads[0].rate)
+    );
+    Some(with_caption(&tables.join("\n"), &conditions))
 }
