@@ -136,7 +136,7 @@ fn parked(status: &Status) -> Option<String> {
 pub(super) fn held_back(status: &Status) -> String {
     match status.parked.keys {
         None | Some(0) => String::new(),
-        Some(keys) => format!(", holding back later events of {}", counted(keys, "key")),
+        Some(keys) => format!(", holding back later events of {} in the same topic", counted(keys, "key")),
     }
 }
 
@@ -193,7 +193,7 @@ mod tests {
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
         assert_eq!(
             fact(&status, "parked"),
-            "2 messages, holding back later events of 1 key; see `walpost parked list`"
+            "2 messages, holding back later events of 1 key in the same topic; see `walpost parked list`"
         );
         assert!(status.reason().starts_with("parked messages are blocked, and so are some keys"));
         status.parked.keys = Some(0);

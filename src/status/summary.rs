@@ -277,7 +277,11 @@ mod tests {
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
         assert_eq!(
             answer(&status, "Parked"),
-            ("3".into(), "messages, holding back later events of 1 key: `walpost parked list`".into(), true)
+            (
+                "3".into(),
+                "messages, holding back later events of 1 key in the same topic: `walpost parked list`".into(),
+                true
+            )
         );
     }
 

@@ -22,8 +22,8 @@ const INDENT: &str = "        ";
 const WRONG_NAME: &str = "if the name is wrong, correct route.topic and restart the relay; if a row is the cause, correct it \
     with UPDATE, discard its message (`walpost parked discard ID`), and replay it (`walpost replay --id ROW_ID`); \
     with after_publish = \"delete\", and for a logical message, write the event again before you discard the message";
-const WHERE_IDS_ARE: &str = "`walpost parked list --all` lists each waiting message with its ID and key, and `walpost \
-    find --key KEY` shows the ROW_ID of its row";
+const WHERE_IDS_ARE: &str =
+    "`walpost parked list --all` lists each message, and gives these steps with its ID and ROW_ID";
 
 pub(super) async fn print_json(
     session: &SqlSession,
@@ -67,7 +67,7 @@ pub(super) async fn print_text(
         if is_overtaken(message) {
             writeln!(out, "{INDENT}later events overtake this message")?;
         }
-        if has_wrong_value(message) && corrections < CORRECTIONS_MAX {
+        if may_have_wrong_value(message) && corrections < CORRECTIONS_MAX {
             corrections += 1;
             for (step, number) in correction::steps(session, settings, slots, message).await?.iter().zip(1..) {
                 writeln!(out, "{INDENT}{number}. {}", printable::line(step))?;
@@ -111,9 +111,13 @@ fn is_overtaken(message: &ParkedMessageSummary) -> bool {
     !has_queue && message.state == "parked" && message.reason != ROUTE
 }
 
-fn has_wrong_value(message: &ParkedMessageSummary) -> bool {
+/// A topic that rejects every record may be mistyped.
+fn may_have_wrong_value(message: &ParkedMessageSummary) -> bool {
     use PoisonReason::{BadHeaders, BadKey, BadPayload, BadTopic, NoMessageId, NullKey, NullPayload, ReservedHeader};
     let reasons = [BadHeaders, BadKey, BadPayload, BadTopic, NoMessageId, NullKey, NullPayload, ReservedHeader];
+    if message.reason == ROUTE {
+        return message.state != "discard";
+    }
     message.state == "parked" && reasons.iter().any(|reason| reason.as_str() == message.reason)
 }
 

@@ -133,10 +133,11 @@ fn every_command_names_the_missing_topic_once() {
     let list = outbox.run("parked list").stdout;
     assert!(list.contains(&late) && list.contains("120 messages") && list.lines().count() == 4, "{list}");
     assert!(list.contains("if a row is the cause, correct it with UPDATE"), "{list}");
-    assert!(quoted_commands(&list).ends_with(&["parked list --all", "find --key KEY"]), "{list}");
+    assert!(quoted_commands(&list).ends_with(&["parked list --all"]), "{list}");
     let all = outbox.run("parked list --all").stdout;
     assert!(all.contains("the state \"retry\" means") && all.contains("the reason \"route\" means"), "{all}");
     let id = outbox.sql.value("select min(id) from outbox_messages where topic is null");
+    assert_eq!(quoted_commands(&all)[..2], ["parked discard 1", &format!("replay --id {id}")], "{all}");
     let found = outbox.run(&format!("find --id {id}")).stdout;
     assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
     let doctor = outbox.walpost("doctor --json").output(seconds(60));

@@ -43,7 +43,7 @@ pub(super) fn check(settings: &Settings, saw: String) -> CheckResult {
             NAME,
             saw,
             "a row for a missing topic is blocked until the topic is created",
-            "create the topics",
+            "create the topics; if a name is mistyped, `walpost parked list` shows how to correct its events",
         ),
     }
 }
