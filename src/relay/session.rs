@@ -58,7 +58,8 @@ use tables::row_mapper::RowMapper;
 pub use tables::{KnownTables, RowKind, StreamMappings};
 pub use waiting_rows::WaitingRowsPublisher;
 
-/// The interval at which the loop yields to the other tasks on its thread.
+/// The working time after which the loop yields to the other tasks on its thread. Waiting does not count, because a yield
+/// after every wake-up would cost three more system calls.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
 /// A status update that is this late means that the loop itself did not run.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
@@ -188,15 +189,14 @@ impl<'a, S: Transport> Session<'a, S> {
     async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
         let mut feedback = interval(self.publisher.outbox().feedback.interval);
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut yielded_at = Instant::now();
+        let mut worked = Duration::ZERO;
         loop {
-            let mut now = Instant::now();
-            if now - yielded_at > YIELD_EVERY {
+            if worked > YIELD_EVERY {
                 // During a backlog something is always ready, and the control connection shares this thread.
                 tokio::task::yield_now().await;
-                now = Instant::now();
-                yielded_at = now;
+                worked = Duration::ZERO;
             }
+            let now = Instant::now();
             let activity = self.run_iteration(now)?;
             if let Some(end) = self.finished(now) {
                 return Ok(end);
@@ -216,6 +216,7 @@ impl<'a, S: Transport> Session<'a, S> {
             let listening = self.listening(activity);
             self.stream.listen(listening);
             let waits_from = Instant::now();
+            worked += waits_from - now;
             self.telemetry.metrics.spent(Activity::Work, waits_from - now);
             // In order of priority: a busy branch can delay only those below it.
             tokio::select! {
