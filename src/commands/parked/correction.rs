@@ -9,7 +9,15 @@ use crate::pgoutput::Row;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::postgres::SqlSession;
 use crate::store::definition;
-use crate::store::parked::{self, ParkedMessageSummary};
+use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
+use crate::store::parked_queues::ParkedRow;
+
+fn outbox_row(message: ParkedDetails) -> Option<Row> {
+    match ParkedRow::parse(message.row?)? {
+        ParkedRow::Columns(json) => Row::from_json(&json),
+        ParkedRow::Record(record) => record.source?.row(message.value.as_deref()),
+    }
+}
 
 /// Returns no steps unless the message has the columns of its row.
 pub(super) async fn steps(
@@ -19,7 +27,7 @@ pub(super) async fn steps(
     message: &ParkedMessageSummary,
 ) -> Fallible<Vec<String>> {
     let details = parked::show(session, slots, message.id).await?;
-    let Some(row) = details.and_then(|details| Row::from_json(&details.row?)) else { return Ok(Vec::new()) };
+    let Some(row) = details.and_then(outbox_row) else { return Ok(Vec::new()) };
     let discard = format!("run `walpost parked discard {}`", message.id);
     let relation = &row.relation;
     // Only a relay with several sources of events stores the name of the table.
