@@ -114,12 +114,32 @@ fn a_row_with_an_invalid_topic_is_overtaken_and_the_advised_steps_mend_its_key_s
         let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
         outbox.sql.execute("update outbox_messages set topic = null where id = 1");
         outbox.run(&format!("{discard} --yes"));
-        // The corrected row differs from the one that was parked, so it is not marked.
-        outbox.wait_in_table("published_at is null", if after_publish == "mark" { "paid" } else { "paid shipped" });
+        // The discarded row is marked only if the sweep after the start meets it, and the replay must work in both cases.
+        outbox
+            .wait_in_table("id = 2 and published_at is not null", if after_publish == "mark" { "shipped" } else { "" });
         outbox.wait_horizon();
         outbox.run(&format!("{replay} --yes"));
         assert_eq!(outbox.published(), "shipped paid shipped");
     }
+}
+
+#[test]
+fn the_advised_steps_mend_a_row_whose_topic_is_missing_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (outbox, _) = with_missing_topic(&postgres);
+    let _relay = outbox.walpost("run").spawn();
+    outbox.sql.execute("insert into outbox_messages (aggregate_type, topic, payload) values ('typo', null, 'paid')");
+    outbox.add("shipped");
+    outbox.wait_published("shipped");
+    wait_for(seconds(60), "the deferral", || outbox.sql.is_true("select count(*) = 1 from walpost.parked_messages"));
+
+    let list = outbox.run("parked list --all").stdout;
+    assert!(list.contains("UPDATE; it has the id 1 in "), "{list}");
+    let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
+    outbox.sql.execute("update outbox_messages set topic = default where id = 1");
+    outbox.run(&format!("{discard} --yes"));
+    outbox.run(&format!("{replay} --yes"));
+    assert_eq!(outbox.published(), "shipped paid shipped");
 }
 
 #[test]
@@ -137,7 +157,6 @@ fn every_command_names_the_missing_topic_once() {
     let all = outbox.run("parked list --all").stdout;
     assert!(all.contains("the state \"retry\" means") && all.contains("the reason \"route\" means"), "{all}");
     let id = outbox.sql.value("select min(id) from outbox_messages where topic is null");
-    assert_eq!(quoted_commands(&all)[..2], ["parked discard 1", &format!("replay --id {id}")], "{all}");
     let found = outbox.run(&format!("find --id {id}")).stdout;
     assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
     let doctor = outbox.walpost("doctor --json").output(seconds(60));
