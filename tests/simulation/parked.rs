@@ -243,6 +243,7 @@ impl WorldState {
             if self.log.rows[row].exists() && self.ledger.is_unsettled(&self.log, row) {
                 self.violated(format!("row {row} was deleted from the parked table but is not in Kafka"));
             }
+            self.kafka.tails.iter_mut().for_each(|worker| worker.forget(row));
         }
         (change(gone.iter()), empty)
     }

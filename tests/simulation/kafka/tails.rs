@@ -38,6 +38,14 @@ impl ReadBackWorker {
     pub fn begin(&mut self) {
         self.told.clear();
     }
+
+    /// Forgets a row that has left the parked table. The record that was found has then settled its parked copy, and
+    /// cannot also settle a copy that Postgres resends.
+    pub fn forget(&mut self, row: RowId) {
+        for (_, rows) in self.told.values_mut() {
+            rows.retain(|&(found, _)| found != row);
+        }
+    }
 }
 
 impl WorldState {
