@@ -56,7 +56,7 @@ pub enum Task {
     Ring(RingArgs),
     /// Print each ratio with its goal
     Goals,
-    /// Write the results to docs/development, docs/performance.md and README.md
+    /// Write the results to docs/development and docs/performance.md, and draw the chart
     Report,
     #[command(flatten)]
     Measure(Measurement),

@@ -89,11 +89,12 @@ pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
         Form::Smoke | Form::Short => against_baseline(),
         Form::Usual | Form::Long => [backlogs(form), other_loads(form)].concat(),
     };
+    let business_seconds = if form <= Form::Short { 30 } else { 120 };
     let comparisons = [
         replicated(form),
         across_link(form),
         visibility(form),
-        EVENT_IN_EVERY.map(|every| for_each(&BUSINESS_PEERS, &business_load(every, 60))).into(),
+        EVENT_IN_EVERY.map(|every| for_each(&BUSINESS_PEERS, &business_load(every, business_seconds))).into(),
         vec![for_each(&APPLICATION_PEERS, &unthrottled(if form <= Form::Short { 10 } else { 30 }))],
         vec![beside_transaction(form)],
         single_broker,
