@@ -114,9 +114,12 @@ fn a_row_with_an_invalid_topic_is_overtaken_and_the_advised_steps_mend_its_key_s
         let [discard, replay, ..] = quoted_commands(&list)[..] else { panic!("no steps in {list}") };
         outbox.sql.execute("update outbox_messages set topic = null where id = 1");
         outbox.run(&format!("{discard} --yes"));
-        // The discarded row is marked only if the sweep after the start meets it, and the replay must work in both cases.
-        outbox
-            .wait_in_table("id = 2 and published_at is not null", if after_publish == "mark" { "shipped" } else { "" });
+        if after_publish == "mark" {
+            // The discarded row is marked only if the sweep after the start meets it. The replay must work either way.
+            outbox.wait_in_table("id = 2 and published_at is not null", "shipped");
+        } else {
+            outbox.wait_in_table("published_at is null", "paid shipped");
+        }
         outbox.wait_horizon();
         outbox.run(&format!("{replay} --yes"));
         assert_eq!(outbox.published(), "shipped paid shipped");
@@ -157,6 +160,8 @@ fn every_command_names_the_missing_topic_once() {
     let all = outbox.run("parked list --all").stdout;
     assert!(all.contains("the state \"retry\" means") && all.contains("the reason \"route\" means"), "{all}");
     let id = outbox.sql.value("select min(id) from outbox_messages where topic is null");
+    let replay = format!("replay --id {id} --in-table outbox_messages");
+    assert_eq!(quoted_commands(&all)[..2], ["parked discard 1", &replay], "{all}");
     let found = outbox.run(&format!("find --id {id}")).stdout;
     assert!(found.contains(&format!("\n  topic {late}\n")) && found.contains("accepts records"), "{found}");
     let doctor = outbox.walpost("doctor --json").output(seconds(60));
