@@ -4,6 +4,7 @@
 //! documents, `cases` and `schedule` the names of tests in other files, `chart` and `compose` the deployment files,
 //! `monitoring` the alert rules and the dashboard, and `dependencies` the reason for each crate.
 
+mod benchmark;
 mod cases;
 mod chart;
 mod compose;
