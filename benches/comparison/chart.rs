@@ -9,10 +9,11 @@ use super::tables::heading;
 
 const PEERS: [Peer; 5] = [Peer::Walpost, Peer::PollingNotify, Peer::Polling, Peer::DebeziumTuned, Peer::None];
 
-/// The figure of each panel, and its title.
+/// The figure of each panel, and its title. The writers' own CPU time is left out, because it varies more between runs
+/// than between relays.
 const PANELS: [(&str, &str); 3] = [
     ("p50_ms", "Median latency, ms"),
-    ("postgres_cpu_us", "CPU time of Postgres per transaction, µs"),
+    ("background_cpu_us", "CPU time of Postgres outside the writers, µs"),
     ("wal_bytes", "WAL per transaction, bytes"),
 ];
 

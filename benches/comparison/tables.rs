@@ -187,8 +187,8 @@ fn transaction(results: &Results) -> Option<String> {
     let figures = [("max_ms", "Longest delay of an event, ms"), ("spilled_mb", "Spilled by Postgres, MB")];
     let table = by_peer(results, &[Peer::Walpost, Peer::WalpostProtocol1], [(load, &figures[..])])?;
     let conditions = format!(
-        "Other connections commit {} events per second. All events are written in savepoints, and the transaction has one \
-         of its own.",
+        "Other connections commit {} events per second. All events are written in savepoints, and the large transaction \
+         also writes one event.",
         load.rate
     );
     Some(with_caption(&table, &conditions))
