@@ -28,20 +28,23 @@ struct Deployment {
     /// The application's load balancer. The relays list both hosts instead.
     balancer: Proxy,
     cluster: Patroni,
+    /// On a shared broker, the search for phantoms would count the records of a test whose epoch began in the
+    /// same second.
+    kafka: Kafka,
 }
 
 impl Deployment {
     fn start(major: u32, patroni: Value, variables: &[(&str, &str)]) -> Deployment {
-        let (kafka, cluster) = (Kafka::shared(), Patroni::start(major, patroni));
+        let (kafka, cluster) = (Kafka::start_own(), Patroni::start(major, patroni));
         let sql = Sql::connect(&cluster.primary.url());
         sql.execute("create role relay login replication");
         TablePreset::Walpost.create(&sql, "outbox_messages");
         let setup = walpost("setup --grants relay").env("WALPOST_DATABASE_URL", cluster.primary.url());
-        setup.kafka(kafka).succeeds(seconds(30));
+        setup.kafka(&kafka).succeeds(seconds(30));
 
         let url = |authority: String| format!("postgres://{authority}/postgres?target_session_attrs=read-write");
         let hosts = format!("relay@127.0.0.1:{},127.0.0.1:{}", cluster.primary.port, cluster.standby.port);
-        let run = walpost("run").env("WALPOST_DATABASE_URL", url(hosts)).kafka(kafka);
+        let run = walpost("run").env("WALPOST_DATABASE_URL", url(hosts)).kafka(&kafka);
         let run = variables.iter().fold(run, |run, (name, value)| run.env(name, *value));
         let relays = [run.spawn(), run.spawn()];
 
@@ -49,7 +52,7 @@ impl Deployment {
         let application = url(format!("postgres@127.0.0.1:{}", balancer.port));
         let workload = WorkloadSettings::new(&application, TablePreset::Walpost);
         let workload = workload.transactions_per_second(10).largest_transaction(4);
-        let deployment = Deployment { load: workload.start(), workload, relays, run, balancer, cluster };
+        let deployment = Deployment { load: workload.start(), workload, relays, run, balancer, cluster, kafka };
         deployment.wait_more_published();
         deployment
     }
@@ -81,12 +84,12 @@ impl Deployment {
     #[track_caller]
     fn publish(&self, rows: u64) -> String {
         let topic = format!("patroni-{}", unique());
-        Kafka::shared().create_topic(&topic, 1, &[]);
+        self.kafka.create_topic(&topic, 1, &[]);
         self.sql().execute(&format!(
             "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload) \
              select 'a', 'k', 'e', '{topic}', to_jsonb(n) from generate_series(1, {rows}) n"
         ));
-        wait_count(RESUMES_WITHIN, "records", rows, || Kafka::shared().count(&[&topic]));
+        wait_count(RESUMES_WITHIN, "records", rows, || self.kafka.count(&[&topic]));
         topic
     }
 
@@ -132,7 +135,7 @@ impl Deployment {
     /// Compares the table with the topics. Returns the number of phantoms, which the relays must have reported.
     #[track_caller]
     fn verify(self) -> usize {
-        let (kafka, sql) = (Kafka::shared(), self.sql());
+        let (kafka, sql) = (&self.kafka, self.sql());
         let mut expected = self.load.stop();
         let ids = sql.rows("select message_id from outbox_messages");
         let kept: HashSet<String> = ids.into_iter().flatten().flatten().collect();
@@ -203,7 +206,7 @@ fn a_switch_back_to_a_stale_slot_resumes_from_the_checkpoint() {
     deployment.cluster.primary.wait_true(&format!("select confirmed_flush_lsn >= '{end}' from {SLOT}"));
     deployment.cluster.standby.wait_true(&format!("select not synced from {SLOT}"));
     deployment.switch_over();
-    assert_eq!(Kafka::shared().count(&[&topic]), 500, "the records from between the switchovers");
+    assert_eq!(deployment.kafka.count(&[&topic]), 500, "the records from between the switchovers");
     assert_eq!(deployment.verify(), 0);
 }
 
