@@ -26,8 +26,8 @@ pub struct Sql {
 }
 
 impl Sql {
-    /// Writes WAL for a test that waits for the horizon, which an auto-analyze can briefly hold back. An idle relay
-    /// tries again only once a minute, unless the WAL grows.
+    /// Writes 32 KiB of WAL. An idle relay advances its slot and its horizon only after a minute or a megabyte of WAL,
+    /// so a test that waits for either must call this in every poll.
     #[track_caller]
     pub fn grow_wal(&self) {
         self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 32768))");

@@ -87,6 +87,8 @@ fn doctor_tells_a_synchronized_slot_from_a_missing_and_a_stale_one_slow() {
     set(&cluster.second, "sync_replication_slots", "on");
     let (first, second) = (cluster.first.sql("postgres"), cluster.second.sql("postgres"));
     wait_for(seconds(90), "a copied slot", || {
+        // The copy stays temporary until the slot has advanced.
+        first.grow_wal();
         first.value("select pg_log_standby_snapshot()");
         second.is_true("select synced and not temporary from pg_replication_slots")
     });

@@ -288,7 +288,8 @@ fn pruning_the_first_rows_of_a_table_does_not_prevent_its_recovery_slow() {
     add(&outbox, "z1");
     outbox.sql.execute("commit");
     let is_pruned = "select pg_stat_get_tuples_deleted('tenant_z.outbox'::regclass) = 1";
-    wait_for(seconds(60), "the pruning of the first row", || outbox.sql.is_true(is_pruned));
+    // If the first pass precedes the row's receipt, the next one follows a minute later.
+    wait_for(seconds(90), "the pruning of the first row", || outbox.sql.is_true(is_pruned));
     relay.kill9();
     outbox.lose_slots();
 
