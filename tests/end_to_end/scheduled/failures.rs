@@ -91,7 +91,7 @@ fn waiting_events_survive_the_loss_of_the_leader_and_of_the_primary_slow() {
     outbox.sql = replica.sql(&outbox.name);
     make_due(&outbox, "c");
     outbox.wait_first_arrivals("a b c");
-    assert_eq!(waiting(&outbox), "never");
+    wait_for(seconds(30), "only the last event to wait", || waiting(&outbox) == "never");
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn a_running_relay_follows_the_table_and_publishes_nothing_early_slow() {
     outbox.wait_published("ordinary first second");
     make_due(&outbox, "advanced");
     outbox.wait_published("ordinary first second advanced");
-    assert_eq!(outbox.in_table("created_at >= available_at"), "advanced first second");
+    outbox.wait_in_table("created_at >= available_at", "advanced first second");
     assert!(!relay.log().contains("_scheduled are skipped"), "{}", relay.log_tail());
 
     outbox.sql.execute(&format!("drop table {TABLE}"));
