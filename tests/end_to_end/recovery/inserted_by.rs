@@ -68,7 +68,8 @@ fn a_readable_slot_sends_the_row_with_a_false_value_that_the_shortcut_misses() {
 fn a_column_that_is_younger_than_the_gap_is_not_trusted() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = large_outbox(&postgres);
-    outbox.sql.execute("insert into outbox_messages (id, payload, created_at) values (0, 'before', now())");
+    // A row with a low id is new only if it was created after the epoch, which can be rounded up to the next second.
+    outbox.sql.execute("insert into outbox_messages (id, payload, created_at) values (0, 'before', now() + '1 min')");
     follow_doctor(&outbox);
     outbox.lose_slots();
     outbox.catch_up();
