@@ -91,7 +91,10 @@ fn a_prompt_stays_out_of_the_json_result() {
     assert_eq!(outbox.run("replay --all --json").json()["published"], 0);
     assert_eq!(outbox.run("prune --older-than 0s --json").json()["deleted"], 0);
     outbox.add("a b");
-    outbox.catch_up();
+    // Pruning needs the horizon, which a run can leave behind its last rows if it ends as soon as it has caught up.
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
     let confirmed = |command: &str| {
         let output = outbox.walpost(command).typing("yes\n", seconds(60));
         assert!(
