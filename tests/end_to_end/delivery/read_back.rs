@@ -234,8 +234,10 @@ fn a_record_does_not_stand_for_a_row_of_another_outbox() {
 
 /// Restarts Postgres in a later second, so that the next relay begins a new epoch. With `disk`, its data is reset.
 fn restart(postgres: &mut Postgres, outbox: &mut ShortPayloadOutbox, disk: Option<&std::path::Path>) {
-    let is_later = "select extract(epoch from now()) > epoch + 1 from walpost.checkpoint";
-    wait_for(seconds(10), "a later second", || outbox.sql.is_true(is_later));
+    // The new epoch must follow both the last commit and the stored epoch, which can be rounded up.
+    let last = outbox.sql.value("select greatest(now(), to_timestamp(epoch)) from walpost.checkpoint");
+    let is_later = format!("select now() > '{last}'::timestamptz + '1 s'");
+    wait_for(seconds(10), "a later second", || outbox.sql.is_true(&is_later));
     postgres.stop(ShutdownMode::Fast, seconds(30));
     disk.into_iter().for_each(|disk| postgres.put_back(disk));
     postgres.start();
