@@ -180,16 +180,22 @@ pub(crate) fn without_own_ids(table: &Table, facts: &TableFacts) -> Option<Diagn
     ))
 }
 
-/// Returns a diagnosis if the publication's column list lacks a column that the settings name. Columns that are found
-/// only by default are ignored, because an earlier release may not have published them.
+/// Returns a diagnosis if the publication's column list lacks the column of a field, or one that the settings name. For
+/// `columns.payload = "*"`, the list decides which columns the payload has.
 pub(crate) fn unpublished(table: &Table, facts: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
-    let mut relation = facts.relation();
     let mapped = mapped_columns(table, facts).ok()?;
     let missing = publication.without(&mapped);
+    let mapping = mapping(table, facts).ok()?;
+    let mut field_columns = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field));
+    let lacks_field = field_columns.any(|column| missing.contains(&&**column));
+    let mut relation = facts.relation();
     relation.columns.retain(|column| !missing.contains(&column.name.as_str()));
     let is_named = Mapping::of_stream(&relation, table).is_ok_and(|mapping| !mapping.lacking().is_empty());
+    if missing.is_empty() || !(lacks_field || is_named) {
+        return None;
+    }
     let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), facts.sql());
-    (is_named && !missing.is_empty()).then(|| Diagnosis::new(reason, "run `walpost setup`, which adds the columns"))
+    Some(Diagnosis::new(reason, "run `walpost setup` as the owner, which adds the columns"))
 }
 
 /// Returns the doubts about the mapping, and warns if `route.topic` can never apply.

@@ -105,6 +105,24 @@ fn the_mapping_survives_a_teardown_only_if_it_is_kept_slow() {
 }
 
 #[test]
+fn a_column_list_that_omits_a_detected_column_stops_the_relay() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "headers jsonb");
+    outbox.run("setup");
+    outbox.alter_publications("set table outbox_messages (id, aggregate_id, payload, created_at)");
+    // The checkpoint now looks as if the slot had been created for this publication.
+    outbox.sql.execute(
+        "update walpost.checkpoint set fingerprint = regexp_replace(fingerprint, 'tables=[^ ]+', \
+         (select 'tables=' || oid || '/' || xmin from pg_publication_rel))",
+    );
+    assert!(outbox.refuses("run --until-caught-up", 78).contains("omits headers"));
+    outbox.run("setup");
+    outbox.sql.execute("insert into outbox_messages (payload, headers) values ('a', '{\"tenant\": \"7\"}')");
+    outbox.catch_up();
+    assert_eq!(outbox.records()[0].header("tenant").as_deref(), Some("7"));
+}
+
+#[test]
 fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
